@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Generates the raw declarations of the C libraries and of the host services, and compiles the one file in C++.
+//! Generates the raw declarations of the C libraries and of the host services, and compiles the one file in
+//! C++.
 #![expect(
     clippy::expect_used,
     clippy::panic,
@@ -49,7 +50,8 @@ fn main() {
     }
 }
 
-/// The part of librados that the rbd driver calls. It has no .pc file; its header and library are in the default places.
+/// The part of librados that the rbd driver calls. It has no .pc file; its header and library are in the
+/// default places.
 fn rbd(out: &std::path::Path) {
     let mut builder =
         builder().header("src/backend/rados/cxx.h").allowlist_function("qbr_(sparse_read|payload)_.*");
@@ -91,7 +93,8 @@ fn rbd(out: &std::path::Path) {
         "create_(read|write)_op",
         "release_(read|write)_op",
         "read_op_(assert_exists|checksum|exec|read)",
-        "write_op_(append|assert_version|assert_exists|cmpext|create|write|write_full|writesame|zero|truncate|remove|exec|set_alloc_hint2)",
+        "write_op_(append|assert_version|assert_exists|cmpext|create|write|write_full|writesame|\
+         zero|truncate|remove|exec|set_alloc_hint2)",
         "pool_list",
         "pool_reverse_lookup",
         "mon_command",
@@ -103,7 +106,10 @@ fn rbd(out: &std::path::Path) {
         builder = builder.allowlist_function(format!("rados_{function}"));
     }
     builder
-        .allowlist_var("LIBRADOS_(ALLOC_HINT_FLAG_(IN)?COMPRESSIBLE|CREATE_(EXCLUSIVE|IDEMPOTENT)|OPERATION_((BALANCE|LOCALIZE)_READS|FULL_TRY|ORDER_READS_WRITES))")
+        .allowlist_var(
+            "LIBRADOS_(ALLOC_HINT_FLAG_(IN)?COMPRESSIBLE|CREATE_(EXCLUSIVE|IDEMPOTENT)|\
+         OPERATION_((BALANCE|LOCALIZE)_READS|FULL_TRY|ORDER_READS_WRITES))",
+        )
         .blocklist_type("timespec|timeval|__time_t|__suseconds_t|__syscall_slong_t|time_t")
         .raw_line("use libc::time_t;")
         .generate()
@@ -113,7 +119,8 @@ fn rbd(out: &std::path::Path) {
     println!("cargo:rustc-link-lib=dylib=rados");
 }
 
-/// Compiles the wrapper of librados' C++ API so that it needs no library to be linked or loaded: all its C++ imports are weak.
+/// Compiles the wrapper of librados' C++ API so that it needs no library to be linked or loaded: all its C++
+/// imports are weak.
 fn rados_cxx(out: &std::path::Path) {
     const SOURCE: &str = "src/backend/rados/cxx.cc";
     println!("cargo:rerun-if-changed={SOURCE}\ncargo:rerun-if-changed=src/backend/rados/cxx.h");
@@ -155,14 +162,16 @@ fn rados_cxx(out: &std::path::Path) {
     let imports =
         imports.filter(|name| ["_Z", "__cxa_", "__gxx_"].iter().any(|prefix| name.starts_with(prefix)));
     compile(&imports.map(|name| ["X(", name, ")"].concat()).collect::<String>());
-    // The headers define a static string that nobody uses. Its constructor would run in every program, without the check of the imports.
+    // The headers define a static string that nobody uses. Its constructor would run in every program,
+    // without the check of the imports.
     run(tool("OBJCOPY", "objcopy").arg("--remove-section=.init_array").arg(&object));
     run(tool("AR", "ar").arg("crsD").arg(out.join("librados_cxx.a")).arg(&object));
     println!("cargo:rustc-link-search=native={}\ncargo:rustc-link-lib=static=rados_cxx", out.display());
 }
 
-/// The parts of libcryptsetup and of OpenSSL's libcrypto by which the rbd driver reads encrypted images. They are loaded when the first such
-/// image is opened, so that nobody else needs them. Without their headers `cfg(luks)` is not set, and encryption is refused.
+/// The parts of libcryptsetup and of OpenSSL's libcrypto by which the rbd driver reads encrypted images. They
+/// are loaded when the first such image is opened, so that nobody else needs them. Without their headers
+/// `cfg(luks)` is not set, and encryption is refused.
 fn luks(out: &std::path::Path) {
     let find = |name, version| {
         pkg_config::Config::new().atleast_version(version).cargo_metadata(false).probe(name).ok()
@@ -182,8 +191,24 @@ fn luks(out: &std::path::Path) {
         return;
     };
     let libraries = [
-        (cryptsetup, "Cryptsetup", "libcryptsetup.h", "cryptsetup.rs", "crypt_(init|free|load|format|get_(type|cipher|cipher_mode|data_offset|sector_size|volume_key_size)|keyslot_(max|status|area|add_by_volume_key)|set_log_callback|volume_key_get|persistent_flags_get)", "CRYPT_(LUKS1|LUKS2|ANY_SLOT|SLOT_INACTIVE|FLAGS_REQUIREMENTS)|crypt_params_luks[12]"),
-        (crypto, "Crypto", "openssl/evp.h", "crypto.rs", "EVP_(aes_(128|256)_xts|CIPHER_CTX_(new|free|copy)|CipherInit_ex|CipherUpdate|DecodeBlock)", ""),
+        (
+            cryptsetup,
+            "Cryptsetup",
+            "libcryptsetup.h",
+            "cryptsetup.rs",
+            "crypt_(init|free|load|format|get_(type|cipher|cipher_mode|data_offset|sector_size|\
+             volume_key_size)|keyslot_(max|status|area|add_by_volume_key)|set_log_callback|\
+             volume_key_get|persistent_flags_get)",
+            "CRYPT_(LUKS1|LUKS2|ANY_SLOT|SLOT_INACTIVE|FLAGS_REQUIREMENTS)|crypt_params_luks[12]",
+        ),
+        (
+            crypto,
+            "Crypto",
+            "openssl/evp.h",
+            "crypto.rs",
+            "EVP_(aes_(128|256)_xts|CIPHER_CTX_(new|free|copy)|CipherInit_ex|CipherUpdate|DecodeBlock)",
+            "",
+        ),
     ];
     for (library, name, header, file, functions, others) in libraries {
         let mut builder = builder().header_contents(file, &format!("#include <{header}>\n"));

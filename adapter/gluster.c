@@ -26,7 +26,8 @@ static QemuOptsList qbr_gluster_create_opts = {
           .type = QEMU_OPT_STRING,
           .help = "Preallocation mode (allowed values: off, falloc, full)" },
         { .name = "debug", .type = QEMU_OPT_NUMBER, .help = "Log level of libgfapi, 0 to 9 (default 4)" },
-        { .name = "logfile", .type = QEMU_OPT_STRING, .help = "Log file of libgfapi (default: standard error)" },
+        { .name = "logfile", .type = QEMU_OPT_STRING,
+          .help = "Log file of libgfapi (default: standard error)" },
         { /* end of list */ },
     },
 };

@@ -32,15 +32,17 @@ QEMU_BUILD_BUG_ON(QBR_QUORUM_READ != QUORUM_OP_TYPE_READ);
 QEMU_BUILD_BUG_ON(QBR_QUORUM_WRITE != QUORUM_OP_TYPE_WRITE);
 QEMU_BUILD_BUG_ON(QBR_QUORUM_FLUSH != QUORUM_OP_TYPE_FLUSH);
 
-/* --- The block graph ------------------------------------------------------------------------------------------------------ */
+/* --- The block graph ------------------------------------------------------------------------------------ */
 
-BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char *name, uint32_t role, Error **errp)
+BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char *name, uint32_t role,
+                               Error **errp)
 {
     BdrvChild *child = bdrv_open_child(NULL, options, name, bs, &child_of_bds, role, false, errp);
 
     /*
-     * A reopen of the node, or of one above it, would go through the children that inherit its options, and crashes at one that has lost
-     * its image. It never gets as far as changing them: no driver that calls this can be reopened.
+     * A reopen of the node, or of one above it, would go through the children that inherit its options, and
+     * crashes at one that has lost its image. It never gets as far as changing them: no driver that calls
+     * this can be reopened.
      */
     if (child && child->bs->inherits_from == bs) {
         child->bs->inherits_from = NULL;
@@ -48,8 +50,8 @@ BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char 
     return child;
 }
 
-BdrvChild * GRAPH_WRLOCK qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, const char *name, uint32_t role,
-                                 Error **errp)
+BdrvChild *GRAPH_WRLOCK qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, const char *name,
+                                              uint32_t role, Error **errp)
 {
     /* Attaching takes the reference over, also when it fails. */
     bdrv_ref(node);
@@ -151,7 +153,8 @@ uint32_t qbr_host_child_zero_alignment(BdrvChild *child)
 
 bool GRAPH_RDLOCK qbr_host_child_is_only_parent_of(BdrvChild *child, BlockDriverState *node)
 {
-    return child->bs == node && QLIST_FIRST(&node->parents) == child && QLIST_NEXT(child, next_parent) == NULL;
+    return child->bs == node && QLIST_FIRST(&node->parents) == child &&
+           QLIST_NEXT(child, next_parent) == NULL;
 }
 
 void qbr_host_children_options(QDict *target, BdrvChild *const *children, size_t count)
@@ -168,12 +171,13 @@ void qbr_host_children_options(QDict *target, BdrvChild *const *children, size_t
     qdict_put(target, "children", list);
 }
 
-/* --- Child I/O ------------------------------------------------------------------------------------------------------------ */
+/* --- Child I/O ------------------------------------------------------------------------------------------ */
 
 /*
  * DIVERGES: a child that is shorter than a change fails.
- * Whether a change up to @end can be passed on. QEMU aborts if the child ends before that and may not grow; that is how a child
- * looks that has missed a write with which the others have grown. One that has lost its image says so itself.
+ * Whether a change up to @end can be passed on. QEMU aborts if the child ends before that and may not grow;
+ * that is how a child looks that has missed a write with which the others have grown. One that has lost its
+ * image says so itself.
  */
 static bool qbr_child_reaches(BdrvChild *child, int64_t end)
 {
@@ -235,19 +239,20 @@ int64_t GRAPH_RDLOCK qbr_host_child_run(QbrChildIo *io)
         return bdrv_co_common_block_status_above(io->child->bs, NULL, false, QBR_BLOCK_STATUS_MODE(io->flags),
                                                  io->offset, io->bytes, io->pnum, NULL, NULL, NULL);
     case QBR_CHILD_ALLOCATED_ABOVE:
-        return QBR_CHILD_IS_ALLOCATED_ABOVE(io->child->bs, io->base->bs, false, io->offset, io->bytes, io->pnum);
+        return QBR_CHILD_IS_ALLOCATED_ABOVE(io->child->bs, io->base->bs, false, io->offset, io->bytes,
+                                            io->pnum);
     }
     return -EINVAL;
 }
 
-int coroutine_fn GRAPH_RDLOCK qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
-                                     uint32_t flags)
+int coroutine_fn GRAPH_RDLOCK qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes,
+                                                  QEMUIOVector *qiov, size_t qiov_offset, uint32_t flags)
 {
     return bdrv_co_preadv_part(child, offset, bytes, qiov, qiov_offset, flags);
 }
 
-int coroutine_fn GRAPH_RDLOCK qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
-                                      uint32_t flags)
+int coroutine_fn GRAPH_RDLOCK qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes,
+                                                   QEMUIOVector *qiov, size_t qiov_offset, uint32_t flags)
 {
     /* The block layer's own flush for FUA is skipped if this is the first write since the last flush. */
     uint32_t emulated = flags & BDRV_REQ_FUA & ~child->bs->supported_write_flags;
@@ -299,7 +304,10 @@ void coroutine_fn qbr_host_co_wait_serialising(BlockDriverState *bs)
     qbr_requests_lock(bs);
     while ((other = qbr_find_serialising(self))) {
         self->waiting_for = other;
-        /* Whoever waits for this request looks again, and passes it as it waits. So no two wait for one another. */
+        /*
+         * Whoever waits for this request looks again, and passes it as it waits. So no two wait for one
+         * another.
+         */
         qemu_co_queue_restart_all(&self->wait_queue);
         qemu_co_queue_wait(&other->wait_queue, &bs->reqs_lock);
         self->waiting_for = NULL;
@@ -311,7 +319,10 @@ static void coroutine_fn qbr_child_entry(void *opaque)
 {
     QbrChildIo *io = opaque;
 
-    /* The request that has started the operation holds the lock until the operation ends, or leaves that to a hold. */
+    /*
+     * The request that has started the operation holds the lock until the operation ends, or leaves that to a
+     * hold.
+     */
     assume_graph_lock();
     do {
         io = io->done(io, qbr_host_child_run(io));
@@ -323,11 +334,12 @@ void GRAPH_RDLOCK qbr_host_child_start(QbrChildIo *io)
     qemu_coroutine_enter(qemu_coroutine_create(qbr_child_entry, io));
 }
 
-/* --- Callbacks ------------------------------------------------------------------------------------------------------------ */
+/* --- Callbacks ------------------------------------------------------------------------------------------ */
 
 /*
- * Whether all that is below a node has its images. A node that is inactive has to say so if it hasn't: after a migration that has failed
- * it may stay inactive for that very reason, and QEMU aborts if a write gets as far as that.
+ * Whether all that is below a node has its images. A node that is inactive has to say so if it hasn't: after
+ * a migration that has failed it may stay inactive for that very reason, and QEMU aborts if a write gets as
+ * far as that.
  */
 static bool GRAPH_RDLOCK qbr_is_complete(BlockDriverState *bs)
 {
@@ -362,11 +374,12 @@ bool GRAPH_RDLOCK qbr_quorum_is_inserted(BlockDriverState *bs)
     return !qbr_host_bs_is_inactive(bs) || qbr_is_complete(bs);
 }
 
-/* --- Events --------------------------------------------------------------------------------------------------------------- */
+/* --- Events --------------------------------------------------------------------------------------------- */
 
 void qbr_host_quorum_report_bad(uint32_t type, int error, BdrvChild *child, int64_t sector, int64_t sectors)
 {
-    qbr_send_quorum_report_bad(type, error < 0 ? strerror(-error) : NULL, child->bs->node_name, sector, sectors);
+    qbr_send_quorum_report_bad(type, error < 0 ? strerror(-error) : NULL, child->bs->node_name, sector,
+                               sectors);
 }
 
 void GRAPH_RDLOCK qbr_host_quorum_failure(BlockDriverState *bs, int64_t sector, int64_t sectors)

@@ -3,8 +3,8 @@
 /*
  * Every difference between the QEMU versions that the adapters support, and nothing else.
  *
- * docs/building-into-qemu.md says how each version is tested. Distributions backport changes, so a condition tests
- * for a macro or a header where there is one, and only otherwise for the version.
+ * docs/building-into-qemu.md says how each version is tested. Distributions backport changes, so a condition
+ * tests for a macro or a header where there is one, and only otherwise for the version.
  */
 #ifndef QBR_COMPAT_H
 #define QBR_COMPAT_H
@@ -14,14 +14,19 @@
 
 #define QBR_QEMU_IS(major, minor) (QEMU_VERSION_MAJOR == (major) && QEMU_VERSION_MINOR == (minor))
 
-/* The adapters rely on rules of the block layer that no compiler checks. scripts/build/qemu-common.sh reads this list. */
-#if !(QBR_QEMU_IS(7, 2) || QBR_QEMU_IS(8, 2) || QBR_QEMU_IS(9, 1) || QBR_QEMU_IS(9, 2) || QBR_QEMU_IS(10, 0) || \
-      QBR_QEMU_IS(10, 1) || QBR_QEMU_IS(10, 2) || QBR_QEMU_IS(11, 0) || QBR_QEMU_IS(11, 1)) && \
+/*
+ * The adapters rely on rules of the block layer that no compiler checks. scripts/build/qemu-common.sh reads
+ * this list.
+ */
+#if !(QBR_QEMU_IS(7, 2) || QBR_QEMU_IS(8, 2) || QBR_QEMU_IS(9, 1) || QBR_QEMU_IS(9, 2) ||     \
+      QBR_QEMU_IS(10, 0) || QBR_QEMU_IS(10, 1) || QBR_QEMU_IS(10, 2) || QBR_QEMU_IS(11, 0) || \
+      QBR_QEMU_IS(11, 1)) &&                                                                  \
     !defined(QBR_UNTESTED_QEMU)
-#error "qemu-block-rs was not tested with this version of QEMU. To try it anyway: configure --extra-cflags=-DQBR_UNTESTED_QEMU"
+#error "qemu-block-rs was not tested with this version of QEMU. \
+To try it anyway: configure --extra-cflags=-DQBR_UNTESTED_QEMU"
 #endif
 
-/* --- Headers: the event loop's moved in 11.0 -------------------------------------------------------------------------------- */
+/* --- Headers: the event loop's moved in 11.0 ------------------------------------------------------------ */
 
 #if __has_include("qemu/aio.h")
 #include "qemu/aio.h"
@@ -29,7 +34,7 @@
 #include "block/aio.h"
 #endif
 
-/* --- Headers: the block backend's and the object model's moved in 10.0 ------------------------------------------------------ */
+/* --- Headers: the block backend's and the object model's moved in 10.0 ---------------------------------- */
 
 #if __has_include("system/block-backend.h")
 #define QBR_BLOCK_BACKEND_H "system/block-backend.h"
@@ -51,7 +56,7 @@
 #include "qapi/qmp/qstring.h"
 #endif
 
-/* --- The block graph's lock came with 8.0, and with it the annotations that clang checks ------------------------------------ */
+/* --- The block graph's lock came with 8.0, and with it the annotations that clang checks ---------------- */
 
 #include "block/block-io.h"
 
@@ -71,7 +76,7 @@
 #define bdrv_graph_co_rdunlock() ((void)0)
 #endif
 
-/* --- Members of struct BlockDriver that were renamed in 8.0 and 9.1 --------------------------------------------------------- */
+/* --- Members of struct BlockDriver that were renamed in 8.0 and 9.1 ------------------------------------- */
 
 #if QBR_QEMU_AT_LEAST(9, 1)
 #define QBR_BDRV_PROTOCOL_OPEN bdrv_open
@@ -110,7 +115,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define QBR_HAS_VARIABLE_LENGTH .has_variable_length = true,
 #endif
 
-/* --- Block status: a boolean until 10.0, a set of flags since 10.1 ---------------------------------------------------------- */
+/* --- Block status: a boolean until 10.0, a set of flags since 10.1 -------------------------------------- */
 
 #ifdef BDRV_WANT_ZERO
 #define QBR_BLOCK_STATUS_MODE(mode) (mode)
@@ -119,18 +124,20 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #else
 #define QBR_BLOCK_STATUS_MODE(mode) (((mode) & QBR_WANT_ZERO) != 0)
 #define QBR_CO_BLOCK_STATUS(driver) qbr_compat_##driver##_co_block_status
-#define QBR_DEFINE_CO_BLOCK_STATUS(driver)                                                                    \
-    static int coroutine_fn qbr_compat_##driver##_co_block_status(BlockDriverState *bs, bool want_zero,      \
-                                                                  int64_t offset, int64_t bytes,             \
-                                                                  int64_t *pnum, int64_t *map,               \
-                                                                  BlockDriverState **file)                   \
-    {                                                                                                        \
-        return qbr_##driver##_co_block_status(bs, want_zero ? QBR_WANT_PRECISE : 0, offset, bytes, pnum,     \
-                                              map, file);                                                        \
+#define QBR_DEFINE_CO_BLOCK_STATUS(driver)                                                                \
+    static int coroutine_fn qbr_compat_##driver##_co_block_status(                                        \
+        BlockDriverState *bs, bool want_zero, int64_t offset, int64_t bytes, int64_t *pnum, int64_t *map, \
+        BlockDriverState **file)                                                                          \
+    {                                                                                                     \
+        return qbr_##driver##_co_block_status(bs, want_zero ? QBR_WANT_PRECISE : 0, offset, bytes, pnum,  \
+                                              map, file);                                                 \
     }
 #endif
 
-/* --- Write-zeroes: before 9.1, discard=ignore applies to those of a parent node, but not of a device or an export ----------- */
+/*
+ * --- Write-zeroes: before 9.1, discard=ignore applies to those of a parent node, but not of a device or an
+ * export ---
+ */
 
 #if QBR_QEMU_AT_LEAST(9, 1)
 #define QBR_CO_PWRITE_ZEROES(driver) qbr_##driver##_co_pwrite_zeroes
@@ -148,9 +155,11 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
     }
 #endif
 
-/* --- The write lock of the block graph -------------------------------------------------------------------------------------- */
+/* --- The write lock of the block graph ------------------------------------------------------------------ */
 
-/* The children of @bs may change only with no request in flight: a flush yields while it iterates over them. */
+/*
+ * The children of @bs may change only with no request in flight: a flush yields while it iterates over them.
+ */
 #if QBR_QEMU_AT_LEAST(10, 1)
 #define qbr_graph_wrlock_drained(bs, locked) ((void)(bs), bdrv_graph_wrlock_drained())
 #define qbr_graph_wrunlock_drained(bs, locked) ((void)(bs), bdrv_graph_wrunlock())
@@ -166,7 +175,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define qbr_graph_wrunlock_drained(bs, locked) bdrv_drained_end(bs)
 #endif
 
-/* --- Changes of children: their callers lock out requests since 8.0, before that the driver has to ---------------------------- */
+/* --- Changes of children: their callers lock out requests since 8.0, before that the driver has to ------ */
 
 #if QBR_HAS_GRAPH_LOCK
 #define QBR_ADD_CHILD(driver) qbr_##driver##_add_child
@@ -175,22 +184,22 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #else
 #define QBR_ADD_CHILD(driver) qbr_compat_##driver##_add_child
 #define QBR_DEL_CHILD(driver) qbr_compat_##driver##_del_child
-#define QBR_DEFINE_ADD_DEL_CHILD(driver)                                                                      \
-    static void qbr_compat_##driver##_add_child(BlockDriverState *bs, BlockDriverState *node, Error **errp)   \
-    {                                                                                                        \
-        bdrv_drained_begin(bs);                                                                              \
-        qbr_##driver##_add_child(bs, node, errp);                                                            \
-        bdrv_drained_end(bs);                                                                                \
-    }                                                                                                        \
-    static void qbr_compat_##driver##_del_child(BlockDriverState *bs, BdrvChild *child, Error **errp)         \
-    {                                                                                                        \
-        bdrv_drained_begin(bs);                                                                              \
-        qbr_##driver##_del_child(bs, child, errp);                                                           \
-        bdrv_drained_end(bs);                                                                                \
+#define QBR_DEFINE_ADD_DEL_CHILD(driver)                                                                    \
+    static void qbr_compat_##driver##_add_child(BlockDriverState *bs, BlockDriverState *node, Error **errp) \
+    {                                                                                                       \
+        bdrv_drained_begin(bs);                                                                             \
+        qbr_##driver##_add_child(bs, node, errp);                                                           \
+        bdrv_drained_end(bs);                                                                               \
+    }                                                                                                       \
+    static void qbr_compat_##driver##_del_child(BlockDriverState *bs, BdrvChild *child, Error **errp)       \
+    {                                                                                                       \
+        bdrv_drained_begin(bs);                                                                             \
+        qbr_##driver##_del_child(bs, child, errp);                                                          \
+        bdrv_drained_end(bs);                                                                               \
     }
 #endif
 
-/* --- Functions that changed --------------------------------------------------------------------------------------------------- */
+/* --- Functions that changed ----------------------------------------------------------------------------- */
 
 /* Called in coroutines only since 8.0, before that anywhere. */
 #if QBR_HAS_GRAPH_LOCK
@@ -225,10 +234,12 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
     qapi_event_send_quorum_report_bad(type, (error) != NULL, error, node, sector, sectors)
 #endif
 
-/* --- Event loops had locks until 8.2 ------------------------------------------------------------------------------------------ */
+/* --- Event loops had locks until 8.2 -------------------------------------------------------------------- */
 
 /*
- * Main loop code holds the AioContext lock of the node that it works on, and releases the lock while it waits for work in that context. If the node moves to another AioContext meanwhile, the lock remains that of the original context.
+ * Main loop code holds the AioContext lock of the node that it works on, and releases the lock while it waits
+ * for work in that context. If the node moves to another AioContext meanwhile, the lock remains that of the
+ * original context.
  */
 #if QBR_QEMU_AT_LEAST(9, 0)
 #define qbr_context_lock(ctx) ((void)(ctx))
@@ -240,21 +251,23 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define qbr_context_unlock(ctx) aio_context_release(ctx)
 #define QBR_CLOSE(driver) qbr_compat_##driver##_close
 /*
- * The caller that closes a node in an iothread already holds the AioContext lock exactly once, as the preceding flush releases it once. Taking the lock again would prevent the iothread from completing a job. A node in the main loop needs no lock.
+ * The caller that closes a node in an iothread already holds the AioContext lock exactly once, as the
+ * preceding flush releases it once. Taking the lock again would prevent the iothread from completing a job. A
+ * node in the main loop needs no lock.
  */
-#define QBR_DEFINE_CLOSE(driver)                                                                              \
-    static void qbr_compat_##driver##_close(BlockDriverState *bs)                                             \
-    {                                                                                                        \
-        AioContext *ctx = bdrv_get_aio_context(bs);                                                          \
-        bool is_held = ctx != qemu_get_aio_context();                                                        \
-                                                                                                             \
-        if (!is_held) {                                                                                      \
-            aio_context_acquire(ctx);                                                                        \
-        }                                                                                                    \
-        qbr_##driver##_close(bs);                                                                            \
-        if (!is_held) {                                                                                      \
-            aio_context_release(ctx);                                                                        \
-        }                                                                                                    \
+#define QBR_DEFINE_CLOSE(driver)                                  \
+    static void qbr_compat_##driver##_close(BlockDriverState *bs) \
+    {                                                             \
+        AioContext *ctx = bdrv_get_aio_context(bs);               \
+        bool is_held = ctx != qemu_get_aio_context();             \
+                                                                  \
+        if (!is_held) {                                           \
+            aio_context_acquire(ctx);                             \
+        }                                                         \
+        qbr_##driver##_close(bs);                                 \
+        if (!is_held) {                                           \
+            aio_context_release(ctx);                             \
+        }                                                         \
     }
 #endif
 
@@ -267,7 +280,10 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define qbr_reopen_drain_end(bs) bdrv_subtree_drained_end(bs)
 #endif
 
-/* The exception to an op blocker: moving a disk to another AioContext, which older QEMU has an operation type for. */
+/*
+ * The exception to an op blocker: moving a disk to another AioContext, which older QEMU has an operation type
+ * for.
+ */
 #if QBR_QEMU_AT_LEAST(10, 0)
 #define qbr_op_unblock_dataplane(bs, reason) ((void)0)
 #else
@@ -275,7 +291,8 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #endif
 
 /*
- * The connection of an NBD node, or NULL. QEMU has no function for it; it is the first field of the driver's private state.
+ * The connection of an NBD node, or NULL. QEMU has no function for it; it is the first field of the driver's
+ * private state.
  * Each way to build runs scripts/build/review-qemu.py, which checks that.
  */
 #define QBR_NBD_CHANNEL(bs) (*(QIOChannel **) (bs)->opaque)
@@ -289,18 +306,20 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 
 /* Newer backup options: how a failure affects the guest (10.1), and whether the source is discarded (9.1). */
 #if QBR_QEMU_AT_LEAST(10, 1)
-#define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                              \
-    backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, false, NULL, perf,          \
-                      BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, ON_CBW_ERROR_BREAK_GUEST_WRITE,    \
+#define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                         \
+    backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, false, NULL, perf,      \
+                      BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, ON_CBW_ERROR_BREAK_GUEST_WRITE, \
                       JOB_INTERNAL, cb, opaque, NULL, errp)
 #elif QBR_QEMU_AT_LEAST(9, 1)
-#define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                              \
-    backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, false, NULL, perf,          \
-                      BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, JOB_INTERNAL, cb, opaque, NULL, errp)
+#define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                         \
+    backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, false, NULL, perf,      \
+                      BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, JOB_INTERNAL, cb, opaque, NULL, \
+                      errp)
 #else
-#define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                              \
-    backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, NULL, perf,                 \
-                      BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, JOB_INTERNAL, cb, opaque, NULL, errp)
+#define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                         \
+    backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, NULL, perf,             \
+                      BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, JOB_INTERNAL, cb, opaque, NULL, \
+                      errp)
 #endif
 
 #endif

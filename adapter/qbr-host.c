@@ -40,7 +40,7 @@ QEMU_BUILD_BUG_ON(QBR_WANT_ZERO != BDRV_WANT_ZERO);
 QEMU_BUILD_BUG_ON(QBR_WANT_PRECISE & ~BDRV_WANT_PRECISE);
 #endif
 
-/* --- Coroutines ----------------------------------------------------------------------------------------------------------- */
+/* --- Coroutines ----------------------------------------------------------------------------------------- */
 
 bool qbr_host_in_coroutine(void)
 {
@@ -62,8 +62,8 @@ void qbr_host_co_yield(void)
 void qbr_host_co_wake(QbrTask task)
 {
     /*
-     * A coroutine of the same loop may be waiting for one that ends here and now: then it is entered right after, without
-     * a turn of the event loop. From elsewhere, and from a callback, it must be scheduled.
+     * A coroutine of the same loop may be waiting for one that ends here and now: then it is entered right
+     * after, without a turn of the event loop. From elsewhere, and from a callback, it must be scheduled.
      */
     if (qemu_in_coroutine() && task.ctx == qemu_get_current_aio_context()) {
         aio_co_wake(task.co);
@@ -77,7 +77,10 @@ void qbr_host_next_turn(QbrTurnFn callback, void *opaque)
     aio_bh_schedule_oneshot(qemu_get_current_aio_context(), callback, opaque);
 }
 
-/* Only a system emulator has the first function. Other programs may have a stub of the second, which says "prelaunch". */
+/*
+ * Only a system emulator has the first function. Other programs may have a stub of the second, which says
+ * "prelaunch".
+ */
 bool runstate_is_running(void) __attribute__((weak));
 bool runstate_check(RunState state) __attribute__((weak));
 
@@ -102,7 +105,10 @@ void monitor_cleanup(void) __attribute__((weak));
 
 void qbr_host_close_nodes_for_exit(void)
 {
-    /* Only qemu-nbd closes its nodes in an exit handler. Its name says nothing, as it may be a link or a copy. */
+    /*
+     * Only qemu-nbd closes its nodes in an exit handler. Its name says nothing, as it may be a link or a
+     * copy.
+     */
     if (blk_exp_close_all && !monitor_cleanup) {
         job_cancel_sync_all();
         blk_exp_close_all();
@@ -127,7 +133,7 @@ void qbr_host_fail_exit_status(void)
     }
 }
 
-/* --- Node state ----------------------------------------------------------------------------------------------------------- */
+/* --- Node state ----------------------------------------------------------------------------------------- */
 
 void **qbr_host_bs_state(BlockDriverState *bs)
 {
@@ -235,7 +241,7 @@ int qbr_host_apply_auto_read_only(BlockDriverState *bs, const char *reason, Erro
     return ret;
 }
 
-/* --- Options -------------------------------------------------------------------------------------------------------------- */
+/* --- Options -------------------------------------------------------------------------------------------- */
 
 /* Reports one scalar in its option spelling. False for anything else. */
 static bool qbr_report_scalar(const char *key, QObject *value, QbrOptionFn fn, void *opaque)
@@ -337,7 +343,7 @@ void qbr_host_free(void *ptr)
     g_free(ptr);
 }
 
-/* --- Guest memory --------------------------------------------------------------------------------------------------------- */
+/* --- Guest memory --------------------------------------------------------------------------------------- */
 
 const struct iovec *qbr_host_qiov_elements(QEMUIOVector *qiov, size_t *count, size_t *bytes)
 {
@@ -351,7 +357,7 @@ void qbr_host_qiov_zero(QEMUIOVector *qiov, size_t offset, size_t bytes)
     qemu_iovec_memset(qiov, offset, 0, bytes);
 }
 
-/* --- Messages ------------------------------------------------------------------------------------------------------------- */
+/* --- Messages ------------------------------------------------------------------------------------------- */
 
 void qbr_host_error_set(Error **errp, const char *message, const char *hint)
 {
@@ -399,21 +405,25 @@ void qbr_host_exit_with(const char *line)
     exit(EXIT_FAILURE);
 }
 
-/* --- Registration --------------------------------------------------------------------------------------------------------- */
+/* --- Registration --------------------------------------------------------------------------------------- */
 
 bool qbr_host_accepts_archive(const char *driver)
 {
     if (qbr_abi_version() == QBR_ABI_VERSION && qbr_host_version() == QBR_HOST_VERSION) {
         return true;
     }
-    error_report("block driver %s is not available: its adapter is for qemu-block-rs ABI %u and host services %u, "
-                 "but the archive has ABI %u and host services %u; build both from the same version",
-                 driver, QBR_ABI_VERSION, QBR_HOST_VERSION, qbr_abi_version(), qbr_host_version());
+    error_report(
+        "block driver %s is not available: its adapter is for qemu-block-rs ABI %u and host services %u, "
+        "but the archive has ABI %u and host services %u; build both from the same version",
+        driver, QBR_ABI_VERSION, QBR_HOST_VERSION, qbr_abi_version(), qbr_host_version());
     return false;
 }
 
 #ifdef BUILD_DSO
-/* Whether one of a program's segments with these flags has the name of the function that QEMU looks for in its modules. */
+/*
+ * Whether one of a program's segments with these flags has the name of the function that QEMU looks for in
+ * its modules.
+ */
 static bool qbr_has_stamp(const struct dl_phdr_info *program, ElfW(Word) flags)
 {
     static const char stamp[] = DSO_STAMP_FUN_STR;
@@ -423,7 +433,8 @@ static bool qbr_has_stamp(const struct dl_phdr_info *program, ElfW(Word) flags)
         const ElfW(Phdr) *segment = &program->dlpi_phdr[i];
 
         if (segment->p_type == PT_LOAD && segment->p_flags == flags &&
-            memmem((const void *) (program->dlpi_addr + segment->p_vaddr), segment->p_filesz, stamp, sizeof(stamp))) {
+            memmem((const void *)(program->dlpi_addr + segment->p_vaddr), segment->p_filesz, stamp,
+                   sizeof(stamp))) {
             return true;
         }
     }
@@ -444,8 +455,8 @@ bool qbr_loader_claim(void) __attribute__((weak));
 static void (*qbr_preloaded_init)(void);
 
 /*
- * Of two drivers with one name, QEMU finds the one that was registered last. This function is queued before the init functions
- * of the built-in drivers, and queues ours behind them.
+ * Of two drivers with one name, QEMU finds the one that was registered last. This function is queued before
+ * the init functions of the built-in drivers, and queues ours behind them.
  */
 static void qbr_queue_preloaded_init(void)
 {

@@ -3,15 +3,16 @@
 /*
  * The services the Rust drivers may call.
  *
- * This header is the whole contract between the Rust archive and its host program. adapter/qbr-host.c implements it on top of
- * QEMU, tests/abi/host/ implements it for tests, and the Rust declarations are generated from this file, so the sides
- * cannot drift. QEMU types are opaque here: Rust only hands them back.
+ * This header is the whole contract between the Rust archive and its host program. adapter/qbr-host.c
+ * implements it on top of QEMU, tests/abi/host/ implements it for tests, and the Rust declarations are
+ * generated from this file, so the sides cannot drift. QEMU types are opaque here: Rust only hands them back.
  *
- * Threads: a service may be called only where a BlockDriver callback runs (main loop or a coroutine), except those marked
- * "any thread". Strings passed in are not kept. Strings returned belong to the caller and are freed with qbr_host_free().
+ * Threads: a service may be called only where a BlockDriver callback runs (main loop or a coroutine), except
+ * those marked "any thread". Strings passed in are not kept. Strings returned belong to the caller and are
+ * freed with qbr_host_free().
  *
- * The graph lock: the adapters mark each service that needs it with GRAPH_RDLOCK or GRAPH_WRLOCK. A request holds
- * the read lock. The main thread may always read, as only that thread changes the graph.
+ * The graph lock: the adapters mark each service that needs it with GRAPH_RDLOCK or GRAPH_WRLOCK. A request
+ * holds the read lock. The main thread may always read, as only that thread changes the graph.
  */
 #ifndef QBR_HOST_H
 #define QBR_HOST_H
@@ -36,7 +37,10 @@ typedef struct QEMUSnapshotInfo QEMUSnapshotInfo;
 typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
-/* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
+/*
+ * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
+ * register.
+ */
 #define QBR_HOST_VERSION 34u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
@@ -44,7 +48,7 @@ typedef struct ReplicationState ReplicationState;
 #define QBR_HOST_API __attribute__((visibility("hidden")))
 #endif
 
-/* --- Coroutines ----------------------------------------------------------------------------------------------------------- */
+/* --- Coroutines ----------------------------------------------------------------------------------------- */
 
 /* A coroutine together with the event loop it runs in; both stay valid while the coroutine is suspended. */
 typedef struct QbrTask {
@@ -59,30 +63,38 @@ QBR_HOST_API QbrTask qbr_host_co_self(void);
 /* Suspends the calling coroutine until qbr_host_co_wake(). It may resume in another thread. */
 QBR_HOST_API void qbr_host_co_yield(void);
 /*
- * Resumes a coroutine that has yielded, or is about to, in its own event loop. Any thread. The coroutine never runs before this returns: if the caller is a coroutine of the same loop, it runs when the caller yields or terminates.
+ * Resumes a coroutine that has yielded, or is about to, in its own event loop. Any thread. The coroutine
+ * never runs before this returns: if the caller is a coroutine of the same loop, it runs when the caller
+ * yields or terminates.
  */
 QBR_HOST_API void qbr_host_co_wake(QbrTask task);
-/* Runs @callback in the thread of the calling coroutine's event loop, after the work that is pending there. Only in a coroutine. */
+/*
+ * Runs @callback in the thread of the calling coroutine's event loop, after the work that is pending there.
+ * Only in a coroutine.
+ */
 typedef void (*QbrTurnFn)(void *opaque);
 QBR_HOST_API void qbr_host_next_turn(QbrTurnFn callback, void *opaque);
 /*
- * Whether the process has a VM that runs, and that a blocked main loop would hold up. Outside of the main loop
- * the answer may be out of date.
+ * Whether the process has a VM that runs, and that a blocked main loop would hold up. Outside of the main
+ * loop the answer may be out of date.
  */
 QBR_HOST_API bool qbr_host_vm_is_running(void);
 /* Likewise, whether it has a VM that has yet to run, and that doesn't wait for a migration. */
 QBR_HOST_API bool qbr_host_vm_is_in_prelaunch(void);
-/* Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main loop. */
+/*
+ * Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main
+ * loop.
+ */
 QBR_HOST_API bool qbr_host_migration_is_ending(void);
 /*
- * For an exit handler: closes the nodes that the program would close in an exit handler of its own. The program's handler runs only after the libraries
- * of a module are destroyed.
+ * For an exit handler: closes the nodes that the program would close in an exit handler of its own. The
+ * program's handler runs only after the libraries of a module are destroyed.
  */
 QBR_HOST_API void qbr_host_close_nodes_for_exit(void);
 /* Turns a later exit with status 0 into one with status 1. Any thread, also in an exit handler. */
 QBR_HOST_API void qbr_host_fail_exit_status(void);
 
-/* --- Node state ----------------------------------------------------------------------------------------------------------- */
+/* --- Node state ----------------------------------------------------------------------------------------- */
 
 /* The address of the driver's state pointer in a node. NULL when the node is opened. */
 QBR_HOST_API void **qbr_host_bs_state(BlockDriverState *bs);
@@ -102,17 +114,21 @@ QBR_HOST_API int64_t qbr_host_bs_length(BlockDriverState *bs);
 /* The node's request alignment, in bytes and at least 1. */
 QBR_HOST_API uint32_t qbr_host_bs_alignment(BlockDriverState *bs);
 
-/* Whether the node is inactive, as on the source of a completed migration. An inactive node must not write. */
+/*
+ * Whether the node is inactive, as on the source of a completed migration. An inactive node must not write.
+ */
 QBR_HOST_API bool qbr_host_bs_is_inactive(BlockDriverState *bs);
 /* Whether the node is open for writing, and active. */
 QBR_HOST_API bool qbr_host_bs_is_writable(BlockDriverState *bs);
 
-/* Whether a drain of the node, or of a node above it, has begun and not ended. Only in a request of the node. */
+/*
+ * Whether a drain of the node, or of a node above it, has begun and not ended. Only in a request of the node.
+ */
 QBR_HOST_API bool qbr_host_bs_is_draining(BlockDriverState *bs);
 
 /*
- * Begin and end a drained section: the node has no request in flight, even from parents that the caller's command does not name. Main loop, outside
- * of coroutines; runs the event loop until the requests have ended.
+ * Begin and end a drained section: the node has no request in flight, even from parents that the caller's
+ * command does not name. Main loop, outside of coroutines; runs the event loop until the requests have ended.
  */
 QBR_HOST_API void qbr_host_bs_drained_begin(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_bs_drained_end(BlockDriverState *bs);
@@ -130,7 +146,9 @@ QBR_HOST_API void qbr_host_bs_set_limits(BlockDriverState *bs, const QbrLimits *
 QBR_HOST_API void qbr_host_bs_set_encrypted(BlockDriverState *bs);
 
 /*
- * Makes the calling coroutine's request serialising: until it completes, no other write of the node overlaps its range, aligned to @alignment bytes (a power of two). Waits for overlapping writes. 0, or -EINVAL outside of a request. Only in a coroutine.
+ * Makes the calling coroutine's request serialising: until it completes, no other write of the node overlaps
+ * its range, aligned to @alignment bytes (a power of two). Waits for overlapping writes. 0, or -EINVAL
+ * outside of a request. Only in a coroutine.
  */
 QBR_HOST_API int qbr_host_co_serialise(BlockDriverState *bs, uint64_t alignment);
 
@@ -144,23 +162,27 @@ typedef struct QbrFlags {
 QBR_HOST_API void qbr_host_bs_set_flags(BlockDriverState *bs, const QbrFlags *flags);
 
 /*
- * Lets the node become read-only when its user allowed that (auto-read-only=on). 0, or -errno with *errp set. Main loop.
+ * Lets the node become read-only when its user allowed that (auto-read-only=on). 0, or -errno with *errp set.
+ * Main loop.
  * @reason says why the node cannot be writable.
  */
 QBR_HOST_API int qbr_host_apply_auto_read_only(BlockDriverState *bs, const char *reason, Error **errp);
 
-/* --- Children (drivers that have some) ------------------------------------------------------------------------------------ */
+/* --- Children (drivers that have some) ------------------------------------------------------------------ */
 
 /* Roles of children, as in BdrvChildRole. */
 #define QBR_CHILD_DATA 0x1u
 #define QBR_CHILD_PRIMARY 0x10u
 
-/* Opens the node that @options describe under "@name" or "@name.", and attaches it. NULL with *errp set. Main loop. */
-QBR_HOST_API BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char *name, uint32_t role,
-                                            Error **errp);
 /*
- * Attaches an existing node. NULL with *errp set. Main loop; requests of @bs are held back by the caller, which
- * holds the lock of the block graph.
+ * Opens the node that @options describe under "@name" or "@name.", and attaches it. NULL with *errp set. Main
+ * loop.
+ */
+QBR_HOST_API BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char *name,
+                                            uint32_t role, Error **errp);
+/*
+ * Attaches an existing node. NULL with *errp set. Main loop; requests of @bs are held back by the caller,
+ * which holds the lock of the block graph.
  */
 QBR_HOST_API BdrvChild *qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, const char *name,
                                               uint32_t role, Error **errp);
@@ -169,8 +191,8 @@ QBR_HOST_API void qbr_host_child_detach(BlockDriverState *bs, BdrvChild *child);
 /* Detaches children. Blocks requests of @bs and takes the graph lock itself. Main loop. */
 QBR_HOST_API void qbr_host_children_close(BlockDriverState *bs, BdrvChild *const *children, size_t count);
 /*
- * Begin and end a drained section: the child's node and its ancestors have no requests except the caller's. The child stays
- * attached to the same node meanwhile. Main loop.
+ * Begin and end a drained section: the child's node and its ancestors have no requests except the caller's.
+ * The child stays attached to the same node meanwhile. Main loop.
  */
 QBR_HOST_API void qbr_host_child_drained_begin(BdrvChild *child);
 QBR_HOST_API void qbr_host_child_drained_end(BdrvChild *child);
@@ -181,7 +203,8 @@ QBR_HOST_API const char *qbr_host_child_node_name(BdrvChild *child);
 /* The length of the child's node, as qbr_host_bs_length() returns it. */
 QBR_HOST_API int64_t qbr_host_child_length(BdrvChild *child);
 /*
- * An opaque identity of the child's image. It changes when the child's node is replaced, but not when a filter is inserted above that node. With the graph locked.
+ * An opaque identity of the child's image. It changes when the child's node is replaced, but not when a
+ * filter is inserted above that node. With the graph locked.
  */
 QBR_HOST_API const void *qbr_host_child_image(BdrvChild *child);
 /* The request flags that the child's node supports. */
@@ -192,7 +215,10 @@ QBR_HOST_API bool qbr_host_child_may_be_written(BdrvChild *child);
 QBR_HOST_API bool qbr_host_child_may_grow(BdrvChild *child);
 /* The alignment that the child's node needs for efficient write-zeroes, in bytes and at least 1. */
 QBR_HOST_API uint32_t qbr_host_child_zero_alignment(BdrvChild *child);
-/* Whether the child is @node and this parent is the only one it has. Main loop, with the graph locked for reading. */
+/*
+ * Whether the child is @node and this parent is the only one it has. Main loop, with the graph locked for
+ * reading.
+ */
 QBR_HOST_API bool qbr_host_child_is_only_parent_of(BdrvChild *child, BlockDriverState *node);
 /* Adds the complete options of all children to @target, as the list "children". Main loop. */
 QBR_HOST_API void qbr_host_children_options(QDict *target, BdrvChild *const *children, size_t count);
@@ -207,19 +233,26 @@ typedef enum QbrChildOp {
     QBR_CHILD_WRITE_ZEROES,
     /* Make what was written durable. */
     QBR_CHILD_FLUSH,
-    /* Set the length to @offset; @preallocation is a PreallocMode, @flags as for a truncate, and *@errp is set by a failure. */
+    /*
+     * Set the length to @offset; @preallocation is a PreallocMode, @flags as for a truncate, and *@errp is
+     * set by a failure.
+     */
     QBR_CHILD_TRUNCATE,
     /* Return the length in bytes. */
     QBR_CHILD_LENGTH,
     /* Return BDRV_BLOCK_* at @offset, and the length of that extent in *@pnum; @flags are BDRV_WANT_*. */
     QBR_CHILD_BLOCK_STATUS,
     /*
-     * Return 1 if @offset is allocated in the child or in its backing chain above the node of @base, else 0; *@pnum is the length of that extent.
+     * Return 1 if @offset is allocated in the child or in its backing chain above the node of @base, else 0;
+     * *@pnum is the length of that extent.
      */
     QBR_CHILD_ALLOCATED_ABOVE,
 } QbrChildOp;
 
-/* One operation on a child. The caller owns the structure, and must not change it until the operation has completed. */
+/*
+ * One operation on a child. The caller owns the structure, and must not change it until the operation has
+ * completed.
+ */
 typedef struct QbrChildIo {
     QbrChildOp op;
     uint32_t flags;
@@ -236,7 +269,8 @@ typedef struct QbrChildIo {
     uint32_t preallocation;
     bool exact;
     /*
-     * The operation has ended with @ret: at least 0, or -errno. Called once, in a coroutine of the same event loop. Returns the next operation for that coroutine, or NULL.
+     * The operation has ended with @ret: at least 0, or -errno. Called once, in a coroutine of the same event
+     * loop. Returns the next operation for that coroutine, or NULL.
      */
     struct QbrChildIo *(*done)(struct QbrChildIo *io, int64_t ret);
 } QbrChildIo;
@@ -244,68 +278,87 @@ typedef struct QbrChildIo {
 /* Runs @io in the calling coroutine, which may yield. Returns the result; @done is not called. */
 QBR_HOST_API int64_t qbr_host_child_run(QbrChildIo *io);
 /*
- * Fast paths for reads and writes: transfer @bytes at @offset of a child to or from @qiov, starting at @qiov_offset. 0, or
- * -errno; -EIO if the vector is too short.
+ * Fast paths for reads and writes: transfer @bytes at @offset of a child to or from @qiov, starting at
+ * @qiov_offset. 0, or -errno; -EIO if the vector is too short.
  */
-QBR_HOST_API int qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
-                                     uint32_t flags);
-QBR_HOST_API int qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
-                                      uint32_t flags);
+QBR_HOST_API int qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov,
+                                     size_t qiov_offset, uint32_t flags);
+QBR_HOST_API int qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov,
+                                      size_t qiov_offset, uint32_t flags);
 /*
- * Flushes the children of a filter. Returns 0 or the first -errno; -ENOMEDIUM if a node below the filtered child has lost its image, which the block layer would treat as success. Only in a coroutine.
+ * Flushes the children of a filter. Returns 0 or the first -errno; -ENOMEDIUM if a node below the filtered
+ * child has lost its image, which the block layer would treat as success. Only in a coroutine.
  */
 QBR_HOST_API int qbr_host_filter_flush(BlockDriverState *bs);
 
 /*
- * Waits for the requests of the node that have called qbr_host_co_serialise() and overlap the calling coroutine's request. QEMU itself lets new requests overtake a serialising request that is still waiting for other requests. Only in a
- * coroutine, before the request has done anything.
+ * Waits for the requests of the node that have called qbr_host_co_serialise() and overlap the calling
+ * coroutine's request. QEMU itself lets new requests overtake a serialising request that is still waiting for
+ * other requests. Only in a coroutine, before the request has done anything.
  */
 QBR_HOST_API void qbr_host_co_wait_serialising(BlockDriverState *bs);
 /*
- * Starts @io in a new coroutine, which continues with the operation that @done returns. Returns when that coroutine first yields or terminates. Only in a coroutine.
+ * Starts @io in a new coroutine, which continues with the operation that @done returns. Returns when that
+ * coroutine first yields or terminates. Only in a coroutine.
  */
 QBR_HOST_API void qbr_host_child_start(QbrChildIo *io);
 
-/* --- Quorum nodes --------------------------------------------------------------------------------------------------------- */
+/* --- Quorum nodes --------------------------------------------------------------------------------------- */
 
 typedef struct QbrQuorumNode QbrQuorumNode;
 
 /*
- * Registers a quorum node that is being opened; never NULL. Until qbr_host_quorum_unregister(), QEMU's replication core calls
- * qbr_quorum_start_replication() and the related exports, and the QOM object /quorum/NODE calls qbr_quorum_query() and the other
- * exports for its properties. Main loop.
+ * Registers a quorum node that is being opened; never NULL. Until qbr_host_quorum_unregister(), QEMU's
+ * replication core calls qbr_quorum_start_replication() and the related exports, and the QOM object
+ * /quorum/NODE calls qbr_quorum_query() and the other exports for its properties. Main loop.
  */
 QBR_HOST_API QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_quorum_unregister(QbrQuorumNode *node);
-/* Has the main loop call qbr_quorum_watch() once, in @delay_ms milliseconds at the latest, also during a drain. Any thread. */
+/*
+ * Has the main loop call qbr_quorum_watch() once, in @delay_ms milliseconds at the latest, also during a
+ * drain. Any thread.
+ */
 QBR_HOST_API void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms);
 /*
- * Has the main loop call qbr_quorum_co_prepare_resync() once, in @delay_ms milliseconds, or after a drain that is under way then. Any
- * thread.
+ * Has the main loop call qbr_quorum_co_prepare_resync() once, in @delay_ms milliseconds, or after a drain
+ * that is under way then. Any thread.
  */
 QBR_HOST_API void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms);
 /* Likewise for qbr_quorum_co_probe(), as a periodic probe. */
 QBR_HOST_API void qbr_host_quorum_schedule_probe(QbrQuorumNode *node, uint32_t delay_ms);
-/* Lets this process accept the incoming migration of a VM that has a quorum set. Once, when the driver is registered. */
+/*
+ * Lets this process accept the incoming migration of a VM that has a quorum set. Once, when the driver is
+ * registered.
+ */
 QBR_HOST_API void qbr_host_quorum_accept_migrations(void);
-/* Until the node is unregistered, a migration fails unless its target has called qbr_host_quorum_accept_migrations(). Once, in the open. */
+/*
+ * Until the node is unregistered, a migration fails unless its target has called
+ * qbr_host_quorum_accept_migrations(). Once, in the open.
+ */
 QBR_HOST_API void qbr_host_quorum_guard_migrations(QbrQuorumNode *node);
-/* Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. In the open, and in qbr_quorum_co_prepare_resync(). */
+/*
+ * Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. In the open, and in
+ * qbr_quorum_co_prepare_resync().
+ */
 QBR_HOST_API int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp);
 typedef void (*QbrWorkFn)(void *opaque);
 /*
- * Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Then drains the node, unless @is_in_open is set: @work may have left operations or probes in flight. Main loop.
+ * Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Then
+ * drains the node, unless @is_in_open is set: @work may have left operations or probes in flight. Main loop.
  */
 QBR_HOST_API void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn work, void *opaque);
 /* Whether a drain of the node itself has begun and not ended. Any thread. */
 QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
 /*
- * From a hold to its release, drains of the node and changes of the block graph wait as for a request in flight. Hold in a request
- * of the node, and release in the main loop.
+ * From a hold to its release, drains of the node and changes of the block graph wait as for a request in
+ * flight. Hold in a request of the node, and release in the main loop.
  */
 QBR_HOST_API void qbr_host_quorum_hold(QbrQuorumNode *node);
 QBR_HOST_API void qbr_host_quorum_release(QbrQuorumNode *node);
-/* Starts a flush of the node as a request of its own, and ignores the result. It may run before this returns. In a request of the node. */
+/*
+ * Starts a flush of the node as a request of its own, and ignores the result. It may run before this returns.
+ * In a request of the node.
+ */
 QBR_HOST_API void qbr_host_quorum_start_flush(QbrQuorumNode *node);
 /* Likewise for qbr_quorum_co_probe(), also during a drain. */
 QBR_HOST_API void qbr_host_quorum_start_probe(QbrQuorumNode *node);
@@ -341,11 +394,14 @@ QBR_HOST_API void qbr_host_quorum_report_scrub(void *answer, const QbrScrubRepor
 /* Whether the child's node, or a node below it, is a replication node. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_replication(BdrvChild *child);
 /*
- * Allows reads of a child that `qemu-img info` has opened for its properties only. False if the child has a format, which may have left
- * out its keys or files for that reason. In the open.
+ * Allows reads of a child that `qemu-img info` has opened for its properties only. False if the child has a
+ * format, which may have left out its keys or files for that reason. In the open.
  */
 QBR_HOST_API bool qbr_host_child_allow_reads(BdrvChild *child);
-/* Whether the child's data is reached through anything but files and devices of this host. With the graph locked. */
+/*
+ * Whether the child's data is reached through anything but files and devices of this host. With the graph
+ * locked.
+ */
 QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
 /* Whether the child's image is on an NBD node with a reconnect-delay. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_hides_reconnects(BdrvChild *child);
@@ -354,7 +410,8 @@ QBR_HOST_API bool qbr_host_child_has_remote_format(BdrvChild *child);
 /* Whether the child's image is on a Gluster volume. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_on_gluster(BdrvChild *child);
 /*
- * Permanently disconnects the NBD node that has the child's image, so that its requests fail and the kernel stops sending them. False if there is no such node. Main loop, outside of coroutines.
+ * Permanently disconnects the NBD node that has the child's image, so that its requests fail and the kernel
+ * stops sending them. False if there is no such node. Main loop, outside of coroutines.
  */
 QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
 /*
@@ -363,15 +420,16 @@ QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
  */
 QBR_HOST_API bool qbr_host_child_disconnect(BdrvChild *child);
 /*
- * Has the kernel discard what the server of an NBD child has not received, when the current connection is closed or the process dies.
- * Turns TCP keepalive on, without which a request that a dead host had received would wait for ever.
- * Does nothing for other children. In a request, while the child has no other operation that could make it reconnect.
+ * Has the kernel discard what the server of an NBD child has not received, when the current connection is
+ * closed or the process dies. Turns TCP keepalive on, without which a request that a dead host had received
+ * would wait for ever. Does nothing for other children. In a request, while the child has no other operation
+ * that could make it reconnect.
  */
 QBR_HOST_API void qbr_host_child_set_socket_options(BdrvChild *child);
 /* The absolute file name, or the URI, of the child's image; never NULL. Main loop. */
 QBR_HOST_API char *qbr_host_child_filename(BdrvChild *child);
 
-/* --- Events --------------------------------------------------------------------------------------------------------------- */
+/* --- Events --------------------------------------------------------------------------------------------- */
 
 /* What a child was doing when it failed, as in QuorumOpType. */
 #define QBR_QUORUM_READ 0u
@@ -379,24 +437,34 @@ QBR_HOST_API char *qbr_host_child_filename(BdrvChild *child);
 #define QBR_QUORUM_FLUSH 2u
 
 /* Sends QUORUM_REPORT_BAD; @error is -errno, or 0 for a child whose data lost a vote. */
-QBR_HOST_API void qbr_host_quorum_report_bad(uint32_t type, int error, BdrvChild *child, int64_t sector, int64_t sectors);
+QBR_HOST_API void qbr_host_quorum_report_bad(uint32_t type, int error, BdrvChild *child, int64_t sector,
+                                             int64_t sectors);
 /* Sends QUORUM_FAILURE. */
 QBR_HOST_API void qbr_host_quorum_failure(BlockDriverState *bs, int64_t sector, int64_t sectors);
 
-/* --- Replication ---------------------------------------------------------------------------------------------------------- */
+/* --- Replication ---------------------------------------------------------------------------------------- */
 
 /* Sides of a replication, as in ReplicationMode. */
 #define QBR_REPLICATION_PRIMARY 0u
 #define QBR_REPLICATION_SECONDARY 1u
 
-/* Opens the node that @options describe under "file" as the one that @bs filters. NULL with *errp set. Main loop. */
+/*
+ * Opens the node that @options describe under "file" as the one that @bs filters. NULL with *errp set. Main
+ * loop.
+ */
 QBR_HOST_API BdrvChild *qbr_host_filtered_open(BlockDriverState *bs, QDict *options, Error **errp);
 
-/* Registers @bs with QEMU's replication core, which then calls qbr_replication_start() and the related exports. */
+/*
+ * Registers @bs with QEMU's replication core, which then calls qbr_replication_start() and the related
+ * exports.
+ */
 QBR_HOST_API ReplicationState *qbr_host_replication_new(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_replication_remove(ReplicationState *state);
 
-/* The disks of a secondary: the active disk (the filtered child) is backed by the hidden disk, which is backed by the secondary disk. */
+/*
+ * The disks of a secondary: the active disk (the filtered child) is backed by the hidden disk, which is
+ * backed by the secondary disk.
+ */
 typedef struct QbrDisks {
     bool has_hidden;
     bool has_secondary;
@@ -413,39 +481,61 @@ typedef struct QbrDisks {
 /* Fills in @disks, except for the fields of disks below a missing disk. Main loop. */
 QBR_HOST_API void qbr_host_disks_examine(BlockDriverState *bs, QbrDisks *disks);
 /*
- * Makes the hidden disk, the secondary disk, or both writable, or read-only: all selected disks, or none. 0, or -errno with
- * *errp set. Main loop; both disks must exist. A reopen to read-only skips a disk that has lost its image.
+ * Makes the hidden disk, the secondary disk, or both writable, or read-only: all selected disks, or none. 0,
+ * or -errno with *errp set. Main loop; both disks must exist. A reopen to read-only skips a disk that has
+ * lost its image.
  */
-QBR_HOST_API int qbr_host_disks_reopen(BlockDriverState *bs, bool hidden, bool secondary, bool writable, Error **errp);
-/* Attaches both disks as data children, or neither. 0, or -1 with *errp set. Main loop; both disks must exist. */
-QBR_HOST_API int qbr_host_disks_attach(BlockDriverState *bs, BdrvChild **hidden, BdrvChild **secondary, Error **errp);
+QBR_HOST_API int qbr_host_disks_reopen(BlockDriverState *bs, bool hidden, bool secondary, bool writable,
+                                       Error **errp);
+/*
+ * Attaches both disks as data children, or neither. 0, or -1 with *errp set. Main loop; both disks must
+ * exist.
+ */
+QBR_HOST_API int qbr_host_disks_attach(BlockDriverState *bs, BdrvChild **hidden, BdrvChild **secondary,
+                                       Error **errp);
 /* Whether the hidden disk that was attached is still the backing file of the active disk. Main loop. */
 QBR_HOST_API bool qbr_host_disk_is_behind(BlockDriverState *bs, BdrvChild *hidden);
 
 /* An op blocker on a node. */
 typedef struct QbrBlocker QbrBlocker;
-/* Blocks all operations on the root node or device named @top_id; NULL if it does not exist, or @bs isn't below it. Main loop. */
+/*
+ * Blocks all operations on the root node or device named @top_id; NULL if it does not exist, or @bs isn't
+ * below it. Main loop.
+ */
 QBR_HOST_API QbrBlocker *qbr_host_top_block(BlockDriverState *bs, const char *top_id);
 QBR_HOST_API void qbr_host_top_unblock(QbrBlocker *blocker);
 
 /*
- * Starts a copy-before-write backup job from @secondary to @hidden. When the job fails or is cancelled, qbr_replication_backup_ended() is called for @bs. NULL with *errp set. Main loop.
+ * Starts a copy-before-write backup job from @secondary to @hidden. When the job fails or is cancelled,
+ * qbr_replication_backup_ended() is called for @bs. NULL with *errp set. Main loop.
  */
-QBR_HOST_API BlockJob *qbr_host_backup_start(BlockDriverState *bs, BdrvChild *secondary, BdrvChild *hidden, Error **errp);
-/* Resets the backup job, so that it copies each range again before the next write to that range. 0, or -1 with *errp set. Main loop. */
+QBR_HOST_API BlockJob *qbr_host_backup_start(BlockDriverState *bs, BdrvChild *secondary, BdrvChild *hidden,
+                                             Error **errp);
+/*
+ * Resets the backup job, so that it copies each range again before the next write to that range. 0, or -1
+ * with *errp set. Main loop.
+ */
 QBR_HOST_API int qbr_host_backup_checkpoint(BlockJob *job, Error **errp);
 /*
- * Starts a job that commits @active and the intermediate nodes to @secondary, which then replaces @active. When the job has ended, qbr_replication_commit_ended() is called for @bs, never before this returns. NULL, with *errp set or not.
- * Main loop.
+ * Starts a job that commits @active and the intermediate nodes to @secondary, which then replaces @active.
+ * When the job has ended, qbr_replication_commit_ended() is called for @bs, never before this returns. NULL,
+ * with *errp set or not. Main loop.
  */
-QBR_HOST_API BlockJob *qbr_host_commit_start(BlockDriverState *bs, BdrvChild *active, BdrvChild *secondary, Error **errp);
-/* Cancels a job of @bs (@force: without completing it even if it could) and waits for its completion callback. Main loop. */
+QBR_HOST_API BlockJob *qbr_host_commit_start(BlockDriverState *bs, BdrvChild *active, BdrvChild *secondary,
+                                             Error **errp);
+/*
+ * Cancels a job of @bs (@force: without completing it even if it could) and waits for its completion
+ * callback. Main loop.
+ */
 QBR_HOST_API void qbr_host_job_cancel(BlockDriverState *bs, BlockJob *job, bool force);
 
-/* Empties a child, so that all reads go to its backing file. 0, or -errno; -ENOMEDIUM without *errp set. Main loop. */
+/*
+ * Empties a child, so that all reads go to its backing file. 0, or -errno; -ENOMEDIUM without *errp set. Main
+ * loop.
+ */
 QBR_HOST_API int qbr_host_child_make_empty(BdrvChild *child, Error **errp);
 
-/* --- Images (drivers of images in a storage cluster) ------------------ ---------------------------------------------------- */
+/* --- Images (drivers of images in a storage cluster) ------------------ --------------------------------- */
 
 /* Sets the cluster size, in bytes. May be called wherever bdrv_get_info runs, in a coroutine or not. */
 QBR_HOST_API void qbr_host_info_set_cluster_size(BlockDriverInfo *info, uint32_t bytes);
@@ -462,36 +552,46 @@ QBR_HOST_API ImageInfoSpecific *qbr_host_rbd_info(uint32_t encryption);
 QBR_HOST_API const char *qbr_host_snapshot_name(const QEMUSnapshotInfo *info);
 
 /*
- * Allocates a table of @count empty snapshot entries; NULL if @count is 0, or if there is no memory. It goes to the
- * caller of the driver, or to qbr_host_free().
+ * Allocates a table of @count empty snapshot entries; NULL if @count is 0, or if there is no memory. It goes
+ * to the caller of the driver, or to qbr_host_free().
  */
 QBR_HOST_API QEMUSnapshotInfo *qbr_host_snapshots_new(size_t count);
-/* Fills in entry @index. @name (truncated to fit) is also the id; @size is the image's length in the snapshot. */
-QBR_HOST_API void qbr_host_snapshots_set(QEMUSnapshotInfo *table, size_t index, const char *name, uint64_t size);
+/*
+ * Fills in entry @index. @name (truncated to fit) is also the id; @size is the image's length in the
+ * snapshot.
+ */
+QBR_HOST_API void qbr_host_snapshots_set(QEMUSnapshotInfo *table, size_t index, const char *name,
+                                         uint64_t size);
 
-/* --- Secrets -------------------------------------------------------------------------------------------------------------- */
+/* --- Secrets -------------------------------------------------------------------------------------------- */
 
 /* The value of the secret object @id, in base64; NULL with *errp set. Main loop, in a coroutine or not. */
 QBR_HOST_API char *qbr_host_secret_base64(const char *id, Error **errp);
 
-/* --- Options -------------------------------------------------------------------------------------------------------------- */
+/* --- Options -------------------------------------------------------------------------------------------- */
 
 /* Called once per option; @key and @value are valid during the call only. */
 typedef void (*QbrOptionFn)(void *opaque, const char *key, const char *value);
 
 /*
- * Takes every scalar option named @key, or beginning with @key if that ends in a dot, out of a flat QDict. Numbers and
- * booleans arrive in their option spelling (123, on, off). Other values stay in the dictionary, except for an empty list named @key without the dot, which is dropped.
+ * Takes every scalar option named @key, or beginning with @key if that ends in a dot, out of a flat QDict.
+ * Numbers and booleans arrive in their option spelling (123, on, off). Other values stay in the dictionary,
+ * except for an empty list named @key without the dot, which is dropped.
  */
 QBR_HOST_API void qbr_host_qdict_take(QDict *options, const char *key, QbrOptionFn fn, void *opaque);
 
 /* Sets an option to a string, replacing any previous value. */
 QBR_HOST_API void qbr_host_qdict_put(QDict *options, const char *key, const char *value);
 
-/* Flattens @options and counts the elements of the array whose keys begin with @prefix; -1 if there are gaps. */
+/*
+ * Flattens @options and counts the elements of the array whose keys begin with @prefix; -1 if there are gaps.
+ */
 QBR_HOST_API int64_t qbr_host_qdict_array_entries(QDict *options, const char *prefix);
 
-/* Reports every member of the options of blockdev-create, flattened: "size", "location.server.0.type" and so on. */
+/*
+ * Reports every member of the options of blockdev-create, flattened: "size", "location.server.0.type" and so
+ * on.
+ */
 QBR_HOST_API void qbr_host_create_options_visit(BlockdevCreateOptions *options, QbrOptionFn fn, void *opaque);
 
 /* Takes one creation option; NULL if absent and without default. */
@@ -502,14 +602,14 @@ QBR_HOST_API uint64_t qbr_host_opts_take_size(QemuOpts *opts, const char *key, u
 /* Frees a string or a table that a service returned; NULL is allowed. */
 QBR_HOST_API void qbr_host_free(void *ptr);
 
-/* --- Guest memory --------------------------------------------------------------------------------------------------------- */
+/* --- Guest memory --------------------------------------------------------------------------------------- */
 
 /* The elements of a request's vector; valid as long as the request. */
 QBR_HOST_API const struct iovec *qbr_host_qiov_elements(QEMUIOVector *qiov, size_t *count, size_t *bytes);
 /* Sets @bytes bytes from @offset on to zero. */
 QBR_HOST_API void qbr_host_qiov_zero(QEMUIOVector *qiov, size_t offset, size_t bytes);
 
-/* --- Messages ------------------------------------------------------------------------------------------------------------- */
+/* --- Messages ------------------------------------------------------------------------------------------- */
 
 /* Sets *errp (NULL is allowed) to a message, and a hint if @hint is not NULL. *errp must not be set yet. */
 QBR_HOST_API void qbr_host_error_set(Error **errp, const char *message, const char *hint);
@@ -526,45 +626,48 @@ QBR_HOST_API void qbr_host_info_report(const char *message);
 /* Prints @line to standard error and exits with status 1, as blkverify requires. */
 QBR_HOST_API void qbr_host_exit_with(const char *line) __attribute__((noreturn));
 
-/* --- Callbacks (for adapters) --------------------------------------------------------------------------------------------- */
+/* --- Callbacks (for adapters) --------------------------------------------------------------------------- */
 
 /*
- * Whether the children of a filter have their images. The block layer would also check all their descendants, twice for
- * every request, although each child does so itself when the request reaches it.
+ * Whether the children of a filter have their images. The block layer would also check all their descendants,
+ * twice for every request, although each child does so itself when the request reaches it.
  */
 QBR_HOST_API bool qbr_filter_is_inserted(BlockDriverState *bs);
 /*
- * True while the quorum is open: each request checks whether enough children are available. The block layer would require all children, and reports success for a flush of a node without a medium.
+ * True while the quorum is open: each request checks whether enough children are available. The block layer
+ * would require all children, and reports success for a flush of a node without a medium.
  */
 QBR_HOST_API bool qbr_quorum_is_inserted(BlockDriverState *bs);
 
 /*
- * Reads and writes of a pass-through driver: the exports get the address of the state pointer instead of the node, which saves a call.
+ * Reads and writes of a pass-through driver: the exports get the address of the state pointer instead of the
+ * node, which saves a call.
  */
 #define QBR_CO_PREADV_PART(driver) qbr_##driver##_enter_preadv_part
 #define QBR_CO_PWRITEV_PART(driver) qbr_##driver##_enter_pwritev_part
-#define QBR_DEFINE_CO_TRANSFER_PART(driver)                                                                   \
-    static int coroutine_fn qbr_##driver##_enter_preadv_part(BlockDriverState *bs, int64_t offset,            \
-                                                             int64_t bytes, QEMUIOVector *qiov,               \
-                                                             size_t qiov_offset, BdrvRequestFlags flags)      \
-    {                                                                                                        \
-        return qbr_##driver##_co_preadv_part(bs->opaque, offset, bytes, qiov, qiov_offset, flags);            \
-    }                                                                                                        \
-    static int coroutine_fn qbr_##driver##_enter_pwritev_part(BlockDriverState *bs, int64_t offset,           \
-                                                              int64_t bytes, QEMUIOVector *qiov,              \
-                                                              size_t qiov_offset, BdrvRequestFlags flags)     \
-    {                                                                                                        \
-        return qbr_##driver##_co_pwritev_part(bs->opaque, offset, bytes, qiov, qiov_offset, flags);           \
+#define QBR_DEFINE_CO_TRANSFER_PART(driver)                                                               \
+    static int coroutine_fn qbr_##driver##_enter_preadv_part(BlockDriverState *bs, int64_t offset,        \
+                                                             int64_t bytes, QEMUIOVector *qiov,           \
+                                                             size_t qiov_offset, BdrvRequestFlags flags)  \
+    {                                                                                                     \
+        return qbr_##driver##_co_preadv_part(bs->opaque, offset, bytes, qiov, qiov_offset, flags);        \
+    }                                                                                                     \
+    static int coroutine_fn qbr_##driver##_enter_pwritev_part(BlockDriverState *bs, int64_t offset,       \
+                                                              int64_t bytes, QEMUIOVector *qiov,          \
+                                                              size_t qiov_offset, BdrvRequestFlags flags) \
+    {                                                                                                     \
+        return qbr_##driver##_co_pwritev_part(bs->opaque, offset, bytes, qiov, qiov_offset, flags);       \
     }
 
-/* --- Registration (for adapters) ------------------------------------------------------------------------------------------ */
+/* --- Registration (for adapters) ------------------------------------------------------------------------ */
 
 /* Whether the archive's versions match this adapter's; reports a mismatch with the driver's name. */
 QBR_HOST_API bool qbr_host_accepts_archive(const char *driver);
 
 /*
- * Has QEMU call @init when it sets up its block drivers. Does nothing in a module built for another QEMU binary: QEMU
- * refuses such a module, but keeps what the module has registered, and ends with a failed assertion when it loads another one.
+ * Has QEMU call @init when it sets up its block drivers. Does nothing in a module built for another QEMU
+ * binary: QEMU refuses such a module, but keeps what the module has registered, and ends with a failed
+ * assertion when it loads another one.
  */
 QBR_HOST_API void qbr_host_register(void (*init)(void));
 

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The services of qbr-host.h for drivers of images in a storage cluster: image information, snapshot lists, and secrets. */
+/*
+ * The services of qbr-host.h for drivers of images in a storage cluster: image information, snapshot lists,
+ * and secrets.
+ */
 
 #include "qemu/osdep.h"
 
@@ -15,7 +18,7 @@
 #include "qbr-host.h"
 #include "qemu-block-rs.h"
 
-/* --- Images --------------------------------------------------------------------------------------------------------------- */
+/* --- Images --------------------------------------------------------------------------------------------- */
 
 void qbr_host_info_set_cluster_size(BlockDriverInfo *info, uint32_t bytes)
 {
@@ -54,7 +57,7 @@ void qbr_host_snapshots_set(QEMUSnapshotInfo *table, size_t index, const char *n
     info->vm_state_size = size;
 }
 
-/* --- Secrets -------------------------------------------------------------------------------------------------------------- */
+/* --- Secrets -------------------------------------------------------------------------------------------- */
 
 char *qbr_host_secret_base64(const char *id, Error **errp)
 {

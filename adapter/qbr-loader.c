@@ -1,10 +1,12 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * A library for LD_PRELOAD that loads the modules which a distribution's QEMU never looks for: quorum and replication, which QEMU has built in, and gluster if QEMU has no such driver. If one of them can't be loaded, the process exits before main().
+ * A library for LD_PRELOAD that loads the modules which a distribution's QEMU never looks for: quorum and
+ * replication, which QEMU has built in, and gluster if QEMU has no such driver. If one of them can't be
+ * loaded, the process exits before main().
  *
- * The same file serves every build of QEMU, so it uses none of QEMU's headers. Child processes inherit it, so it leaves other
- * programs alone, and imports QEMU's symbols weakly.
+ * The same file serves every build of QEMU, so it uses none of QEMU's headers. Child processes inherit it, so
+ * it leaves other programs alone, and imports QEMU's symbols weakly.
  */
 
 #ifndef _GNU_SOURCE
@@ -33,7 +35,10 @@ extern void visit_type_BlockdevOptionsGluster(void) __attribute__((weak));
 /* True from the dlopen() of a module until the module has claimed its registration. */
 static bool is_waiting_for_claim;
 
-/* Called by the constructor of a module that fits the program (qbr_host_register()). Whether this library is loading it. */
+/*
+ * Called by the constructor of a module that fits the program (qbr_host_register()). Whether this library is
+ * loading it.
+ */
 __attribute__((visibility("default"))) bool qbr_loader_claim(void);
 
 bool qbr_loader_claim(void)
@@ -48,7 +53,8 @@ __attribute__((noreturn, format(printf, 1, 2))) static void fail(const char *for
 {
     va_list args;
 
-    fprintf(stderr, "%s: the block drivers of qemu-block-rs were asked for, but ", program_invocation_short_name);
+    fprintf(stderr, "%s: the block drivers of qemu-block-rs were asked for, but ",
+            program_invocation_short_name);
     va_start(args, format);
     vfprintf(stderr, format, args);
     va_end(args);
@@ -56,10 +62,14 @@ __attribute__((noreturn, format(printf, 1, 2))) static void fail(const char *for
     _exit(EXIT_FAILURE);
 }
 
-/* Whether the program has QEMU's block layer. One that was built without modules exports nothing, and is known by its name. */
+/*
+ * Whether the program has QEMU's block layer. One that was built without modules exports nothing, and is
+ * known by its name.
+ */
 static bool has_block_layer(void)
 {
-    static const char *const names[] = { "qemu-img", "qemu-io", "qemu-nbd", "qemu-storage-daemon", "qemu-kvm", "kvm" };
+    static const char *const names[] = { "qemu-img", "qemu-io", "qemu-nbd", "qemu-storage-daemon",
+                                         "qemu-kvm", "kvm" };
     char path[PATH_MAX] = "";
     const char *name;
     size_t i;
@@ -79,7 +89,10 @@ static bool has_block_layer(void)
     return strstr(name, "qemu-system-") != NULL;
 }
 
-/* Finds the name of the function that the program looks for in its modules, and stores where the stamp in that name begins. */
+/*
+ * Finds the name of the function that the program looks for in its modules, and stores where the stamp in
+ * that name begins.
+ */
 static int find_stamp(struct dl_phdr_info *program, size_t size, void *opaque)
 {
     static const char prefix[] = "qemu_stamp_";
@@ -95,7 +108,8 @@ static int find_stamp(struct dl_phdr_info *program, size_t size, void *opaque)
         }
         while ((at = memmem(at, end - at, prefix, strlen(prefix)))) {
             at += strlen(prefix);
-            if (end - at > STAMP_LENGTH && !at[STAMP_LENGTH] && strspn(at, "0123456789abcdef") == STAMP_LENGTH) {
+            if (end - at > STAMP_LENGTH && !at[STAMP_LENGTH] &&
+                strspn(at, "0123456789abcdef") == STAMP_LENGTH) {
                 *(const char **) opaque = at;
                 return 1;
             }
@@ -108,13 +122,17 @@ static int find_stamp(struct dl_phdr_info *program, size_t size, void *opaque)
 /* Loads the module of @driver for the build @stamp from below @folder, or ends the program. */
 static void load(const char *folder, const char *stamp, const char *driver)
 {
-    /* Modules of the Debian package, those that were rebuilt after an update of QEMU, and those of `make modules`. */
+    /*
+     * Modules of the Debian package, those that were rebuilt after an update of QEMU, and those of
+     * `make modules`.
+     */
     const char *const places[][2] = { { "", stamp }, { "rebuilt/", stamp }, { "", "." } };
     char path[PATH_MAX];
     size_t i;
 
     for (i = 0; i < sizeof(places) / sizeof(places[0]); i++) {
-        int length = snprintf(path, sizeof(path), "%s/%s%s/block-%s.so", folder, places[i][0], places[i][1], driver);
+        int length =
+            snprintf(path, sizeof(path), "%s/%s%s/block-%s.so", folder, places[i][0], places[i][1], driver);
 
         if (length < 0 || (size_t) length >= sizeof(path) || (access(path, F_OK) != 0 && errno == ENOENT)) {
             continue;

@@ -41,7 +41,7 @@ struct QbrQuorumNode {
     bool guards_migrations;
 };
 
-/* --- The replication core ------------------------------------------------------------------------------------------------- */
+/* --- The replication core ------------------------------------------------------------------------------- */
 
 #ifdef CONFIG_REPLICATION
 static void qbr_colo_start(ReplicationState *rs, ReplicationMode mode, Error **errp)
@@ -71,7 +71,7 @@ static ReplicationOps qbr_colo_ops = {
 #define replication_remove(rs) ((void)(rs))
 #endif
 
-/* --- Migration ------------------------------------------------------------------------------------------------------------ */
+/* --- Migration ------------------------------------------------------------------------------------------ */
 
 /* Only the emulators migrate. */
 #pragma weak vmstate_register_with_alias_id
@@ -80,13 +80,19 @@ static ReplicationOps qbr_colo_ops = {
 static unsigned qbr_sets;
 static pthread_t qbr_main_thread;
 
-/* A migration has a thread of its own. The main thread saves internal snapshots, which have to load from an exported image too. */
+/*
+ * A migration has a thread of its own. The main thread saves internal snapshots, which have to load from an
+ * exported image too.
+ */
 static bool qbr_migrates_sets(void *opaque)
 {
     return qatomic_read(&qbr_sets) > 0 && !pthread_equal(pthread_self(), qbr_main_thread);
 }
 
-/* An empty section. A target with QEMU's own driver, which would show the guest the superblock, fails with this name in its message. */
+/*
+ * An empty section. A target with QEMU's own driver, which would show the guest the superblock, fails with
+ * this name in its message.
+ */
 static const VMStateDescription qbr_vmstate = {
     .name = "quorum-with-superblocks-needs-qemu-block-rs",
     .version_id = 1,
@@ -110,7 +116,7 @@ void qbr_host_quorum_guard_migrations(QbrQuorumNode *node)
     qatomic_inc(&qbr_sets);
 }
 
-/* --- Timers --------------------------------------------------------------------------------------------------------------- */
+/* --- Timers --------------------------------------------------------------------------------------------- */
 
 static QEMUTimer *qbr_timer_new(QEMUTimerCB *callback, QbrQuorumNode *node)
 {
@@ -136,7 +142,7 @@ void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms)
     qbr_timer_schedule(node->watch_timer, delay_ms);
 }
 
-/* --- Resync and probes ---------------------------------------------------------------------------------------------------- */
+/* --- Resync and probes ---------------------------------------------------------------------------------- */
 
 static void qbr_node_unref(QbrQuorumNode *node)
 {
@@ -146,9 +152,9 @@ static void qbr_node_unref(QbrQuorumNode *node)
 }
 
 /*
- * Begins the request of a @timer that has expired, and drops the timer's reference. Returns NULL if the node is
- * closed, or is drained; the timer then expires again. With the graph locked: a writer may drain or close the
- * node, and would wait for a request in flight.
+ * Begins the request of a @timer that has expired, and drops the timer's reference. Returns NULL if the node
+ * is closed, or is drained; the timer then expires again. With the graph locked: a writer may drain or close
+ * the node, and would wait for a request in flight.
  */
 static inline BlockDriverState * GRAPH_RDLOCK qbr_begin_timed_request(QbrQuorumNode *node, QEMUTimer *timer)
 {
@@ -269,7 +275,7 @@ int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
     return refresh.ret;
 }
 
-/* --- Requests of the open and the close ----------------------------------------------------------------------------------- */
+/* --- Requests of the open and the close ----------------------------------------------------------------- */
 
 typedef struct QbrWork {
     QbrWorkFn work;
@@ -314,7 +320,7 @@ void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn fn, voi
     }
 }
 
-/* --- The QOM object ------------------------------------------------------------------------------------------------------- */
+/* --- The QOM object ------------------------------------------------------------------------------------- */
 
 void qbr_host_quorum_report_child(void *list, const QbrChildReport *report)
 {
@@ -360,14 +366,16 @@ static void qbr_set_resync(Object *object, Visitor *visitor, const char *name, v
     }
 }
 
-static void qbr_get_resync_speed(Object *object, Visitor *visitor, const char *name, void *opaque, Error **errp)
+static void qbr_get_resync_speed(Object *object, Visitor *visitor, const char *name, void *opaque,
+                                 Error **errp)
 {
     QbrQuorumNode *node = opaque;
 
     visit_type_size(visitor, name, &node->resync_speed, errp);
 }
 
-static void qbr_set_resync_speed(Object *object, Visitor *visitor, const char *name, void *opaque, Error **errp)
+static void qbr_set_resync_speed(Object *object, Visitor *visitor, const char *name, void *opaque,
+                                 Error **errp)
 {
     ERRP_GUARD();
     QbrQuorumNode *node = opaque;
@@ -431,16 +439,20 @@ static Object *qbr_object_new(QbrQuorumNode *node)
     }
     object_property_add(object, "children", "any", qbr_get_children, NULL, NULL, bs);
     object_property_add(object, "resync", "str", NULL, qbr_set_resync, NULL, bs);
-    object_property_add(object, "resync-speed", "size", qbr_get_resync_speed, qbr_set_resync_speed, NULL, node);
+    object_property_add(object, "resync-speed", "size", qbr_get_resync_speed, qbr_set_resync_speed, NULL,
+                        node);
     object_property_add(object, "scrub", "any", qbr_get_scrub, qbr_set_scrub, NULL, bs);
-    /* That fails for a node called "type", which every object has as a property. Such a node works without its object. */
+    /*
+     * That fails for a node called "type", which every object has as a property. Such a node works without
+     * its object.
+     */
     if (!object_property_try_add_child(folder, bs->node_name, object, NULL)) {
         warn_report("quorum node '%s' has no object in /quorum, as that name is taken there", bs->node_name);
     }
     return object;
 }
 
-/* --- Operations that outlive their request -------------------------------------------------------------------------------- */
+/* --- Operations that outlive their request -------------------------------------------------------------- */
 
 bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)
 {
@@ -448,8 +460,8 @@ bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)
 }
 
 /*
- * Makes a hold, or a new coroutine, count as a request. A request of the node is running, and has held the lock for a
- * while. So no writer is about to take the lock, and this doesn't wait.
+ * Makes a hold, or a new coroutine, count as a request. A request of the node is running, and has held the
+ * lock for a while. So no writer is about to take the lock, and this doesn't wait.
  */
 static void coroutine_fn TSA_ACQUIRE_SHARED(graph_lock) qbr_begin_request(BlockDriverState *bs)
 {
@@ -497,7 +509,7 @@ void coroutine_fn qbr_host_quorum_start_probe(QbrQuorumNode *node)
     qemu_coroutine_enter(qemu_coroutine_create(qbr_probe_entry, node->bs));
 }
 
-/* --- The node ------------------------------------------------------------------------------------------------------------- */
+/* --- The node ------------------------------------------------------------------------------------------- */
 
 QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
 {
@@ -528,7 +540,7 @@ void qbr_host_quorum_unregister(QbrQuorumNode *node)
     qbr_node_unref(node);
 }
 
-/* --- What is below a child ------------------------------------------------------------------------------------------------ */
+/* --- What is below a child ------------------------------------------------------------------------------ */
 
 static bool qbr_has_driver(BlockDriverState *bs, const char *name)
 {
@@ -561,9 +573,11 @@ static inline BlockDriverState * GRAPH_RDLOCK qbr_protocol_node(BdrvChild *child
 bool GRAPH_RDLOCK qbr_host_child_allow_reads(BdrvChild *child)
 {
     BlockDriverState *bs = child->bs;
-    bool is_plain = qbr_has_driver(bs, "raw") || (bs->drv && bs->drv->protocol_name && QLIST_EMPTY(&bs->children));
+    bool is_plain =
+        qbr_has_driver(bs, "raw") || (bs->drv && bs->drv->protocol_name && QLIST_EMPTY(&bs->children));
 
-    if (bs->open_flags & BDRV_O_NO_IO && is_plain && !bs->encrypted && (!bs->file || qbr_host_child_allow_reads(bs->file))) {
+    if (bs->open_flags & BDRV_O_NO_IO && is_plain && !bs->encrypted &&
+        (!bs->file || qbr_host_child_allow_reads(bs->file))) {
         bs->open_flags &= ~BDRV_O_NO_IO;
     }
     return !(bs->open_flags & BDRV_O_NO_IO);
@@ -586,7 +600,8 @@ bool GRAPH_RDLOCK qbr_host_child_is_remote(BdrvChild *child)
 bool GRAPH_RDLOCK qbr_host_child_hides_reconnects(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);
-    QObject *delay = qbr_has_driver(bs, "nbd") && bs->options ? qdict_get(bs->options, "reconnect-delay") : NULL;
+    QObject *delay =
+        qbr_has_driver(bs, "nbd") && bs->options ? qdict_get(bs->options, "reconnect-delay") : NULL;
 
     /* -drive gives a string, and -blockdev a number. */
     if (delay && qobject_type(delay) == QTYPE_QSTRING) {
@@ -632,7 +647,8 @@ void GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child)
     int fd = qbr_nbd_socket(child);
 
     if (fd >= 0 && setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof(at_once)) < 0) {
-        warn_report("node '%s': the kernel may send requests after their connection was closed: %s", child->bs->node_name, strerror(errno));
+        warn_report("node '%s': the kernel may send requests after their connection was closed: %s",
+                    child->bs->node_name, strerror(errno));
     }
     /* A Unix socket refuses the first option, and needs none of them. */
     if (fd >= 0 && setsockopt(fd, IPPROTO_TCP, TCP_KEEPCNT, &probes, sizeof(probes)) == 0 &&
@@ -643,7 +659,10 @@ void GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child)
     }
 }
 
-/* After a yank TCP would still retransmit. This resets the connection; a Unix socket refuses it, and holds nothing back. */
+/*
+ * After a yank TCP would still retransmit. This resets the connection; a Unix socket refuses it, and holds
+ * nothing back.
+ */
 static void coroutine_fn qbr_reset_entry(void *opaque)
 {
     const struct sockaddr nowhere = { .sa_family = AF_UNSPEC };
@@ -665,7 +684,8 @@ static void coroutine_fn qbr_reset_entry(void *opaque)
 bool GRAPH_RDLOCK qbr_host_child_yank(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);
-    YankInstance instance = { .type = YANK_INSTANCE_TYPE_BLOCK_NODE, .u.block_node.node_name = bs->node_name };
+    YankInstance instance = { .type = YANK_INSTANCE_TYPE_BLOCK_NODE,
+                              .u.block_node.node_name = bs->node_name };
     YankInstanceList instances = { .value = &instance };
 
     if (!qbr_has_driver(bs, "nbd")) {

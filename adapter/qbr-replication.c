@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The services of qbr-host.h for the replication driver: QEMU's replication core, jobs, and the disks of a secondary. */
+/*
+ * The services of qbr-host.h for the replication driver: QEMU's replication core, jobs, and the disks of a
+ * secondary.
+ */
 
 #include "qemu/osdep.h"
 
@@ -19,7 +22,7 @@
 QEMU_BUILD_BUG_ON(QBR_REPLICATION_PRIMARY != REPLICATION_MODE_PRIMARY);
 QEMU_BUILD_BUG_ON(QBR_REPLICATION_SECONDARY != REPLICATION_MODE_SECONDARY);
 
-/* --- The replication core ------------------------------------------------------------------------------------------------- */
+/* --- The replication core ------------------------------------------------------------------------------- */
 
 static void qbr_ops_start(ReplicationState *rs, ReplicationMode mode, Error **errp)
 {
@@ -74,7 +77,7 @@ void qbr_host_replication_remove(ReplicationState *state)
     replication_remove(state);
 }
 
-/* --- The node ------------------------------------------------------------------------------------------------------------- */
+/* --- The node ------------------------------------------------------------------------------------------- */
 
 BdrvChild *qbr_host_filtered_open(BlockDriverState *bs, QDict *options, Error **errp)
 {
@@ -89,9 +92,12 @@ BdrvChild *qbr_host_filtered_open(BlockDriverState *bs, QDict *options, Error **
     return child;
 }
 
-/* --- The disks of a secondary --------------------------------------------------------------------------------------------- */
+/* --- The disks of a secondary --------------------------------------------------------------------------- */
 
-/* The node behind a node; NULL if there is none. With the graph locked. ("struct": QEMU's module_block.py would see a driver.) */
+/*
+ * The node behind a node; NULL if there is none. With the graph locked. ("struct": QEMU's module_block.py
+ * would see a driver.)
+ */
 static struct BlockDriverState * GRAPH_RDLOCK qbr_behind(BlockDriverState *bs)
 {
     return bs && bs->backing ? bs->backing->bs : NULL;
@@ -139,7 +145,8 @@ static BlockReopenQueue *qbr_reopen_queue(BlockReopenQueue *queue, BlockDriverSt
 
 /*
  * DIVERGES: a disk that has lost its image isn't reopened.
- * Adds a disk to a reopen. One that has lost its image, or stands on one that has, is left as it is if it shall become read-only.
+ * Adds a disk to a reopen. One that has lost its image, or stands on one that has, is left as it is if it
+ * shall become read-only.
  */
 static int qbr_reopen_disk(BlockReopenQueue **queue, BlockDriverState *bs, bool writable, Error **errp)
 {
@@ -152,8 +159,12 @@ static int qbr_reopen_disk(BlockReopenQueue **queue, BlockDriverState *bs, bool 
     return 0;
 }
 
-/* Finds both disks. With the graph locked. False with *errp set if they have gone: whatever waits runs the main loop. */
-static bool GRAPH_RDLOCK qbr_find_disks(BlockDriverState *bs, BlockDriverState **hidden, BlockDriverState **secondary, Error **errp)
+/*
+ * Finds both disks. With the graph locked. False with *errp set if they have gone: whatever waits runs the
+ * main loop.
+ */
+static bool GRAPH_RDLOCK qbr_find_disks(BlockDriverState *bs, BlockDriverState **hidden,
+                                        BlockDriverState **secondary, Error **errp)
 {
     *hidden = qbr_behind(bs->file->bs);
     *secondary = qbr_behind(*hidden);
@@ -240,7 +251,7 @@ bool qbr_host_disk_is_behind(BlockDriverState *bs, BdrvChild *hidden)
     return is_behind;
 }
 
-/* --- The node on top of a secondary --------------------------------------------------------------------------------------- */
+/* --- The node on top of a secondary --------------------------------------------------------------------- */
 
 struct QbrBlocker {
     /* It can't go away while operations on it are blocked. */
@@ -291,7 +302,7 @@ void qbr_host_top_unblock(QbrBlocker *blocker)
     g_free(blocker);
 }
 
-/* --- Jobs ----------------------------------------------------------------------------------------------------------------- */
+/* --- Jobs ----------------------------------------------------------------------------------------------- */
 
 static void qbr_backup_ended(void *opaque, int ret)
 {
@@ -330,8 +341,8 @@ BlockJob *qbr_host_commit_start(BlockDriverState *bs, BdrvChild *active, BdrvChi
     BlockJob *job;
 
     bdrv_graph_rdlock_main_loop();
-    job = commit_active_start(NULL, active->bs, secondary->bs, JOB_INTERNAL, 0, BLOCKDEV_ON_ERROR_REPORT, NULL,
-                              qbr_commit_ended, bs, true, errp);
+    job = commit_active_start(NULL, active->bs, secondary->bs, JOB_INTERNAL, 0, BLOCKDEV_ON_ERROR_REPORT,
+                              NULL, qbr_commit_ended, bs, true, errp);
     bdrv_graph_rdunlock_main_loop();
     return job;
 }
@@ -350,7 +361,10 @@ int qbr_host_child_make_empty(BdrvChild *child, Error **errp)
     BlockDriverState *bs = child->bs;
     int ret = -ENOMEDIUM;
 
-    /* To empty an image runs the event loop, and a request that comes through then finds it half empty: qcow2 aborts. */
+    /*
+     * To empty an image runs the event loop, and a request that comes through then finds it half empty: qcow2
+     * aborts.
+     */
     bdrv_ref(bs);
     bdrv_drained_begin(bs);
     bdrv_graph_rdlock_main_loop();

@@ -1,8 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * The bare libgfapi loop that block drivers are measured against: one thread keeps DEPTH requests in flight, the library's
- * threads only count completions. It walks through the image as `qemu-img bench -S STEP` does, and prints the same lines.
+ * The bare libgfapi loop that block drivers are measured against: one thread keeps DEPTH requests in flight,
+ * the library's threads only count completions. It walks through the image as `qemu-img bench -S STEP` does,
+ * and prints the same lines.
  *
  *   bare-gluster HOST PORT VOLUME PATH read|write buffered|direct SIZE STEP DEPTH COUNT
  */
@@ -37,7 +38,8 @@ static void die(const char *what)
     _exit(1);
 }
 
-static void completed(glfs_fd_t *fd, ssize_t ret, struct glfs_stat *before, struct glfs_stat *after, void *data)
+static void completed(glfs_fd_t *fd, ssize_t ret, struct glfs_stat *before, struct glfs_stat *after,
+                      void *data)
 {
     struct request *request = data;
 
@@ -50,7 +52,8 @@ static void completed(glfs_fd_t *fd, ssize_t ret, struct glfs_stat *before, stru
         die("short request");
     }
     request->next = __atomic_load_n(&back, __ATOMIC_RELAXED);
-    while (!__atomic_compare_exchange_n(&back, &request->next, request, true, __ATOMIC_RELEASE, __ATOMIC_RELAXED)) {
+    while (!__atomic_compare_exchange_n(&back, &request->next, request, true, __ATOMIC_RELEASE,
+                                        __ATOMIC_RELAXED)) {
     }
     sem_post(&landed);
 }
@@ -80,8 +83,8 @@ static glfs_fd_t *open_image(char **argv, bool direct)
     glfs_t *fs = glfs_new(argv[3]);
     glfs_fd_t *fd;
 
-    if (!fs || glfs_set_volfile_server(fs, "tcp", argv[1], (int)number(argv[2])) || glfs_set_logging(fs, "-", 4) ||
-        glfs_init(fs)) {
+    if (!fs || glfs_set_volfile_server(fs, "tcp", argv[1], (int)number(argv[2])) ||
+        glfs_set_logging(fs, "-", 4) || glfs_init(fs)) {
         die("connecting");
     }
     fd = glfs_open(fs, argv[4], O_RDWR | (direct ? O_DIRECT : 0));
@@ -100,7 +103,8 @@ int main(int argc, char **argv)
     double start;
 
     if (argc != 11) {
-        fprintf(stderr, "bare-gluster HOST PORT VOLUME PATH read|write buffered|direct SIZE STEP DEPTH COUNT\n");
+        fprintf(stderr,
+                "bare-gluster HOST PORT VOLUME PATH read|write buffered|direct SIZE STEP DEPTH COUNT\n");
         return 2;
     }
     write = !strcmp(argv[5], "write");
@@ -146,7 +150,8 @@ int main(int argc, char **argv)
         }
         while (sem_wait(&landed)) {
         }
-        for (struct request *request = __atomic_exchange_n(&back, NULL, __ATOMIC_ACQUIRE), *next; request; request = next) {
+        for (struct request *request = __atomic_exchange_n(&back, NULL, __ATOMIC_ACQUIRE), *next; request;
+             request = next) {
             next = request->next;
             request->next = free_list;
             free_list = request;

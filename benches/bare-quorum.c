@@ -1,10 +1,10 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * What no quorum driver can read without: one thread that reads every child into a private buffer of its own, compares the
- * first of them with each of the others, and copies it to the guest, in pieces that stay in the nearest cache meanwhile.
- * Nothing is allocated on the way, and there is no block layer. It walks through the image as `qemu-img bench` does, with
- * DEPTH guest buffers in turn, and prints the same lines.
+ * What no quorum driver can read without: one thread that reads every child into a private buffer of its own,
+ * compares the first of them with each of the others, and copies it to the guest, in pieces that stay in the
+ * nearest cache meanwhile. Nothing is allocated on the way, and there is no block layer. It walks through the
+ * image as `qemu-img bench` does, with DEPTH guest buffers in turn, and prints the same lines.
  *
  *   bare-quorum SIZE DEPTH COUNT CHILD...
  *

@@ -1,10 +1,12 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * The bare librados loop that block drivers are measured against: one thread keeps DEPTH requests in flight, the library's
- * threads only count completions. It walks through the image as `qemu-img bench -S STEP` does, and prints the same lines.
+ * The bare librados loop that block drivers are measured against: one thread keeps DEPTH requests in flight,
+ * the library's threads only count completions. It walks through the image as `qemu-img bench -S STEP` does,
+ * and prints the same lines.
  *
- * The image is of format 2, without a data pool, striping or snapshots; no request may cross the border of an object.
+ * The image is of format 2, without a data pool, striping or snapshots; no request may cross the border of an
+ * object.
  *
  *   bare-rados CONF USER POOL IMAGE read|write LENGTH OBJECT_SIZE SIZE STEP DEPTH COUNT
  */
@@ -55,7 +57,8 @@ static void completed(rados_completion_t completion, void *data)
         die("short request", -EIO);
     }
     request->next = __atomic_load_n(&back, __ATOMIC_RELAXED);
-    while (!__atomic_compare_exchange_n(&back, &request->next, request, true, __ATOMIC_RELEASE, __ATOMIC_RELAXED)) {
+    while (!__atomic_compare_exchange_n(&back, &request->next, request, true, __ATOMIC_RELEASE,
+                                        __ATOMIC_RELAXED)) {
     }
     sem_post(&landed);
 }
@@ -96,7 +99,10 @@ static rados_ioctx_t open_pool(char **argv)
     return io;
 }
 
-/* Finds out what the image's objects are called, up to their numbers. Its id has its length, four bytes, in front. */
+/*
+ * Finds out what the image's objects are called, up to their numbers. Its id has its length, four bytes, in
+ * front.
+ */
 static void find_prefix(rados_ioctx_t io, const char *image, char *prefix)
 {
     char name[2 * NAME_SIZE], id[NAME_SIZE / 2];
@@ -110,7 +116,8 @@ static void find_prefix(rados_ioctx_t io, const char *image, char *prefix)
     snprintf(prefix, NAME_SIZE, "rbd_data.%.*s", ret - 4, id + 4);
 }
 
-static void submit(rados_ioctx_t io, const char *prefix, long long offset, long long object_size, struct request *request)
+static void submit(rados_ioctx_t io, const char *prefix, long long offset, long long object_size,
+                   struct request *request)
 {
     char name[NAME_SIZE + 20];
     rados_completion_t completion;
@@ -138,7 +145,8 @@ int main(int argc, char **argv)
     double start;
 
     if (argc != 12) {
-        fprintf(stderr, "bare-rados CONF USER POOL IMAGE read|write LENGTH OBJECT_SIZE SIZE STEP DEPTH COUNT\n");
+        fprintf(stderr,
+                "bare-rados CONF USER POOL IMAGE read|write LENGTH OBJECT_SIZE SIZE STEP DEPTH COUNT\n");
         return 2;
     }
     is_write = !strcmp(argv[5], "write");
@@ -180,7 +188,8 @@ int main(int argc, char **argv)
         }
         while (sem_wait(&landed)) {
         }
-        for (struct request *request = __atomic_exchange_n(&back, NULL, __ATOMIC_ACQUIRE), *next; request; request = next) {
+        for (struct request *request = __atomic_exchange_n(&back, NULL, __ATOMIC_ACQUIRE), *next; request;
+             request = next) {
             next = request->next;
             request->next = free_list;
             free_list = request;

@@ -5,11 +5,12 @@
  *
  *     block-loop read|write SIZE DEPTH COUNT IMAGE-OPTIONS [DISK-OPTIONS]
  *
- * says how long COUNT requests took, as `qemu-img bench` does, and how much processor time. If the node is a replication it
- * is started: with DISK-OPTIONS, which describe the secondary disk and name it, as the secondary, else as the primary.
+ * says how long COUNT requests took, as `qemu-img bench` does, and how much processor time. If the node is a
+ * replication it is started: with DISK-OPTIONS, which describe the secondary disk and name it, as the
+ * secondary, else as the primary.
  *
- * Children that never sleep leave all requests to the first of the DEPTH coroutines. Linked like qemu-img, from the objects
- * of a QEMU that was built here (scripts/bench/loop.sh).
+ * Children that never sleep leave all requests to the first of the DEPTH coroutines. Linked like qemu-img,
+ * from the objects of a QEMU that was built here (scripts/bench/loop.sh).
  */
 #include "qemu/osdep.h"
 
@@ -133,7 +134,8 @@ int main(int argc, char **argv)
         main_loop_wait(false);
     }
     used = processor_time() - used;
-    printf("Run completed in %.6f seconds, %.9f of them on processors.\n", (g_get_monotonic_time() - begin) / 1e6, used);
+    printf("Run completed in %.6f seconds, %.9f of them on processors.\n",
+           (g_get_monotonic_time() - begin) / 1e6, used);
     if (disk) {
         replication_stop_all(true, &error_fatal);
     }

@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""The first boot of a guest on fresh clones: the requests of boot-requests.txt, one at a time, with a round trip of 1 ms.
+"""The first boot of a guest on fresh clones: the requests of boot-requests.txt, one at a time, with a round
+trip of 1 ms.
 
     boot.py --out FOLDER [--rounds N] [--only PATTERN]
 
-Called by scripts/bench/rbd.sh. Writes boot.json, boot.txt and boot.svg. Operations and bytes are the OSDs' counters of reads, so they
-include the open, and what the parent cache fetches.
+Called by scripts/bench/rbd.sh. Writes boot.json, boot.txt and boot.svg. Operations and bytes are the OSDs'
+counters of reads, so they include the open, and what the parent cache fetches.
 """
 
 import argparse
@@ -31,9 +32,19 @@ from stats import middle, ratio_text, ratios, span, table
 sys.path.append(sys.path.pop(0))
 rados, rbd = map(importlib.import_module, ("rados", "rbd"))
 
-SUBJECTS = {"c": "C driver", "rust": "qemu-block-rs", "cold": "with the parent cache, first clone", "warm": "with the parent cache, later clones"}
+SUBJECTS = {
+    "c": "C driver",
+    "rust": "qemu-block-rs",
+    "cold": "with the parent cache, first clone",
+    "warm": "with the parent cache, later clones",
+}
 # Name: how many parents a clone has, how many clones boot at once, QEMU's cache mode.
-CELLS = {"boot-none": (1, 1, "none"), "boot-writeback": (1, 1, "writeback"), "boot-4-parents": (4, 1, "none"), "boot-8-clones": (1, 8, "none")}
+CELLS = {
+    "boot-none": (1, 1, "none"),
+    "boot-writeback": (1, 1, "writeback"),
+    "boot-4-parents": (4, 1, "none"),
+    "boot-8-clones": (1, 8, "none"),
+}
 SIZE, OBJECT_SIZE, ROUND_TRIP_US = 4 << 30, 4 << 20, 1000
 SOCKET = "/run/bench-cache.sock"
 
@@ -41,7 +52,10 @@ SOCKET = "/run/bench-cache.sock"
 def requests():
     """Kind (r or w), offset and length of each request."""
     with open(os.path.join(os.path.dirname(__file__), "boot-requests.txt"), encoding="ascii") as lines:
-        return [(kind, int(offset), int(length)) for kind, offset, length in (line.split() for line in lines if line[0] != "#")]
+        return [
+            (kind, int(offset), int(length))
+            for kind, offset, length in (line.split() for line in lines if line[0] != "#")
+        ]
 
 
 def idle_seconds():
@@ -59,26 +73,43 @@ def read_counters(cluster):
 
 
 def commands_of(some):
-    """What qemu-io is told to do for some requests. The next request does not wait for a read of the kind `a`."""
+    """What qemu-io is told to do for some requests. The next request does not wait for a read of the kind
+    `a`."""
     words = {"r": "read", "a": "aio_read", "w": "write"}
     return [f"{words[kind]} -q {offset} {length}" for kind, offset, length in some]
 
 
 def qemu_io(image, cache, settings, commands, is_ours):
-    """A client that runs commands on an image, with the round trip. The command `length` marks a place in its output."""
+    """A client that runs commands on an image, with the round trip. The command `length` marks a place in its
+    output."""
     settings = [f"conf={os.environ['QBR_BENCH_CONF']}", "rbd_cache_writethrough_until_flush=false", *settings]
     env = {"LD_PRELOAD": os.environ["QBR_BENCH_LATENCY"], "LATENCY_US": str(ROUND_TRIP_US)}
     env |= {"QEMU_MODULE_DIR": os.environ["QBR_BENCH_MODULES"]} if is_ours else {}
     words = [word for command in commands for word in ("-c", command)]
-    return Client([*os.environ["QBR_BENCH_FIRST"].split(), "qemu-io", "-f", "raw", "-t", cache, *words,
-                   ":".join([f"rbd:{os.environ['QBR_BENCH_POOL']}/{image}", *settings])], env)
+    return Client(
+        [
+            *os.environ["QBR_BENCH_FIRST"].split(),
+            "qemu-io",
+            "-f",
+            "raw",
+            "-t",
+            cache,
+            *words,
+            ":".join([f"rbd:{os.environ['QBR_BENCH_POOL']}/{image}", *settings]),
+        ],
+        env,
+    )
 
 
 def make_boot_disk(pool, name):
     """An image with data in each object that the guest reads."""
     rbd.RBD().create(pool, name, SIZE)
-    read = {number for kind, offset, length in requests() if kind == "r"
-            for number in range(offset // OBJECT_SIZE, (offset + length - 1) // OBJECT_SIZE + 1)}
+    read = {
+        number
+        for kind, offset, length in requests()
+        if kind == "r"
+        for number in range(offset // OBJECT_SIZE, (offset + length - 1) // OBJECT_SIZE + 1)
+    }
     with rbd.Image(pool, name) as image:
         for number in read:
             image.write(os.urandom(OBJECT_SIZE), number * OBJECT_SIZE)
@@ -93,7 +124,8 @@ class Boot:
         self._requests = requests()
 
     def make_templates(self, count):
-        """The template has data in each object that the guest reads. Each further one is an unchanged clone of the one before."""
+        """The template has data in each object that the guest reads. Each further one is an unchanged clone
+        of the one before."""
         make_boot_disk(self._pool, "template1")
         for depth in range(1, count + 1):
             if depth > 1:
@@ -110,8 +142,16 @@ class Boot:
         files = os.path.join(os.environ["QBR_BENCH_FILES"], "cache")
         with contextlib.suppress(FileNotFoundError):
             os.unlink(SOCKET)
-        with subprocess.Popen(["ceph-immutable-object-cache", "-f", "-c", self._conf, f"--immutable_object_cache_sock={SOCKET}",
-                               f"--immutable_object_cache_path={files}"]) as daemon:
+        with subprocess.Popen(
+            [
+                "ceph-immutable-object-cache",
+                "-f",
+                "-c",
+                self._conf,
+                f"--immutable_object_cache_sock={SOCKET}",
+                f"--immutable_object_cache_path={files}",
+            ]
+        ) as daemon:
             try:
                 while not os.path.exists(SOCKET):
                     if daemon.poll() is not None:
@@ -123,9 +163,16 @@ class Boot:
         shutil.rmtree(files)
 
     def _replay(self, subject, name, cache):
-        """The seconds that one clone takes, without its open, and the part of them in which the host's CPUs were busy."""
-        settings = ["rbd_parent_cache_enabled=true", f"immutable_object_cache_sock={SOCKET}"] if subject in ("cold", "warm") else []
-        with qemu_io(name, cache, settings, ["length", *commands_of(self._requests), "flush", "length"], subject != "c") as client:
+        """The seconds that one clone takes, without its open, and the part of them in which the host's CPUs
+        were busy."""
+        settings = (
+            ["rbd_parent_cache_enabled=true", f"immutable_object_cache_sock={SOCKET}"]
+            if subject in ("cold", "warm")
+            else []
+        )
+        with qemu_io(
+            name, cache, settings, ["length", *commands_of(self._requests), "flush", "length"], subject != "c"
+        ) as client:
             client.wait_for("GiB")
             begin, idle = time.monotonic(), idle_seconds()
             client.wait_for("GiB")
@@ -144,7 +191,12 @@ class Boot:
         reads, size = (after - first for first, after in zip(before, read_counters(self._cluster)))
         for name in names:
             rbd.RBD().remove(self._pool, name)
-        return {"seconds": sum(seconds) / clones, "reads": reads / clones, "mib": size / clones / 2**20, "busy": sum(busy) / clones}
+        return {
+            "seconds": sum(seconds) / clones,
+            "reads": reads / clones,
+            "mib": size / clones / 2**20,
+            "busy": sum(busy) / clones,
+        }
 
 
 def rows(results):
@@ -152,15 +204,31 @@ def rows(results):
         for subject in SUBJECTS:
             forms = {"seconds": "{:.2f}", "reads": "{:.0f}", "mib": "{:.0f}", "busy": "{:.0%}"}
             figures = [form.format(middle(samples, subject, field)) for field, form in forms.items()]
-            against = [ratios(samples, "c", subject, "seconds"), *(ratios(samples, subject, "c", field) for field in ("reads", "mib"))]
+            against = [
+                ratios(samples, "c", subject, "seconds"),
+                *(ratios(samples, subject, "c", field) for field in ("reads", "mib")),
+            ]
             yield [name, *figures, *map(ratio_text, against), SUBJECTS[subject]]
 
 
 def write(results, folder):
-    text = "\n".join(table(["each clone", "seconds", "reads", "MiB", "CPUs", "speed/c", "reads/c", "MiB/c", ""], rows(results))) + "\n"
-    points = [(name, {subject: span([run["seconds"] for run in runs]) for subject, runs in samples.items()}) for name, samples in results.items()]
+    text = (
+        "\n".join(
+            table(
+                ["each clone", "seconds", "reads", "MiB", "CPUs", "speed/c", "reads/c", "MiB/c", ""],
+                rows(results),
+            )
+        )
+        + "\n"
+    )
+    points = [
+        (name, {subject: span([run["seconds"] for run in runs]) for subject, runs in samples.items()})
+        for name, samples in results.items()
+    ]
     series = [(subject, label, COLOURS[subject]) for subject, label in SUBJECTS.items()]
-    picture = plot.bars("Seconds for the I/O of a clone's first boot, round trip 1 ms (less is better)", points, series)
+    picture = plot.bars(
+        "Seconds for the I/O of a clone's first boot, round trip 1 ms (less is better)", points, series
+    )
     for name, content in (("json", json.dumps(results, indent=1)), ("txt", text), ("svg", picture)):
         with open(os.path.join(folder, f"boot.{name}"), "w", encoding="utf-8") as out:
             out.write(content)
@@ -178,7 +246,9 @@ def main():
     if not cells:
         return
     results = {name: {subject: [] for subject in SUBJECTS} for name in cells}
-    with rados.Rados(conffile=os.environ["QBR_BENCH_CONF"], conf={"rbd_default_clone_format": "2"}) as cluster:
+    with rados.Rados(
+        conffile=os.environ["QBR_BENCH_CONF"], conf={"rbd_default_clone_format": "2"}
+    ) as cluster:
         boot = Boot(cluster)
         boot.make_templates(max(parents for parents, _, _ in cells.values()))
         for number in range(args.rounds):

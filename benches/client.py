@@ -21,14 +21,16 @@ PATIENCE = float(os.environ.get("QBR_BENCH_PATIENCE", "0"))
 
 
 def watch_closely():
-    """Makes this process run at once when a line comes, however busy the machine is; clients stay as they are."""
+    """Makes this process run at once when a line comes, however busy the machine is; clients stay as they
+    are."""
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(2))
     except PermissionError:
         pass
 
 
-# How often a run is repeated that was half over before anybody looked at it, as on a machine with too much to do.
+# How often a run is repeated that was half over before anybody looked at it, as on a machine with too much to
+# do.
 ATTEMPTS = 5
 
 
@@ -42,8 +44,8 @@ class TooLate(ClientError):
 
 @dataclass(frozen=True)
 class Reading:
-    """What a process, all its threads together, had used at one moment: seconds, how often it went to sleep, and how many
-    pages of memory it had to be given."""
+    """What a process, all its threads together, had used at one moment: seconds, how often it went to sleep,
+    and how many pages of memory it had to be given."""
 
     wall: float
     cpu: float
@@ -74,16 +76,19 @@ def _switches(pid):
 class Client:
     """A running client.
 
-    stdbuf makes every line of its output come at once. A terminal would do that too, but hands lines on by way of a
-    kernel thread, which is late on a busy machine: the client would be gone before it is read.
+    stdbuf makes every line of its output come at once. A terminal would do that too, but hands lines on by
+    way of a kernel thread, which is late on a busy machine: the client would be gone before it is read.
     """
 
     def __init__(self, argv, env=None):
         self._errors = tempfile.TemporaryFile()
         self.started = time.monotonic()
         self._process = subprocess.Popen(
-            ["stdbuf", "-oL", *argv], env={**os.environ, **(env or {})}, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=self._errors,
+            ["stdbuf", "-oL", *argv],
+            env={**os.environ, **(env or {})},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=self._errors,
         )
         self._output = self._process.stdout.fileno()
         self.pid = self._process.pid
@@ -94,7 +99,8 @@ class Client:
 
     def __exit__(self, *_):
         try:
-            # What it has to do in the end is not measured, but with an exclusive lock the next one would wait for a client that died.
+            # What it has to do in the end is not measured, but with an exclusive lock the next one would wait
+            # for a client that died.
             self._process.wait(PATIENCE)
         except subprocess.TimeoutExpired:
             self._process.send_signal(signal.SIGKILL)
@@ -173,7 +179,8 @@ def _measure_io_once(argv, env, count, module):
     seen = after.wall - before.wall
     if seen < seconds / 2:
         raise TooLate(f"only {seen:.3f} of {seconds:.3f} s could be watched: {argv}")
-    # On a busy machine the lines may be seen late, so that the readings are of another stretch of time than the run.
+    # On a busy machine the lines may be seen late, so that the readings are of another stretch of time than
+    # the run.
     part = seconds / seen / count
     own = re.search(r"([0-9.]+) of them on processors", line)
     return {
@@ -188,7 +195,8 @@ def _measure_io_once(argv, env, count, module):
 
 
 def _seconds(line):
-    """What the client says: it looks at its clock right before its first request and right after its last one."""
+    """What the client says: it looks at its clock right before its first request and right after its last
+    one."""
     return float(re.search(r"in ([0-9.]+) seconds", line).group(1))
 
 

@@ -1,7 +1,8 @@
 #!/bin/sh
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Makes the disk that a virtual machine of the benchmarks starts from: guest.sh DISK FILES. The machine makes a file system on
-# its second disk, unpacks so many files there, says how long that took as `qemu-img bench` does, and switches itself off.
+# Makes the disk that a virtual machine of the benchmarks starts from: guest.sh DISK FILES. The machine makes
+# a file system on its second disk, unpacks so many files there, says how long that took as `qemu-img bench`
+# does, and switches itself off.
 set -eu
 disk=$1 files=$2
 root=$(mktemp -d)
@@ -20,7 +21,8 @@ mount -t devtmpfs dev /dev
 cat /files.tar /sbin/mke2fs > /dev/null
 echo "Sending $files files"
 read -r start _ < /proc/uptime
-/sbin/mke2fs -q -t ext4 /dev/vdb && mount -t ext4 /dev/vdb /new && tar -x -C /new -f /files.tar && umount /new || poweroff -f
+/sbin/mke2fs -q -t ext4 /dev/vdb && mount -t ext4 /dev/vdb /new && tar -x -C /new -f /files.tar &&
+    umount /new || poweroff -f
 read -r end _ < /proc/uptime
 echo "Run completed in \$(echo "\$end \$start" | awk '{ print \$1 - \$2 }') seconds."
 poweroff -f

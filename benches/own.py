@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""Reads of a disk's own data from its open on, with a round trip of 1 ms: a boot, files as Linux reads them, and random requests.
+"""Reads of a disk's own data from its open on, with a round trip of 1 ms: a boot, files as Linux reads them,
+and random requests.
 
     own.py --out FOLDER [--rounds N] [--only PATTERN]
 
-Called by scripts/bench/rbd.sh. Writes own.json and own.txt. Operations and bytes are the OSDs' counters of reads.
+Called by scripts/bench/rbd.sh. Writes own.json and own.txt. Operations and bytes are the OSDs' counters of
+reads.
 """
 
 import argparse
@@ -24,7 +26,11 @@ from stats import middle, ratio_text, ratios, table
 # Name: description, whether it is our driver, settings.
 SUBJECTS = {
     "c": ("C driver", False, ()),
-    "tuned": ("C driver, tuned", False, ("rbd_cache_policy=writeback", "rbd_readahead_disable_after_bytes=0", "rbd_readahead_max_bytes=4M")),
+    "tuned": (
+        "C driver, tuned",
+        False,
+        ("rbd_cache_policy=writeback", "rbd_readahead_disable_after_bytes=0", "rbd_readahead_max_bytes=4M"),
+    ),
     "off": ("qemu-block-rs without read-ahead", True, ("rbd_readahead_max_bytes=0",)),
     "rust": ("qemu-block-rs", True, ()),
 }
@@ -37,7 +43,10 @@ PAUSE = 200
 def scattered(writes):
     """Random requests of 4 KiB, of which a part are writes."""
     chance = random.Random(1)
-    return [("w" if chance.random() < writes else "r", chance.randrange(FULL_SIZE // 4096) * 4096, 4096) for _ in range(1300)]
+    return [
+        ("w" if chance.random() < writes else "r", chance.randrange(FULL_SIZE // 4096) * 4096, 4096)
+        for _ in range(1300)
+    ]
 
 
 def cells():
@@ -72,7 +81,16 @@ def measure(cluster, subject, image, cache, first, requests):
     """One sample."""
     _, is_ours, settings = SUBJECTS[subject]
     pause = ["length", f"sleep {PAUSE}"]
-    commands = [*commands_of(first), "flush", *pause, "length", *commands_of(requests), "aio_flush", "flush", *pause]
+    commands = [
+        *commands_of(first),
+        "flush",
+        *pause,
+        "length",
+        *commands_of(requests),
+        "aio_flush",
+        "flush",
+        *pause,
+    ]
     with qemu_io(image, cache, settings, commands, is_ours) as client:
         client.wait_for("iB")
         counters = read_counters(cluster)
@@ -82,7 +100,12 @@ def measure(cluster, subject, image, cache, first, requests):
         after = Reading.of(client.pid)
         reads, size = (now - then for then, now in zip(counters, read_counters(cluster)))
         client.wait()
-    return {"seconds": after.wall - before.wall, "cpu": after.cpu - before.cpu, "reads": reads, "mib": size / 2**20}
+    return {
+        "seconds": after.wall - before.wall,
+        "cpu": after.cpu - before.cpu,
+        "reads": reads,
+        "mib": size / 2**20,
+    }
 
 
 def rows(results):
@@ -104,7 +127,10 @@ def main():
     if not wanted:
         return
     results = {name: {subject: [] for subject in subjects} for name, (_, _, subjects, _, _) in wanted.items()}
-    with rados.Rados(conffile=os.environ["QBR_BENCH_CONF"]) as cluster, cluster.open_ioctx(os.environ["QBR_BENCH_POOL"]) as pool:
+    with (
+        rados.Rados(conffile=os.environ["QBR_BENCH_CONF"]) as cluster,
+        cluster.open_ioctx(os.environ["QBR_BENCH_POOL"]) as pool,
+    ):
         make_images(pool)
         for number in range(args.rounds):
             say(f"own data: round {number + 1} of {args.rounds}")
@@ -113,7 +139,10 @@ def main():
                     results[name][subject].append(measure(cluster, subject, image, cache, first, requests))
         for image in (FULL, BOOT):
             rbd.RBD().remove(pool, image)
-    text = "\n".join(table(["own data", "seconds", "CPU seconds", "reads", "MiB", "speed/c", ""], rows(results))) + "\n"
+    text = (
+        "\n".join(table(["own data", "seconds", "CPU seconds", "reads", "MiB", "speed/c", ""], rows(results)))
+        + "\n"
+    )
     for name, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
         with open(os.path.join(args.out, f"own.{name}"), "w", encoding="utf-8") as out:
             out.write(content)

@@ -28,11 +28,14 @@ def bars(title, rows, series, log=False):
     out = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {LEFT + WIDTH + RIGHT} {height}" '
         'font-family="sans-serif" font-size="11">',
-        f'<rect width="100%" height="100%" fill="white"/><text x="10" y="20" font-size="15">{escape(title)}</text>',
+        '<rect width="100%" height="100%" fill="white"/><text x="10" y="20" '
+        f'font-size="15">{escape(title)}</text>',
     ]
     out += legend
     for tick in ticks:
-        out.append(f'<line x1="{x(tick):.1f}" x2="{x(tick):.1f}" y1="{top - 6}" y2="{height - FOOT}" stroke="#ddd"/>')
+        out.append(
+            f'<line x1="{x(tick):.1f}" x2="{x(tick):.1f}" y1="{top - 6}" y2="{height - FOOT}" stroke="#ddd"/>'
+        )
         out.append(f'<text x="{x(tick):.1f}" y="{height - FOOT + 14}" text-anchor="middle">{tick:g}</text>')
     y = top
     for (name, row), bar_height in zip(rows, heights):
@@ -62,7 +65,10 @@ def _legend(series):
 def _bar(x, y, origin, values, colour):
     mid, least, most = values
     line = y + BAR / 2 - 0.5
-    yield f'<rect x="{x(origin):.1f}" y="{y}" width="{x(mid) - x(origin):.1f}" height="{BAR - 1}" fill="{colour}"/>'
+    yield (
+        f'<rect x="{x(origin):.1f}" y="{y}" width="{x(mid) - x(origin):.1f}" height="{BAR - 1}" '
+        f'fill="{colour}"/>'
+    )
     yield f'<line x1="{x(least):.1f}" x2="{x(most):.1f}" y1="{line}" y2="{line}" stroke="black"/>'
     yield f'<text x="{x(most) + 4:.1f}" y="{y + BAR - 2}">{mid:.3g}</text>'
 

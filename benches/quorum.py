@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""What is measured on quorum: our block-quorum.so, QEMU's own in the same QEMU, and what neither can do without."""
+"""What is measured on quorum: our block-quorum.so, QEMU's own in the same QEMU, and what neither can do
+without."""
 
 import itertools
 import json
@@ -21,20 +22,21 @@ DRIVERS = ("c", "rust")
 # How the report looks at it: time per request.
 VIEW = "time"
 NOTES = """\
-qd1, qd16: qemu-img bench, half of whose time with small requests is its own event loop; with children that answer
-at once, one request runs at a time in both. loop: a coroutine that does one request after the other.
-c: as a module of the same programs, like ours. builtin: as distributions have it, in a QEMU built the same way; how
-much memory malloc gives back to the kernel after each request depends on what else is on its heap.
-keep: the C driver with GLIBC_TUNABLES that make malloc keep all its memory. limit: N reads (or fills) of private
-buffers, N-1 compares and one copy, in a loop of one thread without block layer, coroutines or event loop. one: the
-same requests to one child, without quorum. set3: three members, which keep each write until they have flushed it; the
-C driver has plain children, and no flush."""
+qd1, qd16: qemu-img bench, half of whose time with small requests is its own event loop; with children that
+answer at once, one request runs at a time in both. loop: a coroutine that does one request after the other.
+c: as a module of the same programs, like ours. builtin: as distributions have it, in a QEMU built the same
+way; how much memory malloc gives back to the kernel after each request depends on what else is on its heap.
+keep: the C driver with GLIBC_TUNABLES that make malloc keep all its memory. limit: N reads (or fills) of
+private buffers, N-1 compares and one copy, in a loop of one thread without block layer, coroutines or event
+loop. one: the same requests to one child, without quorum. set3: three members, which keep each write until
+they have flushed it; the C driver has plain children, and no flush."""
 MODULE = "block-quorum.so"
 IMAGE_SIZE = 64 << 20
 # What a member has before the data.
 HEADER = 1 << 20
 SIZES = {"4k": 4 << 10, "64k": 64 << 10, "1m": 1 << 20}
-# Requests in flight, and how they are made: `qemu-img bench`, or a loop without its event loop (block-loop.c).
+# Requests in flight, and how they are made: `qemu-img bench`, or a loop without its event loop
+# (block-loop.c).
 CLIENTS = {"qd1": (1, "bench"), "qd16": (16, "bench"), "loop": (1, "loop")}
 # An image: the vote-threshold, and its children: `zeroes`, or a file.
 IMAGES = {
@@ -47,8 +49,8 @@ IMAGES = {
     "hash-second": (2, ["zeroes", "bad", "zeroes"]),
     "hash-last": (2, ["zeroes", "zeroes", "bad"]),
 }
-# Larger than all that a run has in flight: glibc then returns nothing to the kernel. 32 MiB is the highest that it takes
-# for the first.
+# Larger than all that a run has in flight: glibc then returns nothing to the kernel. 32 MiB is the highest
+# that it takes for the first.
 KEEP = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=1073741824"
 
 
@@ -70,8 +72,11 @@ class Quorum:
         return f"{os.confstr('CS_GNU_LIBC_VERSION')}; files on tmpfs with aio={self._aio}"
 
     def workloads(self):
-        """Requests are sequential, and on members also random. The limits come with what they are the limits of."""
-        for image, op, (label, size), client in itertools.product(IMAGES, ("read", "write"), SIZES.items(), CLIENTS):
+        """Requests are sequential, and on members also random. The limits come with what they are the limits
+        of."""
+        for image, op, (label, size), client in itertools.product(
+            IMAGES, ("read", "write"), SIZES.items(), CLIENTS
+        ):
             subjects = ["c", "rust"]
             if image == "set3":
                 continue
@@ -92,7 +97,16 @@ class Quorum:
             name = f"{image}-{op}-{label}-{client}"
             clock = "us" if image == "file3" else "cpu_us"
             yield Workload(name, op, size, size, depth, "none", tuple(subjects), image, program, clock)
-        yield from matrix(IMAGE_SIZE, DRIVERS, "set3-", ops=("write",), depths=(1, 16), caches=("none",), image="set3", client="bench")
+        yield from matrix(
+            IMAGE_SIZE,
+            DRIVERS,
+            "set3-",
+            ops=("write",),
+            depths=(1, 16),
+            caches=("none",),
+            image="set3",
+            client="bench",
+        )
 
     def module(self, subject):
         """(file, folder) that the subject has to load."""
@@ -109,7 +123,8 @@ class Quorum:
         return env
 
     def io(self, subject, work, count):
-        """The client that does `count` requests of a workload; it needs a processor all the time, so it goes first."""
+        """The client that does `count` requests of a workload; it needs a processor all the time, so it goes
+        first."""
         return ["nice", "-n", "-15", *self._client(subject, work, count)]
 
     def _client(self, subject, work, count):
@@ -117,7 +132,11 @@ class Quorum:
         if subject == "limit":
             paths = [child if child == "zeroes" else self._path(child) for child in children]
             return [self._bare, *map(str, (work.size, work.depth, count)), *paths]
-        node = {"driver": "quorum", "vote-threshold": threshold, "children": [self._child(c) for c in children]}
+        node = {
+            "driver": "quorum",
+            "vote-threshold": threshold,
+            "children": [self._child(c) for c in children],
+        }
         if subject == "one":
             node = self._child(children[0])
         folder = self._stock if subject == "builtin" else self._programs
@@ -125,8 +144,22 @@ class Quorum:
             numbers = map(str, (work.size, work.depth, count))
             return [os.path.join(folder, "block-loop"), work.op, *numbers, flat(node)]
         write = ["-w", "--pattern=0"] if work.op == "write" else []
-        return [os.path.join(folder, "qemu-img"), "bench", "-t", work.cache, "-c", str(count), "-d", str(work.depth),
-                "-s", str(work.size), "-S", str(work.step), *write, "json:" + json.dumps(node)]
+        return [
+            os.path.join(folder, "qemu-img"),
+            "bench",
+            "-t",
+            work.cache,
+            "-c",
+            str(count),
+            "-d",
+            str(work.depth),
+            "-s",
+            str(work.size),
+            "-S",
+            str(work.step),
+            *write,
+            "json:" + json.dumps(node),
+        ]
 
     def _path(self, name):
         return os.path.join(self._files, name)
@@ -137,7 +170,8 @@ class Quorum:
         return {"driver": "raw", "file": {"driver": "file", "filename": self._path(name), "aio": self._aio}}
 
     def prepare(self, _names):
-        """Makes the files: three that are equal, and one that differs from zeroes everywhere. Returns the command that creates the set."""
+        """Makes the files: three that are equal, and one that differs from zeroes everywhere. Returns the
+        command that creates the set."""
         chunk = os.urandom(1 << 20)
         for name in ("copy-1", "copy-2", "copy-3", "bad"):
             with open(self._path(name), "wb") as out:
@@ -147,8 +181,13 @@ class Quorum:
         for name in members:
             with open(self._path(name), "wb") as out:
                 out.write(bytes(HEADER + IMAGE_SIZE))
-        node = {"driver": "quorum", "vote-threshold": threshold, "children": [self._child(name) for name in members],
-                "superblock": "create", "superblock-size": IMAGE_SIZE}
+        node = {
+            "driver": "quorum",
+            "vote-threshold": threshold,
+            "children": [self._child(name) for name in members],
+            "superblock": "create",
+            "superblock-size": IMAGE_SIZE,
+        }
         return [[self.qemu_img, "bench", "-w", "-c", "1", "json:" + json.dumps(node)]]
 
     def commands(self):

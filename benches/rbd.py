@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""What is measured on rbd: our block-rbd.so, QEMU's own (with librbd), and what neither can do without: a bare librados loop, and
-what QEMU itself does for a request."""
+"""What is measured on rbd: our block-rbd.so, QEMU's own (with librbd), and what neither can do without: a
+bare librados loop, and what QEMU itself does for a request."""
 
 import itertools
 import os
@@ -12,7 +12,12 @@ import sys
 from options import flat
 from workload import CACHES, SIZES, Workload, bench, matrix
 
-SUBJECTS = {"bare": "bare librados", "null": "QEMU without a driver (null-co)", "c": "C driver", "rust": "qemu-block-rs"}
+SUBJECTS = {
+    "bare": "bare librados",
+    "null": "QEMU without a driver (null-co)",
+    "c": "C driver",
+    "rust": "qemu-block-rs",
+}
 # The ones that whole commands are measured with.
 DRIVERS = ("c", "rust")
 # How the report looks at it: I/O per second.
@@ -27,12 +32,14 @@ IMAGE = "bench.img"
 PARENT, CLONE, NEW = "parent.img", "clone.img", "new.img"
 # A clone that has all its objects.
 COPIED = "copied.img"
-# Large images in which each write of a run has an object of its own: one has these objects, the other is made anew before each run.
+# Large images in which each write of a run has an object of its own: one has these objects, the other is made
+# anew before each run.
 WIDE, EMPTY = "wide.img", "empty.img"
 WIDE_OBJECTS = 1500
 # From one of these objects to the next: they are no neighbours in the object map.
 WIDE_STEP = 2 * OBJECT_SIZE
-# A guest has flushed long before. Without this either driver would write the first tenth of a run through, which takes most of its time.
+# A guest has flushed long before. Without this either driver would write the first tenth of a run through,
+# which takes most of its time.
 CACHED_AT_ONCE = ":rbd_cache_writethrough_until_flush=false"
 ENCRYPTED = "encrypted.img"
 LUKS_HEADER = 16 << 20
@@ -48,15 +55,20 @@ THIN_BYTES = 64 << 10
 DISK_SIZE, DISK_FOLDER = "2G", "/usr/lib"
 # How many files a virtual machine unpacks.
 GUEST_FILES = 2500
-# What begins like this takes long, and runs only if it is asked for. The key of an encrypted image takes either driver seconds.
+# What begins like this takes long, and runs only if it is asked for. The key of an encrypted image takes
+# either driver seconds.
 SLOW = ("map-thin-50t", "convert-thin-50t", "luks-", "guest-")
 # How qemu-storage-daemon exports its disk to the socket that served.py gives it, and how qemu-img opens that.
 SOCKET = "/run/bench.sock"
 EXPORTS = {
-    "nbd": (["--nbd-server", "addr.type=fd,addr.str=3", "--export", "nbd,id=e,node-name=disk,writable=on"],
-            ["-f", "raw", f"nbd+unix:///disk?socket={SOCKET}"]),
-    "vhost-user": (["--export", "vhost-user-blk,id=e,node-name=disk,writable=on,addr.type=fd,addr.str=3"],
-                   ["--image-opts", f"driver=virtio-blk-vhost-user,path={SOCKET},cache.direct=on"]),
+    "nbd": (
+        ["--nbd-server", "addr.type=fd,addr.str=3", "--export", "nbd,id=e,node-name=disk,writable=on"],
+        ["-f", "raw", f"nbd+unix:///disk?socket={SOCKET}"],
+    ),
+    "vhost-user": (
+        ["--export", "vhost-user-blk,id=e,node-name=disk,writable=on,addr.type=fd,addr.str=3"],
+        ["--image-opts", f"driver=virtio-blk-vhost-user,path={SOCKET},cache.direct=on"],
+    ),
 }
 
 
@@ -79,11 +91,15 @@ class Rbd:
 
     def about(self):
         """What the results depend on, besides machine and QEMU."""
-        return (f"{os.environ.get('QBR_BENCH_LIBRARY', '')}, {os.environ.get('QBR_BENCH_CLUSTER', '')}; "
-                f"{OBJECT_SIZE >> 20} MiB objects, all written; features: {self._features}; {' '.join(self._first)}")
+        return (
+            f"{os.environ.get('QBR_BENCH_LIBRARY', '')}, {os.environ.get('QBR_BENCH_CLUSTER', '')}; "
+            f"{OBJECT_SIZE >> 20} MiB objects, all written; features: {self._features}; "
+            f"{' '.join(self._first)}"
+        )
 
     def workloads(self):
-        """All kinds of requests to an image; some to clones, encrypted images, and through a server; and a virtual machine."""
+        """All kinds of requests to an image; some to clones, encrypted images, and through a server; and a
+        virtual machine."""
         # With direct I/O librbd has no cache.
         yield from matrix(IMAGE_SIZE, DRIVERS, limits=("bare", "null"))
         yield Workload("read-4m-seq-qd8-none", "read", OBJECT_SIZE, OBJECT_SIZE, 8, "none", DRIVERS)
@@ -96,23 +112,82 @@ class Rbd:
         yield from matrix(IMAGE_SIZE, DRIVERS, "rtt-clone-", **parent, **far)
         for depth in few["depths"]:
             # Each goes to an object that the clone doesn't have yet.
-            yield Workload(f"clone-write-4k-first-qd{depth}-none", "write", SIZES["4k"], OBJECT_SIZE, depth, "none", DRIVERS, NEW,
-                           count=IMAGE_SIZE // OBJECT_SIZE)
-        yield from matrix(IMAGE_SIZE, DRIVERS, "copied-", ops=("write",), depths=few["depths"], caches=("writeback",), image=COPIED)
-        for (name, image), depth, cache in itertools.product({"again": WIDE, "first": EMPTY}.items(), few["depths"], CACHES):
-            yield Workload(f"wide-write-4k-{name}-qd{depth}-{cache}", "write", SIZES["4k"], WIDE_STEP, depth, cache, DRIVERS, image,
-                           count=WIDE_OBJECTS)
+            yield Workload(
+                f"clone-write-4k-first-qd{depth}-none",
+                "write",
+                SIZES["4k"],
+                OBJECT_SIZE,
+                depth,
+                "none",
+                DRIVERS,
+                NEW,
+                count=IMAGE_SIZE // OBJECT_SIZE,
+            )
+        yield from matrix(
+            IMAGE_SIZE,
+            DRIVERS,
+            "copied-",
+            ops=("write",),
+            depths=few["depths"],
+            caches=("writeback",),
+            image=COPIED,
+        )
+        for (name, image), depth, cache in itertools.product(
+            {"again": WIDE, "first": EMPTY}.items(), few["depths"], CACHES
+        ):
+            yield Workload(
+                f"wide-write-4k-{name}-qd{depth}-{cache}",
+                "write",
+                SIZES["4k"],
+                WIDE_STEP,
+                depth,
+                cache,
+                DRIVERS,
+                image,
+                count=WIDE_OBJECTS,
+            )
         for depth in few["depths"]:
             # Many times what the cache holds, without a flush.
-            yield Workload(f"wide-write-64k-unflushed-qd{depth}-writeback", "write", SIZES["64k"], WIDE_STEP, depth, "writeback", DRIVERS,
-                           WIDE, count=3 * WIDE_OBJECTS, flush_after=3 * WIDE_OBJECTS)
+            yield Workload(
+                f"wide-write-64k-unflushed-qd{depth}-writeback",
+                "write",
+                SIZES["64k"],
+                WIDE_STEP,
+                depth,
+                "writeback",
+                DRIVERS,
+                WIDE,
+                count=3 * WIDE_OBJECTS,
+                flush_after=3 * WIDE_OBJECTS,
+            )
         # qemu-img bench takes no passphrase, a server does. Debian 12 has no client for this one.
-        yield from matrix(IMAGE_SIZE, DRIVERS, "luks-", sizes=("4k", "1m"), image=ENCRYPTED, client="vhost-user", optional=True, **few)
+        yield from matrix(
+            IMAGE_SIZE,
+            DRIVERS,
+            "luks-",
+            sizes=("4k", "1m"),
+            image=ENCRYPTED,
+            client="vhost-user",
+            optional=True,
+            **few,
+        )
         for name, flush_after in {"flushed": 1, "buffered": 0}.items():
-            yield Workload(f"nbd-write-4k-{name}", "write", SIZES["4k"], SIZES["4k"], 1, "writeback", DRIVERS, IMAGE, "nbd",
-                           flush_after=flush_after)
+            yield Workload(
+                f"nbd-write-4k-{name}",
+                "write",
+                SIZES["4k"],
+                SIZES["4k"],
+                1,
+                "writeback",
+                DRIVERS,
+                IMAGE,
+                "nbd",
+                flush_after=flush_after,
+            )
         for cache in CACHES if self._guest else ():
-            yield Workload(f"guest-files-{cache}", "write", 0, 0, 1, cache, DRIVERS, NEW, "guest", count=GUEST_FILES)
+            yield Workload(
+                f"guest-files-{cache}", "write", 0, 0, 1, cache, DRIVERS, NEW, "guest", count=GUEST_FILES
+            )
 
     def module(self, subject):
         """(file, folder) that the subject has to load; no folder: the distribution's."""
@@ -124,7 +199,11 @@ class Rbd:
     def io(self, subject, work, count):
         """The client that does `count` requests of a workload; it goes first, as its server does."""
         delay = f'LD_PRELOAD="$LD_PRELOAD:$QBR_BENCH_LATENCY" LATENCY_US={work.round_trip_us} exec "$@"'
-        return [*self._first, *(["sh", "-c", delay, "-"] if work.round_trip_us else []), *self._client(subject, work, count)]
+        return [
+            *self._first,
+            *(["sh", "-c", delay, "-"] if work.round_trip_us else []),
+            *self._client(subject, work, count),
+        ]
 
     def _client(self, subject, work, count):
         if subject == "bare":
@@ -134,7 +213,8 @@ class Rbd:
         if work.client:
             return self._served(work, count)
         name = "null-co://" if subject == "null" else self._name(work.image or IMAGE) + CACHED_AT_ONCE
-        # The first read replays a journal. The C driver's open has such a read, and QEMU's probe of the format gives ours one, too.
+        # The first read replays a journal. The C driver's open has such a read, and QEMU's probe of the
+        # format gives ours one, too.
         raw = () if "journaling" in self._features and subject in DRIVERS else ("-f", "raw")
         argv = bench(self.qemu_img, work, count, *raw, name)
         make = {NEW: self._clone, EMPTY: self._create_wide}.get(work.image)
@@ -142,21 +222,60 @@ class Rbd:
 
     def _anew(self, image, make, argv):
         """The client, once its image has been made anew. It is not measured before its first request."""
-        return ["sh", "-c", f'{shlex.join(self._remove(image))} && {shlex.join(make)} && exec "$@"', "-", *argv]
+        return [
+            "sh",
+            "-c",
+            f'{shlex.join(self._remove(image))} && {shlex.join(make)} && exec "$@"',
+            "-",
+            *argv,
+        ]
 
     def _served(self, work, count):
-        """A server of the image and its client. The server has the driver, so it is the process that is measured."""
+        """A server of the image and its client. The server has the driver, so it is the process that is
+        measured."""
         export, image = EXPORTS[work.client]
         node = {"node-name": "disk", **self._node(work.image), "cache": {"direct": work.cache == "none"}}
-        return [sys.executable, os.path.join(os.path.dirname(__file__), "served.py"), SOCKET, "qemu-storage-daemon", *SECRET,
-                "--blockdev", flat(node), *export, "--", *bench(self.qemu_img, work, count, *image)]
+        return [
+            sys.executable,
+            os.path.join(os.path.dirname(__file__), "served.py"),
+            SOCKET,
+            "qemu-storage-daemon",
+            *SECRET,
+            "--blockdev",
+            flat(node),
+            *export,
+            "--",
+            *bench(self.qemu_img, work, count, *image),
+        ]
 
     def _machine(self, work):
-        """A virtual machine that makes a file system on the image and unpacks files there, as guest.sh has it."""
-        return ["qemu-system-x86_64", "-M", "pc", "-m", "256", "-accel", "tcg", "-display", "none", "-nodefaults",
-                "-no-reboot", "-serial", "stdio", "-kernel", f"{self._guest}/vmlinuz", "-initrd", f"{self._guest}/initrd",
-                "-append", "console=ttyS0 quiet panic=-1", "-drive", f"file={self._files}/guest,format=raw,if=virtio,snapshot=on",
-                "-drive", f"file={self._name(NEW)},format=raw,if=virtio,cache={work.cache}"]
+        """A virtual machine that makes a file system on the image and unpacks files there, as guest.sh has
+        it."""
+        return [
+            "qemu-system-x86_64",
+            "-M",
+            "pc",
+            "-m",
+            "256",
+            "-accel",
+            "tcg",
+            "-display",
+            "none",
+            "-nodefaults",
+            "-no-reboot",
+            "-serial",
+            "stdio",
+            "-kernel",
+            f"{self._guest}/vmlinuz",
+            "-initrd",
+            f"{self._guest}/initrd",
+            "-append",
+            "console=ttyS0 quiet panic=-1",
+            "-drive",
+            f"file={self._files}/guest,format=raw,if=virtio,snapshot=on",
+            "-drive",
+            f"file={self._name(NEW)},format=raw,if=virtio,cache={work.cache}",
+        ]
 
     def _name(self, image=IMAGE):
         return f"rbd:{self._pool}/{image}:id={self._user}:conf={self._conf}"
@@ -169,12 +288,27 @@ class Rbd:
         return ["rbd", "-c", self._conf, "--id", self._user, *args]
 
     def _create(self, image, size=IMAGE_SIZE, features=None):
-        return self._rbd("create", f"{self._pool}/{image}", "--size", f"{size}B", "--object-size", f"{OBJECT_SIZE}B",
-                         "--image-feature", features or self._features)
+        return self._rbd(
+            "create",
+            f"{self._pool}/{image}",
+            "--size",
+            f"{size}B",
+            "--object-size",
+            f"{OBJECT_SIZE}B",
+            "--image-feature",
+            features or self._features,
+        )
 
     def _clone(self, image):
-        return self._rbd("clone", "--rbd-default-clone-format", "2", "--image-feature", self._features,
-                         f"{self._pool}/{PARENT}@base", f"{self._pool}/{image}")
+        return self._rbd(
+            "clone",
+            "--rbd-default-clone-format",
+            "2",
+            "--image-feature",
+            self._features,
+            f"{self._pool}/{PARENT}@base",
+            f"{self._pool}/{image}",
+        )
 
     def _create_wide(self, image):
         return self._create(image, WIDE_OBJECTS * WIDE_STEP, THIN_FEATURES)
@@ -191,15 +325,29 @@ class Rbd:
         yield self._create(IMAGE)
         yield self._loop("write", 1 << 20, 1 << 20, 8, IMAGE_SIZE >> 20)
         yield self._create(NEW)
-        parts = {"clone-|copied-": self._clones, "copied-": self._copied, "wide-": self._wide, "luks-": self._encrypted,
-                 "-thin-": self._thin, "-disk": self._disk, "guest-": self._files_of_guest}
+        parts = {
+            "clone-|copied-": self._clones,
+            "copied-": self._copied,
+            "wide-": self._wide,
+            "luks-": self._encrypted,
+            "-thin-": self._thin,
+            "-disk": self._disk,
+            "guest-": self._files_of_guest,
+        }
         for part, commands in parts.items():
             if any(re.search(part, name) for name in names):
                 yield from commands()
 
     def _fill(self, image):
         """Writes to all of an image, and no zeroes: those need not be copied to a clone."""
-        return ["qemu-io", *SECRET, "--image-opts", "-c", f"write -P 1 0 {IMAGE_SIZE}", flat(self._node(image))]
+        return [
+            "qemu-io",
+            *SECRET,
+            "--image-opts",
+            "-c",
+            f"write -P 1 0 {IMAGE_SIZE}",
+            flat(self._node(image)),
+        ]
 
     def _clones(self):
         yield self._create(PARENT)
@@ -227,25 +375,60 @@ class Rbd:
         """Images with a few objects."""
         for image, size in THIN.items():
             yield self._create(image, size, THIN_FEATURES)
-            writes = (f"write -P 1 {number * (size // THIN_OBJECTS)} {THIN_BYTES}" for number in range(THIN_OBJECTS))
-            yield ["qemu-io", "-f", "raw", *(word for write in writes for word in ("-c", write)), self._name(image)]
+            writes = (
+                f"write -P 1 {number * (size // THIN_OBJECTS)} {THIN_BYTES}" for number in range(THIN_OBJECTS)
+            )
+            yield [
+                "qemu-io",
+                "-f",
+                "raw",
+                *(word for write in writes for word in ("-c", write)),
+                self._name(image),
+            ]
 
     def _disk(self):
         yield ["mke2fs", "-q", "-t", "ext4", "-d", DISK_FOLDER, f"{self._files}/disk", DISK_SIZE]
 
     def _files_of_guest(self):
-        yield ["sh", os.path.join(os.path.dirname(__file__), "guest.sh"), f"{self._files}/guest", str(GUEST_FILES)]
+        yield [
+            "sh",
+            os.path.join(os.path.dirname(__file__), "guest.sh"),
+            f"{self._files}/guest",
+            str(GUEST_FILES),
+        ]
 
     def commands(self):
-        """Whole commands: name, arguments, the text that ends their output where the output counts, and what goes before each run."""
+        """Whole commands: name, arguments, the text that ends their output where the output counts, and what
+        goes before each run."""
         yield "info", [self.qemu_img, "info", self._name()], None
-        yield ("convert-disk", [self.qemu_img, "convert", "-f", "raw", "-O", "raw", f"{self._files}/disk", self._name(NEW)], None,
-               self._remove(NEW))
+        yield (
+            "convert-disk",
+            [self.qemu_img, "convert", "-f", "raw", "-O", "raw", f"{self._files}/disk", self._name(NEW)],
+            None,
+            self._remove(NEW),
+        )
         for image, size in THIN.items():
-            yield f"map-{image}", [self.qemu_img, "map", "-f", "raw", "--output=json", self._name(image)], None
+            yield (
+                f"map-{image}",
+                [self.qemu_img, "map", "-f", "raw", "--output=json", self._name(image)],
+                None,
+            )
             # To nowhere: what is measured is how the source is read.
-            yield f"convert-{image}", [self.qemu_img, "convert", "-f", "raw", "-n", "--target-is-zero", "--target-image-opts",
-                                       self._name(image), f"driver=null-co,size={size}"], None
+            yield (
+                f"convert-{image}",
+                [
+                    self.qemu_img,
+                    "convert",
+                    "-f",
+                    "raw",
+                    "-n",
+                    "--target-is-zero",
+                    "--target-image-opts",
+                    self._name(image),
+                    f"driver=null-co,size={size}",
+                ],
+                None,
+            )
 
 
 Driver = Rbd

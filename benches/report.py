@@ -3,7 +3,8 @@
 # Copyright (c) 2026 The qemu-block-rs authors
 """Turns results.json into a table and plots; `report.py FOLDER` does it again for an old one.
 
-How requests are looked at depends on the driver: view_rate.py and view_time.py. What ratios mean is in stats.py.
+How requests are looked at depends on the driver: view_rate.py and view_time.py. What ratios mean is in
+stats.py.
 """
 
 import importlib
@@ -16,8 +17,17 @@ import plot
 from stats import beyond_noise, ratio_text, ratios, span, table, worst
 
 # Colours that colour-blind people tell apart.
-COLOURS = {"bare": "#999999", "limit": "#999999", "c": "#e69f00", "rust": "#0072b2", "keep": "#cc79a7", "one": "#56b4e9",
-           "builtin": "#d55e00", "cold": "#56b4e9", "warm": "#009e73"}
+COLOURS = {
+    "bare": "#999999",
+    "limit": "#999999",
+    "c": "#e69f00",
+    "rust": "#0072b2",
+    "keep": "#cc79a7",
+    "one": "#56b4e9",
+    "builtin": "#d55e00",
+    "cold": "#56b4e9",
+    "warm": "#009e73",
+}
 
 
 def command_rows(results):
@@ -52,11 +62,19 @@ def text(results, view):
     if results["commands"]:
         yield from table(["command, seconds", "c", "rust", "c/rust", "against C"], command_rows(results))
         yield ""
-    yield "Ratios: median [lowest-highest] over the rounds. A word in the last column: the difference is beyond the noise"
-    yield "(it has the same sign in so many rounds that chance is ruled out at 5 %; this takes five rounds at least)."
+    yield (
+        "Ratios: median [lowest-highest] over the rounds. A word in the last column: the difference is "
+        "beyond the noise"
+    )
+    yield (
+        "(it has the same sign in so many rounds that chance is ruled out at 5 %; this takes five rounds at "
+        "least)."
+    )
     for name, reason in results["skipped"].items():
         yield f"left out: {name}: {reason}"
-    speeds = view.speeds(results) | {name: ratios(samples, "c", "rust", "wall_s") for name, samples in results["commands"].items()}
+    speeds = view.speeds(results) | {
+        name: ratios(samples, "c", "rust", "wall_s") for name, samples in results["commands"].items()
+    }
     if speeds:
         yield worst(speeds)
 
@@ -68,12 +86,17 @@ def write(results, folder):
     with open(os.path.join(folder, "results.txt"), "w", encoding="utf-8") as out:
         out.write(body)
     print(body, end="")
-    plots = [*view.plots(results),
-             ("commands", "Seconds per qemu-img command (less is better)", command_points(results), True)]
+    plots = [
+        *view.plots(results),
+        ("commands", "Seconds per qemu-img command (less is better)", command_points(results), True),
+    ]
     for name, title, rows, log in plots:
         rows = list(rows)
-        series = [(s, label, COLOURS.get(s, "#009e73")) for s, label in results["subjects"].items()
-                  if any(s in row for _, row in rows)]
+        series = [
+            (s, label, COLOURS.get(s, "#009e73"))
+            for s, label in results["subjects"].items()
+            if any(s in row for _, row in rows)
+        ]
         if rows:
             with open(os.path.join(folder, f"{name}.svg"), "w", encoding="utf-8") as out:
                 out.write(plot.bars(f"{results['driver']}: {title}", rows, series, log))

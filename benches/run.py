@@ -5,7 +5,8 @@
 
     run.py DRIVER --out FOLDER [--rounds N] [--seconds N] [--only PATTERN]
 
-Called by scripts/bench/DRIVER.sh, in the tree whose QEMU is measured. Samples go to FOLDER/results.json, after each round.
+Called by scripts/bench/DRIVER.sh, in the tree whose QEMU is measured. Samples go to FOLDER/results.json,
+after each round.
 """
 
 import argparse
@@ -45,7 +46,10 @@ def environment(spec, driver):
     with open("/proc/cpuinfo", encoding="utf-8") as cpuinfo:
         models = [line.split(":", 1)[1].strip() for line in cpuinfo if line.startswith("model name")]
     with open("/etc/os-release", encoding="utf-8") as release:
-        system = next((line.split("=", 1)[1].strip().strip('"') for line in release if line.startswith("PRETTY_NAME")), "")
+        system = next(
+            (line.split("=", 1)[1].strip().strip('"') for line in release if line.startswith("PRETTY_NAME")),
+            "",
+        )
     with open(os.path.join(os.environ["QBR_BENCH_MODULES"], spec.MODULE), "rb") as module:
         content = module.read()
     if b"qemu-block-rs" not in content:
@@ -72,9 +76,18 @@ class Bench:
         self._slow = getattr(spec, "SLOW", ())
         self._driver = spec.Driver()
         self._workloads = []
-        self.results = {"driver": name, "view": spec.VIEW, "notes": getattr(spec, "NOTES", ""),
-                        "subjects": spec.SUBJECTS, "environment": environment(spec, self._driver), "seconds": seconds,
-                        "rounds": 0, "skipped": {}, "workloads": {}, "commands": {}}
+        self.results = {
+            "driver": name,
+            "view": spec.VIEW,
+            "notes": getattr(spec, "NOTES", ""),
+            "subjects": spec.SUBJECTS,
+            "environment": environment(spec, self._driver),
+            "seconds": seconds,
+            "rounds": 0,
+            "skipped": {},
+            "workloads": {},
+            "commands": {},
+        }
 
     def _wants(self, name):
         # The end of a name can be asked for too: qd1- is not qd16.
@@ -95,16 +108,21 @@ class Bench:
             count *= 8
 
     def _counts(self, work):
-        """The number of requests for each subject. It is the same for all if it decides how often they flush."""
+        """The number of requests for each subject. It is the same for all if it decides how often they
+        flush."""
         counts = {subject: self._requests(subject, work) for subject in work.subjects}
         if work.count or not work.flushes:
             return counts
-        return dict.fromkeys(counts, max(work.depth, round(geometric_mean(counts.values()) / FLUSHES)) * FLUSHES)
+        return dict.fromkeys(
+            counts, max(work.depth, round(geometric_mean(counts.values()) / FLUSHES)) * FLUSHES
+        )
 
     def prepare(self):
         """Makes the images, and finds the number of requests of each workload and subject."""
         works = [work for work in self._driver.workloads() if self._wants(work.name)]
-        for argv in self._driver.prepare([*(work.name for work in works), *(name for name, *_ in self._commands())]):
+        for argv in self._driver.prepare(
+            [*(work.name for work in works), *(name for name, *_ in self._commands())]
+        ):
             measure_command(argv, self._driver.env("rust"))
         for work in works:
             try:
@@ -116,8 +134,12 @@ class Bench:
                 continue
             self._workloads.append(work)
             samples = {subject: [] for subject in work.subjects}
-            self.results["workloads"][work.name] = {"size": work.size, "clock": work.clock, "counts": counts,
-                                                       "samples": samples}
+            self.results["workloads"][work.name] = {
+                "size": work.size,
+                "clock": work.clock,
+                "counts": counts,
+                "samples": samples,
+            }
 
     def round(self, number):
         for work in self._workloads:

@@ -3,7 +3,8 @@
 # Copyright (c) 2026 The qemu-block-rs authors
 """Runs a server for one client: served.py SOCKET SERVER... -- CLIENT...
 
-This process becomes the server, which finds the socket, already listening, as its descriptor 3. It ends with its client.
+This process becomes the server, which finds the socket, already listening, as its descriptor 3. It ends with
+its client.
 """
 
 import os
@@ -15,7 +16,7 @@ import sys
 
 def main():
     path, *argv = sys.argv[1:]
-    server, client = argv[:argv.index("--")], argv[argv.index("--") + 1:]
+    server, client = argv[: argv.index("--")], argv[argv.index("--") + 1 :]
     if os.path.exists(path):
         os.unlink(path)
     listener = socket.socket(socket.AF_UNIX)

@@ -2,9 +2,9 @@
 # Copyright (c) 2026 The qemu-block-rs authors
 """What the reports say about samples.
 
-Ratios are taken round by round, of runs that followed one another, and their median is given with the lowest and the
-highest. A difference counts when it has the same sign in so many rounds that chance alone would do that in less than 1 of
-20 cases.
+Ratios are taken round by round, of runs that followed one another, and their median is given with the lowest
+and the highest. A difference counts when it has the same sign in so many rounds that chance alone would do
+that in less than 1 of 20 cases.
 """
 
 import math
@@ -51,7 +51,8 @@ def ratio_text(values):
 
 
 def worst(speeds):
-    """A line about what has the lowest ratio of our speed to the C driver's; `speeds` has the ratios of each, by name."""
+    """A line about what has the lowest ratio of our speed to the C driver's; `speeds` has the ratios of each,
+    by name."""
     name = min(speeds, key=lambda name: median(speeds[name]))
     return f"worst against C: {name}, {ratio_text(speeds[name]).strip()} times as fast"
 

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""The report on a driver that only uses processor and memory: how long a request takes, and how near that is to the limit."""
+"""The report on a driver that only uses processor and memory: how long a request takes, and how near that is
+to the limit."""
 
 from stats import middle, ratio_text, ratios, span, table, verdict
 
@@ -36,8 +37,10 @@ def _rows(results):
         other = {"us": "cpu_us", "cpu_us": "us"}[clock]
         row = [name, {"us": "wall", "cpu_us": "cpu"}[clock]]
         row += [_number(middle(samples, s, clock)) if s in samples else "-" for s in results["subjects"]]
-        row += [_ratio(_against(samples, over, under, {"clock": clock, "other": other}[which]))
-                for _, over, under, which in _pairs(results["subjects"])]
+        row += [
+            _ratio(_against(samples, over, under, {"clock": clock, "other": other}[which]))
+            for _, over, under, which in _pairs(results["subjects"])
+        ]
         row += [f"{middle(samples, s, 'faults'):.2f}" for s in ("c", "rust")]
         yield row + [verdict(ratios(samples, "c", "rust", "us"), ratios(samples, "rust", "c", "cpu_us"))]
 
@@ -47,29 +50,55 @@ def text(results):
     head += [label for label, *_ in _pairs(results["subjects"])] + ["faults c", "faults rust"]
     yield from table([*head, "against C"], _rows(results))
     yield ""
-    yield "Microseconds per request from the client's first request to its last: starting and ending are not in them. cpu:"
-    yield "processor time, where nothing is ever waited for; on a machine that does nothing else it is the same as wall time."
-    yield "other clock: c/rust in wall time for cpu, in processor time for wall. faults: pages that the kernel had to provide,"
+    yield (
+        "Microseconds per request from the client's first request to its last: starting and ending are not "
+        "in them. cpu:"
+    )
+    yield (
+        "processor time, where nothing is ever waited for; on a machine that does nothing else it is the "
+        "same as wall time."
+    )
+    yield (
+        "other clock: c/rust in wall time for cpu, in processor time for wall. faults: pages that the "
+        "kernel had to provide,"
+    )
     yield "per request."
     yield from results.get("notes", "").splitlines()
 
 
 def speeds(results):
     """By workload: our speed as a multiple of the C driver's, in each round."""
-    return {name: ratios(entry["samples"], "c", "rust", entry["clock"]) for name, entry in results["workloads"].items()}
+    return {
+        name: ratios(entry["samples"], "c", "rust", entry["clock"])
+        for name, entry in results["workloads"].items()
+    }
 
 
 def _times(results, group):
     for name, entry in results["workloads"].items():
         if name.split("-")[0] == group:
             samples = entry["samples"]
-            yield name, {s: span([one[entry["clock"]] for one in samples[s]]) for s in results["subjects"] if s in samples}
+            yield (
+                name,
+                {
+                    s: span([one[entry["clock"]] for one in samples[s]])
+                    for s in results["subjects"]
+                    if s in samples
+                },
+            )
 
 
 def plots(results):
     """File name, title, rows, and whether the axis is logarithmic."""
-    speed = ((name, {"rust": span(ratios(entry["samples"], "c", "rust", entry["clock"]))})
-             for name, entry in results["workloads"].items())
+    speed = (
+        (name, {"rust": span(ratios(entry["samples"], "c", "rust", entry["clock"]))})
+        for name, entry in results["workloads"].items()
+    )
     yield "speed", "Times as fast as the C driver (more is better)", speed, True
     for group in dict.fromkeys(name.split("-")[0] for name in results["workloads"]):
-        yield f"time-{group}", f"{group}: microseconds per request (less is better)", _times(results, group), True
+        yield (
+            f"time-{group}",
+            f"{group}: microseconds per request (less is better)",
+            _times(results, group),
+            True,
+        )

@@ -14,7 +14,8 @@ FLUSHES = 10
 
 @dataclass(frozen=True)
 class Workload:
-    """Requests of one kind; `step` is the distance from one to the next, and it wraps round at the end of the image.
+    """Requests of one kind; `step` is the distance from one to the next, and it wraps round at the end of the
+    image.
 
     `subjects` are measured with it; `image` and `client` are for the driver's file alone.
     """
@@ -28,7 +29,8 @@ class Workload:
     subjects: tuple
     image: str = ""
     client: str = ""
-    # What is looked at first: `us`, the time that passes, or `cpu_us`, processor time, where nothing is waited for.
+    # What is looked at first: `us`, the time that passes, or `cpu_us`, processor time, where nothing is
+    # waited for.
     clock: str = "us"
     # Whether it is left out where it can't be opened, as with O_DIRECT on some file systems.
     optional: bool = False
@@ -45,12 +47,24 @@ class Workload:
         return self.op == "write" and self.cache != "none"
 
 
-def matrix(length, drivers, prefix="", *, limits=(), ops=("read", "write"), sizes=tuple(SIZES), orders=("seq", "random"),
-           depths=DEPTHS, caches=CACHES, **more):
-    """All combinations: requests to an image of `length` bytes that follow one another (seq), or jump through it (random).
+def matrix(
+    length,
+    drivers,
+    prefix="",
+    *,
+    limits=(),
+    ops=("read", "write"),
+    sizes=tuple(SIZES),
+    orders=("seq", "random"),
+    depths=DEPTHS,
+    caches=CACHES,
+    **more,
+):
+    """All combinations: requests to an image of `length` bytes that follow one another (seq), or jump through
+    it (random).
 
-    `limits` are subjects that show what no driver can do without; they are measured with small direct requests at random. The first of
-    them is measured with all direct writes, too.
+    `limits` are subjects that show what no driver can do without; they are measured with small direct
+    requests at random. The first of them is measured with all direct writes, too.
     """
     for op, label, order, depth, cache in itertools.product(ops, sizes, orders, depths, caches):
         size = step = SIZES[label]
@@ -62,7 +76,9 @@ def matrix(length, drivers, prefix="", *, limits=(), ops=("read", "write"), size
             subjects = (*limits, *drivers)
         elif (op, cache) == ("write", "none"):
             subjects = (*limits[:1], *drivers)
-        yield Workload(f"{prefix}{op}-{label}-{order}-qd{depth}-{cache}", op, size, step, depth, cache, subjects, **more)
+        yield Workload(
+            f"{prefix}{op}-{label}-{order}-qd{depth}-{cache}", op, size, step, depth, cache, subjects, **more
+        )
 
 
 def bench(program, work, count, *image):
@@ -71,5 +87,19 @@ def bench(program, work, count, *image):
     if work.flushes:
         # It refuses a shorter interval than the depth.
         write.append(f"--flush-interval={work.flush_after or max(work.depth, count // FLUSHES)}")
-    return [program, "bench", "-t", work.cache, "-c", str(count), "-d", str(work.depth), "-s", str(work.size), "-S", str(work.step),
-            *write, *image]
+    return [
+        program,
+        "bench",
+        "-t",
+        work.cache,
+        "-c",
+        str(count),
+        "-d",
+        str(work.depth),
+        "-s",
+        str(work.size),
+        "-S",
+        str(work.step),
+        *write,
+        *image,
+    ]

@@ -3,16 +3,16 @@
 /*
  * Shows which options the name of an rbd image stands for, as QEMU gets them from the driver:
  *
- *   $ cc rbd-name.c $(pkg-config --cflags --libs qemu-block-rs) -Wl,--unresolved-symbols=ignore-all -o rbd-name
- *   $ ./rbd-name rbd:vms/disk@monday:id=alice
+ *   $ cc rbd-name.c $(pkg-config --cflags --libs qemu-block-rs) -Wl,--unresolved-symbols=ignore-all -o
+ *   rbd-name $ ./rbd-name rbd:vms/disk@monday:id=alice
  *   pool=vms
  *   namespace=
  *   image=disk
  *   snapshot=monday
  *   user=alice
  *
- * The archive calls its host for what only that can do. A program provides the services (qbr-host.h) that the functions it
- * uses need. No other one is called, so the linker may ignore that they are missing.
+ * The archive calls its host for what only that can do. A program provides the services (qbr-host.h) that the
+ * functions it uses need. No other one is called, so the linker may ignore that they are missing.
  */
 
 #include <stdio.h>

@@ -13,8 +13,9 @@ import tomllib
 
 HEAD = """Format: https://www.debian.org/doc/packaging-manuals/copyright-format/1.0/
 Upstream-Name: qemu-block-rs
-Comment: The modules and the archive have the crates that Cargo.toml lists as dependencies in them. The other crates serve to build
- and to test. The modules are made with headers of QEMU (2003-2026 Fabrice Bellard and the QEMU developers) that may be used under GPL-2+.
+Comment: The modules and the archive have the crates that Cargo.toml lists as dependencies in them. The other
+ crates serve to build and to test. The modules are made with headers of QEMU (2003-2026 Fabrice Bellard and
+ the QEMU developers) that may be used under GPL-2+.
 
 Files: *
 Copyright: 2026 The qemu-block-rs authors
@@ -22,9 +23,9 @@ License: GPL-2+
 """
 TAIL = """
 License: GPL-2+
- This program is free software: you can redistribute it and/or modify it under the terms of the GNU General Public
- License as published by the Free Software Foundation, either version 2 of the License, or (at your option) any later
- version. On Debian systems its text is in /usr/share/common-licenses/GPL-2.
+ This program is free software: you can redistribute it and/or modify it under the terms of the GNU General
+ Public License as published by the Free Software Foundation, either version 2 of the License, or (at your
+ option) any later version. On Debian systems its text is in /usr/share/common-licenses/GPL-2.
 """
 
 
@@ -37,10 +38,18 @@ def holders(crate, package):
     """Who a crate says has the rights in it."""
     found = []
     for name in sorted(glob.glob(os.path.join(crate, "*"))):
-        if re.match(r"(LICEN[CS]E|COPYING|COPYRIGHT|UNLICENSE)", os.path.basename(name), re.I) and os.path.isfile(name):
+        if re.match(
+            r"(LICEN[CS]E|COPYING|COPYRIGHT|UNLICENSE)", os.path.basename(name), re.I
+        ) and os.path.isfile(name):
             with open(name, encoding="utf-8", errors="replace") as file:
-                found += re.findall(r"^\s*(?i:copyright)\s+(?:(?i:\(c\)|©)\s*)?([\dA-Z].*\S)", file.read(), re.M)
-    found = [line for line in dict.fromkeys(found) if "[yyyy]" not in line and "owner" not in line and not line.isupper()]
+                found += re.findall(
+                    r"^\s*(?i:copyright)\s+(?:(?i:\(c\)|©)\s*)?([\dA-Z].*\S)", file.read(), re.M
+                )
+    found = [
+        line
+        for line in dict.fromkeys(found)
+        if "[yyyy]" not in line and "owner" not in line and not line.isupper()
+    ]
     return found or package.get("authors") or [f"The {package['name']} developers"]
 
 
@@ -53,7 +62,10 @@ def licence_text(crate, expression):
                 text = file.read()
             if "Apache License" not in text[:400]:
                 return text
-    return f"{expression}, as its Cargo.toml says. The Apache licence is in /usr/share/common-licenses/Apache-2.0."
+    return (
+        f"{expression}, as its Cargo.toml says. The Apache licence is in "
+        "/usr/share/common-licenses/Apache-2.0."
+    )
 
 
 def main():
@@ -62,7 +74,12 @@ def main():
     for crate in sorted(glob.glob(os.path.join(folder, "vendor", "*"))):
         with open(os.path.join(crate, "Cargo.toml"), "rb") as file:
             package = tomllib.load(file)["package"]
-        expression = package.get("license", "see its files").replace("/", " or ").replace(" OR ", " or ").replace(" AND ", " and ")
+        expression = (
+            package.get("license", "see its files")
+            .replace("/", " or ")
+            .replace(" OR ", " or ")
+            .replace(" AND ", " and ")
+        )
         print(f"\nFiles: {os.path.relpath(crate, folder)}/*")
         print("Copyright: " + "\n  ".join(holders(crate, package)))
         print(f"License: {re.sub(r'[()]', '', expression)}")

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make audit: check the licences and the sources of the crates in Cargo.lock, and look them up in RustSec's advisories. deny.toml has the rules.
+# make audit: check the licences and the sources of the crates in Cargo.lock, and look them up in RustSec's
+# advisories. deny.toml has the rules.
 #
 # Needs the network. Without cargo-deny, that program is built into build/ first.
 set -euo pipefail

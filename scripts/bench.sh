@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make bench: our drivers, the C drivers and the least that the work can cost, side by side, into build/bench/DRIVER/.
+# make bench: our drivers, the C drivers and the least that the work can cost, side by side, into
+# build/bench/DRIVER/.
 #
-# Variables: BENCH_DRIVER (gluster, quorum, rbd or replication; default all), BENCH_ROUNDS (default 5), BENCH_SECONDS (of
-# I/O per run, default 0.5, 0.3 for quorum and replication), BENCH_ONLY (only workloads and commands whose name matches
-# this regular expression, as in "^write-4k", "qd1-", "null3", "info|clone"), BENCH_OUT (default build/bench), BENCH_MODULES (a folder with
-# other modules of this project to measure than those of this checkout). More are in scripts/bench/DRIVER.sh.
+# Variables: BENCH_DRIVER (gluster, quorum, rbd or replication; default all), BENCH_ROUNDS (default 5),
+# BENCH_SECONDS (of I/O per run, default 0.5, 0.3 for quorum and replication), BENCH_ONLY (only workloads and
+# commands whose name matches this regular expression, as in "^write-4k", "qd1-", "null3", "info|clone"),
+# BENCH_OUT (default build/bench), BENCH_MODULES (a folder with other modules of this project to measure than
+# those of this checkout). More are in scripts/bench/DRIVER.sh.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

@@ -1,13 +1,17 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/, source packages included.
+# make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/, source packages
+# included.
 #
-# Usage: deb.sh [--current] [SUITE...]      bookworm, trixie, trixie-arm64 (a cross build); default: the first two
-# The modules are for the QEMU of the release's private tree. --current: for each QEMU that Debian offers now for the release; packages
-# that were built before from this version of the project are kept.
-# Variables: QBR_REFRESH=1 (look for a newer QEMU in the archive first), DEB_BUILD_OPTIONS (default: nocheck, as `make check` runs
-# the unit tests), QBR_ARCHIVE (a ready archive, to try the packaging), QBR_BUILD, QBR_SRC.
-# Each is built in a private tree of its release, with the release's own Rust, by a user id of its own, and without network:
+# Usage: deb.sh [--current] [SUITE...]      bookworm, trixie, trixie-arm64 (a cross build); default: the first
+#                                           two
+# The modules are for the QEMU of the release's private tree. --current: for each QEMU that Debian offers now
+# for the release; packages that were built before from this version of the project are kept.
+# Variables: QBR_REFRESH=1 (look for a newer QEMU in the archive first), DEB_BUILD_OPTIONS (default: nocheck,
+# as `make check` runs the unit tests), QBR_ARCHIVE (a ready archive, to try the packaging), QBR_BUILD,
+# QBR_SRC.
+# Each is built in a private tree of its release, with the release's own Rust, by a user id of its own, and
+# without network:
 # the crates are in the source package.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -32,19 +36,22 @@ mkdir -p "$OUT/cache"
 copy_project() {
     mkdir -p "$1"
     if git -C "$QBR_TOP" rev-parse > /dev/null 2>&1; then
-        git -C "$QBR_TOP" ls-files -z --cached --others --exclude-standard | (cd "$QBR_TOP" && tar -c --null --files-from=- --ignore-failed-read) | tar -x -C "$1"
+        git -C "$QBR_TOP" ls-files -z --cached --others --exclude-standard | (cd "$QBR_TOP" &&
+            tar -c --null --files-from=- --ignore-failed-read) | tar -x -C "$1"
     else
         tar -c -C "$QBR_TOP" --exclude=./build . | tar -x -C "$1"
     fi
 }
 
-# The crates of Cargo.lock, once for all suites. Programs for other systems, which some bring for their tests, are left out.
+# The crates of Cargo.lock, once for all suites. Programs for other systems, which some bring for their tests,
+# are left out.
 vendor() {
     local folder=$OUT/vendor
     if [[ -f $folder.lock ]] && cmp -s "$QBR_TOP/Cargo.lock" "$folder.lock"; then return; fi
     step "fetching the crates"
     rm -rf "$folder" "$folder.lock"
-    run_logged deb-vendor cargo vendor --locked --versioned-dirs --manifest-path "$QBR_TOP/Cargo.toml" "$folder" ||
+    run_logged deb-vendor cargo vendor --locked --versioned-dirs --manifest-path "$QBR_TOP/Cargo.toml" \
+        "$folder" ||
         die "the crates could not be fetched"
     python3 - "$folder" << 'END'
 import glob, json, os, sys
@@ -66,7 +73,8 @@ END
 # pack FOLDER ARCHIVE: the same bytes for the same files; nothing if it is there already.
 pack() {
     [[ ! -f $2 ]] || return 0
-    tar -c -C "$(dirname "$1")" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" "$(basename "$1")" |
+    tar -c -C "$(dirname "$1")" --sort=name --owner=0 --group=0 --numeric-owner \
+        --mtime="@$SOURCE_DATE_EPOCH" "$(basename "$1")" |
         xz -T0 -1 > "$2.new"
     mv "$2.new" "$2"
 }
@@ -80,7 +88,8 @@ package() {
     architecture=$(tree_architecture "$suite")
     [[ $architecture == "$(dpkg --print-architecture)" ]] || cross="-a$architecture -Pcross"
     version=$("$QBR_TOP/scripts/build/version.sh") revision=1+deb$number
-    if [[ $qemus == current ]] && compgen -G "$out/qemu-block-rs_$version-${revision}_*.deb" > /dev/null; then return; fi
+    if [[ $qemus == current ]] &&
+        compgen -G "$out/qemu-block-rs_$version-${revision}_*.deb" > /dev/null; then return; fi
     vendor
     folder=qemu-block-rs-$version
     # In the tree, where a user without rights can get to.
@@ -90,7 +99,8 @@ package() {
     mkdir -p "$work/$folder"
 
     copy_project "$work/$folder"
-    SOURCE_DATE_EPOCH=$(git -C "$QBR_TOP" log -1 --format=%ct 2> /dev/null || stat -c %Y "$QBR_TOP/Cargo.lock")
+    SOURCE_DATE_EPOCH=$(git -C "$QBR_TOP" log -1 --format=%ct 2> /dev/null ||
+        stat -c %Y "$QBR_TOP/Cargo.lock")
     export SOURCE_DATE_EPOCH
     pack "$work/$folder" "$work/qemu-block-rs_$version.orig.tar.xz"
     cp -a "$OUT/vendor" "$work/$folder/"
@@ -106,13 +116,16 @@ qemu-block-rs ($version-$revision) ${suite%%-*}; urgency=medium
  -- $(sed -n 's/^Maintainer: //p' "$work/$folder/debian/control")  $(date -u -R -d "@$SOURCE_DATE_EPOCH")
 END
     python3 "$QBR_TOP/packaging/copyright.py" "$work/$folder" > "$work/$folder/debian/copyright"
-    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" dpkg-source -b "$folder" ||
+    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" dpkg-source \
+        -b "$folder" ||
         die "the source package for $suite could not be made"
     rm -rf "${work:?}/$folder"
 
     # shellcheck disable=SC2016
-    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive "cross=$cross" env -C "${work#"$tree"}" \
-        sh -ec 'apt="apt-get -q -y -o DPkg::Lock::Timeout=600"; $apt build-dep $cross ./*.dsc; $apt install lintian' ||
+    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive \
+        "cross=$cross" env -C "${work#"$tree"}" \
+        sh -ec 'apt="apt-get -q -y -o DPkg::Lock::Timeout=600";
+            $apt build-dep $cross ./*.dsc; $apt install lintian' ||
         die "what the packages are built with could not be installed in the $suite tree"
 
     step "building it for Debian $number (minutes)"
@@ -120,14 +133,17 @@ END
     [[ -z ${QBR_ARCHIVE:-} ]] || cp "$QBR_ARCHIVE" "$work/archive.a"
     hand_to_builder "$work"
     # shellcheck disable=SC2016
-    run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/servers/in-root" "$suite" "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" "cross=$cross" \
+    run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/servers/in-root" "$suite" \
+        "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" "cross=$cross" \
         "QBR_ARCHIVE=${QBR_ARCHIVE:+${work#"$tree"}/archive.a}" "${AS_BUILDER[@]}" \
-        env -C "${work#"$tree"}" sh -ec 'dpkg-source -x ./*.dsc source; cd source; dpkg-buildpackage $cross -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
+        env -C "${work#"$tree"}" sh -ec 'dpkg-source -x ./*.dsc source; cd source;
+            dpkg-buildpackage $cross -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
         die "the packages for $suite could not be built"
     chown -R root:root "$work"
     # What the crates bring along is their affair.
     run_logged "lintian-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" \
-        sh -ec "lintian --allow-root --fail-on error ./*_$architecture.changes" || die "lintian finds errors in the packages for $suite"
+        sh -ec "lintian --allow-root --fail-on error ./*_$architecture.changes" ||
+        die "lintian finds errors in the packages for $suite"
     rm -rf "$work/source" "$work/archive.a"
     mv "$work" "$out.new"
     mv "$out.new" "$out"

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A section of make demo: a server of a quorum dies beside a writing guest, QEMU is killed too, and the next start resyncs the server.
+"""A section of make demo: a server of a quorum dies beside a writing guest, QEMU is killed too, and the next
+start resyncs the server.
 
 usage: demo-healing.py PROGRAMS IMAGE     the folder with QEMU's programs, and a raw image of at least 101 MiB
 Works in the current folder, and leaves nothing there.
@@ -50,18 +51,42 @@ def start(stack, socket_name, program, *args, **more):
 
 def start_server(stack, name):
     # Through /proc the absolute path that qemu-nbd wants is short enough for a socket.
-    return start(stack, f"{name}.sock", "qemu-nbd", "-f", "raw", "-t", "-k", f"/proc/self/cwd/{name}.sock", f"{name}.img",
-                 stderr=subprocess.DEVNULL)
+    return start(
+        stack,
+        f"{name}.sock",
+        "qemu-nbd",
+        "-f",
+        "raw",
+        "-t",
+        "-k",
+        f"/proc/self/cwd/{name}.sock",
+        f"{name}.img",
+        stderr=subprocess.DEVNULL,
+    )
 
 
 def start_quorum(stack):
     """The storage daemon with the quorum "q" and its export."""
-    children = [{"driver": "nbd", "node-name": name, "server": {"type": "unix", "path": f"{name}.sock"}} for name in NAMES]
-    daemon = start(stack, "monitor", "qemu-storage-daemon",
-                   "--blockdev", json.dumps({"driver": "quorum", "node-name": "q", "vote-threshold": 2, "children": children}),
-                   "--nbd-server", "addr.type=unix,addr.path=guest", "--export", "nbd,id=e,node-name=q,writable=on",
-                   "--chardev", "socket,id=m,path=monitor,server=on,wait=off", "--monitor", "chardev=m",
-                   stderr=stack.enter_context(open("log", "wb")))
+    children = [
+        {"driver": "nbd", "node-name": name, "server": {"type": "unix", "path": f"{name}.sock"}}
+        for name in NAMES
+    ]
+    daemon = start(
+        stack,
+        "monitor",
+        "qemu-storage-daemon",
+        "--blockdev",
+        json.dumps({"driver": "quorum", "node-name": "q", "vote-threshold": 2, "children": children}),
+        "--nbd-server",
+        "addr.type=unix,addr.path=guest",
+        "--export",
+        "nbd,id=e,node-name=q,writable=on",
+        "--chardev",
+        "socket,id=m,path=monitor,server=on,wait=off",
+        "--monitor",
+        "chardev=m",
+        stderr=stack.enter_context(open("log", "wb")),
+    )
     with socket.socket(socket.AF_UNIX) as probe:
         wait_for(lambda: probe.connect_ex("monitor") == 0, "a connection to the monitor")
     return daemon
@@ -69,8 +94,11 @@ def start_quorum(stack):
 
 def guest(*commands):
     words = [word for command in commands for word in ("-c", command)]
-    subprocess.run([os.path.join(PROGRAMS, "qemu-io"), "-f", "raw", *words, "nbd+unix:///q?socket=guest"], check=True,
-                   stdout=subprocess.DEVNULL)
+    subprocess.run(
+        [os.path.join(PROGRAMS, "qemu-io"), "-f", "raw", *words, "nbd+unix:///q?socket=guest"],
+        check=True,
+        stdout=subprocess.DEVNULL,
+    )
 
 
 def show_log_line(part):
@@ -84,15 +112,25 @@ def show_log_line(part):
 
 def show_children():
     children = demo_monitor.run("monitor", "qom-get", {"path": "/quorum/q", "property": "children"})
-    say("qom-get /quorum/q children: " + "; ".join(f"{child['node-name']} {child['state']}, lacks {child['missing-bytes'] >> 10} KiB"
-                                                    for child in children))
+    say(
+        "qom-get /quorum/q children: "
+        + "; ".join(
+            f"{child['node-name']} {child['state']}, lacks {child['missing-bytes'] >> 10} KiB"
+            for child in children
+        )
+    )
     return children
 
 
 def show_tool(*arguments):
     """Runs `qemu-block-rs quorum`, and shows its verdict."""
-    done = subprocess.run([sys.executable, "-B", TOOL, "quorum", *arguments], env={**os.environ, "PATH": f"{PROGRAMS}:{os.environ['PATH']}"},
-                          capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-B", TOOL, "quorum", *arguments],
+        env={**os.environ, "PATH": f"{PROGRAMS}:{os.environ['PATH']}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     # 3 stands for a degraded set.
     if done.returncode not in (0, 3):
         sys.exit(done.stderr)
@@ -134,7 +172,10 @@ def main(stack):
     took, copied = time.monotonic() - begin, show_children()[1]["copied-bytes"]
     if len(set(map(digest, MEMBERS))) != 1:
         sys.exit("the members differ")
-    say(f"after {took:.1f} s the three members are equal: b got {copied >> 20} MiB of {os.path.getsize(IMAGE) >> 20} MiB")
+    say(
+        f"after {took:.1f} s the three members are equal: b got {copied >> 20} MiB of "
+        f"{os.path.getsize(IMAGE) >> 20} MiB"
+    )
 
 
 with tempfile.TemporaryDirectory(dir=os.getcwd()) as folder, contextlib.ExitStack() as running:

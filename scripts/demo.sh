@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make demo: a real disk image goes to Gluster and to Ceph and back, into a quorum and through a failover, with our four drivers
-# in Debian's own unmodified QEMU.
+# make demo: a real disk image goes to Gluster and to Ceph and back, into a quorum and through a failover,
+# with our four drivers in Debian's own unmodified QEMU.
 #
-# Variables: DEMO_SUITE=bookworm|trixie (show it with the QEMU of Debian 12 or 13, in a private tree; default: the
-# installed QEMU where it is this release's own, else a private tree of this release), QBR_BUILD.
-# The first run sets everything up, which takes minutes; later ones take about a minute. Nothing keeps running.
+# Variables: DEMO_SUITE=bookworm|trixie (show it with the QEMU of Debian 12 or 13, in a private tree; default:
+# the installed QEMU where it is this release's own, else a private tree of this release), QBR_BUILD.
+# The first run sets everything up, which takes minutes; later ones take about a minute. Nothing keeps
+# running.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -22,7 +23,7 @@ FILES=3000
 DEMO=$QBR_BUILD/demo
 export QBR_GLUSTER=demo QBR_CEPH=demo
 
-# --- how it looks ------------------------------------------------------------------------------------------------
+# --- how it looks -------------------------------------------------------------------------------------------
 
 bold='' dim='' green='' plain=''
 [[ ! -t 1 ]] || bold=$'\e[1m' dim=$'\e[2m' green=$'\e[32m' plain=$'\e[0m'
@@ -35,7 +36,7 @@ title() {
 shown() { fold -s -w 108 <<< "$1\$ $2" | sed "\$!s/ *\$/ \\\\/; 2,\$s/^/    /; s/.*/    $dim&$plain/"; }
 result() { printf '    %s%s%s\n' "$green" "$*" "$plain"; }
 
-# --- where the commands run --------------------------------------------------------------------------------------
+# --- where the commands run ---------------------------------------------------------------------------------
 
 suite=${QBR_DEMO_SUITE:-$(host_suite)}
 case $suite in
@@ -52,9 +53,11 @@ why_not_installed() {
     version=$(dpkg-query -W -f '${Version}' qemu-utils)
     [[ $version == 1:${series}[.+]* && $version != *~bpo* ]] ||
         { echo "the installed QEMU ($version) is not Debian $release's own"; return; }
-    package_installed qemu-block-extra || { echo "qemu-block-extra is not installed on this machine"; return; }
+    package_installed qemu-block-extra ||
+        { echo "qemu-block-extra is not installed on this machine"; return; }
     package_installed qemu-system-x86 || { echo "qemu-system-x86 is not installed on this machine"; return; }
-    [[ $(command -v qemu-img) == /usr/bin/qemu-img ]] || echo "the first qemu-img in PATH is not the distribution's"
+    [[ $(command -v qemu-img) == /usr/bin/qemu-img ]] ||
+        echo "the first qemu-img in PATH is not the distribution's"
 }
 
 # Run a command where Debian's QEMU is; VARIABLE=VALUE words come first.
@@ -75,7 +78,8 @@ typed() {
     echo "${text% }"
 }
 
-# Show a command and run it there, in the demo's folder. Leaves what it prints in the file "output" and its time in $took.
+# Show a command and run it there, in the demo's folder. Leaves what it prints in the file "output" and its
+# time in $took.
 # With "stock" first, as it is without our module.
 took=0 url='' modules='' loader='' ceph_conf=''
 on_debian() {
@@ -147,9 +151,11 @@ rbd_tool() {
     ceph rbd "$@" > "$DEMO/output" 2>&1 || die "that command failed: $(tail -n 3 "$DEMO/output")"
 }
 
-# monitor MACHINE COMMAND [ARGUMENTS]: run a QMP command, whose arguments are JSON. The answer is in the file "output".
+# monitor MACHINE COMMAND [ARGUMENTS]: run a QMP command, whose arguments are JSON. The answer is in the file
+# "output".
 monitor() {
-    python3 "$QBR_TOP/scripts/demo_monitor.py" "$1.qmp" "${@:2}" > "$DEMO/output" 2>&1 || die "$2 failed on the $1: $(tail -n 3 "$DEMO/output")"
+    python3 "$QBR_TOP/scripts/demo_monitor.py" "$1.qmp" "${@:2}" > "$DEMO/output" 2>&1 ||
+        die "$2 failed on the $1: $(tail -n 3 "$DEMO/output")"
 }
 
 # The same, and show it.
@@ -166,31 +172,37 @@ guest_writes() {
 
 # start_machine NAME ARG...: an emulator without a guest, in the background.
 start_machine() {
-    local command=(qemu-system-x86_64 -M none -display none -qmp "unix:$1.qmp,server=on,wait=off" "${@:2}") where=(env)
+    local command=(qemu-system-x86_64 -M none -display none -qmp "unix:$1.qmp,server=on,wait=off" "${@:2}") \
+        where=(env)
     [[ -z $tree ]] || where=("$QBR_TOP/scripts/servers/in-root" "$suite")
     shown "debian$release" "$(typed "${command[@]}") &"
-    start_daemon "$DEMO/$1.pid" "$DEMO/$1.log" "${where[@]}" "LD_PRELOAD=$loader" "QEMU_MODULE_DIR=$modules" "CEPH_CONF=$ceph_conf" "${command[@]}" ||
+    start_daemon "$DEMO/$1.pid" "$DEMO/$1.log" "${where[@]}" "LD_PRELOAD=$loader" "QEMU_MODULE_DIR=$modules" \
+        "CEPH_CONF=$ceph_conf" "${command[@]}" ||
         die "the $1 has ended"
     until [[ -S $1.qmp ]]; do
         daemon_pid "$1.pid" > /dev/null || die "the $1 has ended: $(< "$1.log")"
         sleep 0.05
     done
-    grep -qF "$modules/block-replication.so" "/proc/$(daemon_pid "$1.pid")/maps" || die "the $1 has not loaded our replication"
+    grep -qF "$modules/block-replication.so" "/proc/$(daemon_pid "$1.pid")/maps" ||
+        die "the $1 has not loaded our replication"
 }
 
 clean_up() {
     stop_daemon "$DEMO/primary.pid" 1
     stop_daemon "$DEMO/secondary.pid" 1
     stop_daemon "$DEMO/web.pid" 1
-    gluster destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/servers/gluster.sh destroy, with QBR_GLUSTER=demo"
-    ceph destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/servers/ceph.sh destroy, with QBR_CEPH=demo"
+    gluster destroy > /dev/null 2>&1 ||
+        say "the servers could not be stopped: scripts/servers/gluster.sh destroy, with QBR_GLUSTER=demo"
+    ceph destroy > /dev/null 2>&1 ||
+        say "the servers could not be stopped: scripts/servers/ceph.sh destroy, with QBR_CEPH=demo"
     rm -rf "$DEMO"
 }
 
-# --- set-up ------------------------------------------------------------------------------------------------------
+# --- set-up -------------------------------------------------------------------------------------------------
 
 SECONDS=0
-printf '%sDebian %s, its own QEMU, a Gluster volume and a Ceph pool: our four block drivers in place of the C ones%s\n\n' "$bold" "$release" "$plain"
+printf '%sDebian %s, its own QEMU, a Gluster volume and a Ceph pool: %s%s\n\n' "$bold" "$release" \
+    'our four block drivers in place of the C ones' "$plain"
 take_lock demo
 at_exit clean_up
 gluster destroy > /dev/null 2>&1 || true
@@ -210,7 +222,8 @@ if [[ -n $reason ]]; then
         # This script runs in that tree, so make check can use the same archive.
         "$QBR_TOP/scripts/test/cell.sh" --prepare-only "debian$release"
     else
-        debian "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "$QBR_TOP/scripts/modules.sh" > /dev/null
+        debian "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" \
+            "$QBR_TOP/scripts/modules.sh" > /dev/null
     fi
     modules=$QBR_BUILD/in-$suite/modules
 else
@@ -227,10 +240,12 @@ QBR_CEPH_SUITE=$suite ceph start > /dev/null
 ceph pool rbd > /dev/null
 ceph_conf=$(ceph env | sed -n 's/^export CEPH_CONF=//p')
 setup=$SECONDS
-step "ready after $setup s: QEMU, our modules, a private Gluster volume, URL=$url, and a private Ceph with the pool rbd"
-[[ -z $tree ]] || say "(what is typed at debian$release\$ runs in the tree, by: scripts/servers/in-root $tree COMMAND)"
+step "ready after $setup s: QEMU, our modules, a private Gluster volume, URL=$url, and a private Ceph with" \
+    "the pool rbd"
+[[ -z $tree ]] ||
+    say "(what is typed at debian$release\$ runs in the tree, by: scripts/servers/in-root $tree COMMAND)"
 
-# --- the demo ----------------------------------------------------------------------------------------------------
+# --- the demo -----------------------------------------------------------------------------------------------
 
 title "Debian's programs, as Debian ships them"
 on_debian dpkg --verify qemu-utils qemu-block-extra
@@ -264,7 +279,8 @@ sed -n 's/^\(image\|virtual size\|disk size\):/    &/p' "$DEMO/output"
 
 title "Which module was that?"
 on_debian strace -f -o trace -e trace=openat qemu-img info -f raw "$url/disk.img"
-line=$(grep -F 'block-gluster.so' trace | grep -v ENOENT | grep -o 'openat.*') || die "no block-gluster.so was opened"
+line=$(grep -F 'block-gluster.so' trace | grep -v ENOENT | grep -o 'openat.*') ||
+    die "no block-gluster.so was opened"
 [[ $line == *"\"$modules/block-gluster.so\""* && $line != *$'\n'* ]] || die "another module was opened: $line"
 result "${line//"$QBR_TOP/"/}"
 
@@ -328,11 +344,13 @@ on_debian qemu-img compare -f raw -F raw disk.img rbd:rbd/clone
 result "the clone shows the snapshot's data without a copy: $(< "$DEMO/output") ($took)"
 on_debian qemu-io -f raw -c 'write -P 0x5a 100M 4k' -c 'read -P 0x5a 100M 4k' rbd:rbd/clone
 on_debian qemu-img compare -f raw -F raw disk.img rbd:rbd/disk@before
-objects=$(ceph rados -p rbd ls | grep -c "^$(ceph rbd info rbd/clone | sed -n 's/.*block_name_prefix: //p')") || true
+objects=$(ceph rados -p rbd ls | grep -c "^$(ceph rbd info rbd/clone |
+    sed -n 's/.*block_name_prefix: //p')") || true
 result "written to: it has $objects object of its own now, and the snapshot is as it was"
 
 title "The operator flattens that clone while its guest writes"
-# The guest: 4 KiB every 20 ms, at one place after the other, until the file "flat" is there. Then it reads all of that back.
+# The guest: 4 KiB every 20 ms, at one place after the other, until the file "flat" is there. Then it reads
+# all of that back.
 guest() {
     local n
     for ((n = 0; n < 4096; n++)); do
@@ -344,7 +362,9 @@ guest() {
     while ((n--)); do printf 'read -q -P 0x67 %dk 4k\n' $((n * 64)); done
 }
 shown "debian$release" "guest | qemu-io -f raw rbd:rbd/clone &"
-guest | debian "CEPH_CONF=$ceph_conf" "QEMU_MODULE_DIR=$modules" stdbuf -oL qemu-io -f raw rbd:rbd/clone > guest.log 2>&1 &
+guest |
+    debian "CEPH_CONF=$ceph_conf" "QEMU_MODULE_DIR=$modules" stdbuf -oL qemu-io -f raw rbd:rbd/clone \
+    > guest.log 2>&1 &
 guest_pid=$!
 until grep -q wrote guest.log; do
     kill -0 "$guest_pid" 2> /dev/null || die "the guest has ended: $(< guest.log)"
@@ -352,8 +372,10 @@ until grep -q wrote guest.log; do
 done
 rbd_tool flatten --no-progress rbd/clone
 touch flat
-wait "$guest_pid" && ! grep -qiE 'fail|error' guest.log || die "the guest had trouble: $(grep -iE 'fail|error' guest.log)"
-line=$(grep -o 'flatten for .* is done.*' guest.log) || die "our driver has not done the flatten: $(tail -n 3 guest.log)"
+wait "$guest_pid" && ! grep -qiE 'fail|error' guest.log ||
+    die "the guest had trouble: $(grep -iE 'fail|error' guest.log)"
+line=$(grep -o 'flatten for .* is done.*' guest.log) ||
+    die "our driver has not done the flatten: $(tail -n 3 guest.log)"
 result "our driver did the work, and says: $line"
 rbd_tool info rbd/clone
 ! grep -q 'parent:' "$DEMO/output" || die "the clone still has its parent"
@@ -361,7 +383,8 @@ cp disk.img expected.img
 for ((n = 0; n < $(< writes); n++)); do printf 'write -q -P 0x67 %dk 4k\n' $((n * 64)); done |
     cat <(echo 'write -q -P 0x5a 100M 4k') - | debian qemu-io -f raw expected.img > /dev/null
 on_debian stock qemu-img compare -f raw -F raw expected.img rbd:rbd/clone
-result "no parent any more; the C driver finds the snapshot's data and the guest's $(< writes) writes: $(< "$DEMO/output")"
+result "no parent any more; the C driver finds the snapshot's data and the guest's $(< writes) writes:" \
+    "$(< "$DEMO/output")"
 rm expected.img
 
 title "Three copies of a disk, one on Gluster, and what happens when one of them goes bad"
@@ -374,14 +397,16 @@ address=$(gluster host-port)
 quorum="driver=quorum,vote-threshold=2,children.0.driver=gluster,children.0.volume=vol"
 quorum+=",children.0.path=disk.img,children.0.server.0.type=inet,children.0.server.0.host=${address%:*}"
 quorum+=",children.0.server.0.port=${address##*:}"
-quorum+=",children.1.driver=raw,children.1.file.filename=copy-b.img,children.2.driver=qcow2,children.2.file.filename=copy-c.qcow2"
+quorum+=",children.1.driver=raw,children.1.file.filename=copy-b.img"
+quorum+=",children.2.driver=qcow2,children.2.file.filename=copy-c.qcow2"
 on_debian qemu-img compare --image-opts driver=raw,file.filename=disk.img "$quorum"
 result "read as one quorum, with 2 MiB of the second copy overwritten: $(< "$DEMO/output") ($took)"
 on_debian qemu-io --image-opts "$quorum,rewrite-corrupted=on" -c 'read 96M 16M'
 [[ $(hash_of copy-b.img) == "$image_hash" ]] || die "the second copy was not repaired"
 result "repaired by reading it with rewrite-corrupted=on: SHA-256 ${image_hash:0:16}..., the same"
 on_debian qemu-img resize --image-opts "$quorum" 300M
-result "all three copies have grown to $(($(stat -c %s copy-b.img) >> 20)) MiB; QEMU's own quorum can't be resized"
+result "all three copies have grown to $(($(stat -c %s copy-b.img) >> 20)) MiB; QEMU's own quorum can't be" \
+    "resized"
 
 title "A disk is replicated to a second machine, which takes over when the first one dies"
 cp disk.img primary.img
@@ -389,14 +414,17 @@ cp disk.img secondary.img
 on_debian qemu-img create -f qcow2 active.qcow2 256M
 on_debian qemu-img create -f qcow2 hidden.qcow2 256M
 top=if=none,id=disk,driver=quorum,read-pattern=fifo,vote-threshold=1
-replica=if=none,id=replica,driver=replication,mode=secondary,top-id=disk,file.driver=qcow2,file.file.filename=active.qcow2
+replica=if=none,id=replica,driver=replication,mode=secondary,top-id=disk
+replica+=,file.driver=qcow2,file.file.filename=active.qcow2
 replica+=,file.backing.driver=qcow2,file.backing.file.filename=hidden.qcow2,file.backing.backing=base
-start_machine secondary -drive if=none,id=base,driver=raw,file.filename=secondary.img -drive "$replica" -drive "$top,children.0=replica"
+start_machine secondary -drive if=none,id=base,driver=raw,file.filename=secondary.img -drive "$replica" \
+    -drive "$top,children.0=replica"
 on_monitor secondary nbd-server-start '{"addr": {"type": "unix", "data": {"path": "nbd"}}}'
 on_monitor secondary nbd-server-add '{"device": "base", "writable": true}'
 on_monitor secondary xen-set-replication '{"enable": true, "primary": false}'
 start_machine primary -drive "$top,children.0.driver=raw,children.0.file.filename=primary.img" \
-    -blockdev node-name=replica,driver=replication,mode=primary,file.driver=nbd,file.server.type=unix,file.server.path=nbd,file.export=base
+    -blockdev node-name=replica,driver=replication,mode=primary,\
+file.driver=nbd,file.server.type=unix,file.server.path=nbd,file.export=base
 on_monitor primary x-blockdev-change '{"parent": "disk", "node": "replica"}'
 on_monitor primary xen-set-replication '{"enable": true, "primary": true}'
 guest_writes primary 0xa1 100M
@@ -417,21 +445,25 @@ stop_daemon secondary.pid
 cp disk.img expected.img
 debian qemu-io -f raw -c 'write -P 0xa1 100M 1M' -c 'write -P 0xc3 120M 1M' expected.img > /dev/null
 on_debian stock qemu-img compare -f raw -F raw expected.img secondary.img
-result "the secondary's disk has the last checkpoint and its own guest's write, and not the primary's later one: $(< "$DEMO/output")"
+result "the secondary's disk has the last checkpoint and its own guest's write, and not the primary's later" \
+    "one: $(< "$DEMO/output")"
 
 title "A quorum of three NBD servers: one dies, QEMU is killed, and the next start heals the quorum"
-debian "LD_PRELOAD=$loader" python3 -B "$QBR_TOP/scripts/demo-healing.py" /usr/bin disk.img || die "the quorum has not healed"
+debian "LD_PRELOAD=$loader" python3 -B "$QBR_TOP/scripts/demo-healing.py" /usr/bin disk.img ||
+    die "the quorum has not healed"
 
 title "Why is this disk slow?"
 rbd_tool config image set rbd/clone rbd_qos_bps_limit 1048576
 start_machine web -name web -drive if=none,id=a,node-name=system,driver=rbd,pool=rbd,image=disk \
     -drive if=none,id=b,node-name=data,driver=rbd,pool=rbd,image=clone
 for _ in 1 2 3 4 5 6 7 8; do
-    for drive in a b; do monitor web human-monitor-command "{\"command-line\": \"qemu-io $drive \\\"aio_read -q 0 1M\\\"\"}"; done
+    for drive in a b; do monitor web human-monitor-command \
+        "{\"command-line\": \"qemu-io $drive \\\"aio_read -q 0 1M\\\"\"}"; done
 done
 end=$((SECONDS + 10))
 # The status is 3 if another QEMU of this host can't be read.
-until { "$QBR_TOP/packaging/tools/main" top > "$DEMO/output" || (($? == 3)); } && grep -q '^web/data .*QoS limit' "$DEMO/output"; do
+until { "$QBR_TOP/packaging/tools/main" top > "$DEMO/output" ||
+    (($? == 3)); } && grep -q '^web/data .*QoS limit' "$DEMO/output"; do
     ((SECONDS < end)) || die "top does not name the cause: $(< "$DEMO/output")"
 done
 shown here "qemu-block-rs top"

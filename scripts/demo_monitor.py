@@ -17,7 +17,9 @@ def run(path, command, arguments):
         connection.connect(path)
         for request in ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments}):
             print(json.dumps(request), file=stream, flush=True)
-            answer = next(message for message in map(json.loads, stream) if "return" in message or "error" in message)
+            answer = next(
+                message for message in map(json.loads, stream) if "return" in message or "error" in message
+            )
             if "error" in answer:
                 sys.exit(answer["error"]["desc"])
     return answer["return"]

@@ -3,49 +3,70 @@
 # Functions that all scripts of this project share: sourced, never run.
 #
 #   say TEXT, step TEXT, die TEXT          progress and errors, on standard error
-#   cannot TEXT                            like die, with exit status 77: what this machine can't do; `make check` skips it
-#   run_logged NAME CMD...                 run CMD with its output in build/log/NAME.log; on failure show the end of it
-#   run_long NAME CMD...                   the same, and show the time and the last line of the log twice a minute
-#   need_root "$@"                         re-run the calling script with sudo when not root: for what starts servers or mounts
-#   need_build "$@"                        the same, but only where files in the build folder are root's: for all that just builds
-#   need_debian "$@"                       on another distribution, re-run the calling script in the private tree of Debian 13
+#   cannot TEXT                            like die, with exit status 77: what this machine can't do;
+#                                          `make check` skips it
+#   run_logged NAME CMD...                 run CMD with its output in build/log/NAME.log; on failure show the
+#                                          end of it
+#   run_long NAME CMD...                   the same, and show the time and the last line of the log twice a
+#                                          minute
+#   need_root "$@"                         re-run the calling script with sudo when not root: for what starts
+#                                          servers or mounts
+#   need_build "$@"                        the same, but only where files in the build folder are root's: for
+#                                          all that just builds
+#   need_debian "$@"                       on another distribution, re-run the calling script in the private
+#                                          tree of Debian 13
 #   need_mounts                            end with a clear message where file systems can't be mounted
-#   hand_to_builder DIRECTORY              give it to a user id that nothing else has; "${AS_BUILDER[@]}" CMD runs CMD with that id
-#   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with QBR_NO_INSTALL=1
-#   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or QBR_SECURITY_MIRROR, else apt's; or nothing
-#   apt_transport_settings                 print the part of apt's configuration that says how to reach a mirror
-#   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there are none
-#   rust_lint_package fmt|clippy           print the Debian package with that command of cargo; nothing for a Rust that isn't Debian's
-#   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings that all tests share
-#   host_suite                             print the private tree that is nearest to this machine: bookworm or trixie
-#   need_tree_name NAME                    end with a message unless a private tree can have this name (scripts/servers/root.sh)
+#   hand_to_builder DIRECTORY              give it to a user id that nothing else has; "${AS_BUILDER[@]}" CMD
+#                                          runs CMD with that id
+#   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with
+#                                          QBR_NO_INSTALL=1
+#   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or
+#                                          QBR_SECURITY_MIRROR, else apt's; or nothing
+#   apt_transport_settings                 print the part of apt's configuration that says how to reach a
+#                                          mirror
+#   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there
+#                                          are none
+#   rust_lint_package fmt|clippy           print the Debian package with that command of cargo; nothing for a
+#                                          Rust that isn't Debian's
+#   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings
+#                                          that all tests share
+#   host_suite                             print the private tree that is nearest to this machine: bookworm or
+#                                          trixie
+#   need_tree_name NAME                    end with a message unless a private tree can have this name
+#                                          (scripts/servers/root.sh)
 #   tree_architecture NAME                 print the architecture of the QEMU in a private tree
 #   take_lock NAME                         one holder at a time among all commands that use this build folder
-#   release_lock                           release the lock that this script took last; the others last until it ends
-#   at_exit CMD                            run CMD when the script ends, however it ends; last added runs first
+#   release_lock                           release the lock that this script took last; the others last until
+#                                          it ends
+#   at_exit CMD                            run CMD when the script ends, however it ends; last added runs
+#                                          first
 #   start_daemon PIDFILE LOG CMD...        start CMD in the background, in a session of its own, and record it
 #   record_pid PIDFILE PID                 record a process that somebody else started
 #   daemon_pid PIDFILE                     print its process id when that very process still runs, else fail
 #   stop_daemon PIDFILE [SECONDS]          end it, and wait until it is gone
 #   pid_alive PID, wait_gone SECONDS PID...
 #
-# Variables set here: QBR_TOP (the checkout), QBR_BUILD (where all state goes; default QBR_TOP/build), QBR_LOG.
-# In a cross build, which `dpkg-architecture -a ARCH -c` and dpkg-buildpackage announce: CROSS, the prefix of the compiler and of
-# binutils, and EMULATOR, the words that run a binary of the target. Both are empty otherwise.
+# Variables set here: QBR_TOP (the checkout), QBR_BUILD (where all state goes; default QBR_TOP/build),
+# QBR_LOG.
+# In a cross build, which `dpkg-architecture -a ARCH -c` and dpkg-buildpackage announce: CROSS, the prefix of
+# the compiler and of binutils, and EMULATOR, the words that run a binary of the target. Both are empty
+# otherwise.
 
 QBR_TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 QBR_BUILD=${QBR_BUILD:-$QBR_TOP/build}
 case $QBR_BUILD in /*) ;; *) QBR_BUILD=$PWD/$QBR_BUILD ;; esac
 QBR_LOG=$QBR_BUILD/log
 export QBR_BUILD
-# A list in the environment does not survive, so nested commands read the names of the locks their caller holds.
+# A list in the environment does not survive, so nested commands read the names of the locks their caller
+# holds.
 export QBR_LOCKS=${QBR_LOCKS:-}
 QBR_LOCK_FDS=()
 QBR_AT_EXIT=()
 declare -A QBR_LOG_STARTED=()
 CROSS='' EMULATOR=()
 # shellcheck disable=SC2034
-[[ -z ${DEB_BUILD_ARCH:-} || $DEB_BUILD_ARCH == "$DEB_HOST_ARCH" ]] || CROSS=$DEB_HOST_GNU_TYPE- EMULATOR=("qemu-$DEB_HOST_GNU_CPU")
+[[ -z ${DEB_BUILD_ARCH:-} || $DEB_BUILD_ARCH == "$DEB_HOST_ARCH" ]] ||
+    CROSS=$DEB_HOST_GNU_TYPE- EMULATOR=("qemu-$DEB_HOST_GNU_CPU")
 
 say() { printf '%s\n' "    $*" >&2; }
 step() { printf '%s\n' "==> $*" >&2; }
@@ -96,11 +117,13 @@ need_root() {
     ((EUID)) || return 0
     may_be_root || cannot "this needs root, as it mounts file systems and starts servers in them"
     local name keep=()
-    for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE DRIVER STEPS CI TERM DEBUG SSL_CERT_FILE SSL_CERT_DIR CURL_CA_BUNDLE \
+    for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE DRIVER STEPS CI TERM DEBUG SSL_CERT_FILE \
+        SSL_CERT_DIR CURL_CA_BUNDLE \
         http_proxy https_proxy no_proxy; do
         [[ -z ${!name:-} ]] || keep+=("$name=${!name}")
     done
-    # A cargo that rustup keeps in the user's home stays usable; what cargo downloads goes to the build folder.
+    # A cargo that rustup keeps in the user's home stays usable; what cargo downloads goes to the build
+    # folder.
     [[ ! -d ${RUSTUP_HOME:-$HOME/.rustup} ]] ||
         keep+=("RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}" "CARGO_HOME=$QBR_BUILD/cargo-home")
     step "this needs root: going on with sudo"
@@ -116,7 +139,8 @@ need_build() {
     # Commands that need root leave such files.
     foreign=$(find "$QBR_BUILD" -maxdepth 2 ! -user "$EUID" -print -quit 2> /dev/null)
     [[ -n $foreign ]] || return 0
-    may_be_root || cannot "$foreign belongs to another user; QBR_BUILD=FOLDER names another folder for what is built"
+    may_be_root ||
+        cannot "$foreign belongs to another user; QBR_BUILD=FOLDER names another folder for what is built"
     need_root "$@"
 }
 
@@ -125,10 +149,12 @@ need_mounts() {
         cannot "this needs to mount file systems, and may not do so here; in a container: --privileged"
 }
 
-# Whether this machine has the packages of Debian 12 or 13. Proxmox has Debian's os-release, and its own QEMU and Ceph.
+# Whether this machine has the packages of Debian 12 or 13. Proxmox has Debian's os-release, and its own QEMU
+# and Ceph.
 is_debian() {
     case $(. /etc/os-release 2> /dev/null && echo "${ID:-} ${VERSION_CODENAME:-}") in
-    'debian bookworm' | 'debian trixie') command -v apt-get > /dev/null && ! command -v pveversion > /dev/null ;;
+    'debian bookworm' | 'debian trixie') command -v apt-get > /dev/null &&
+        ! command -v pveversion > /dev/null ;;
     *) return 1 ;;
     esac
 }
@@ -147,8 +173,8 @@ need_debian() {
     exec "$QBR_TOP/scripts/servers/in-root" trixie "${keep[@]}" bash "$(realpath "$0")" "$@"
 }
 
-# Any process with the id of a build could change its files through /proc/PID/cwd, and so the scripts that root runs at
-# the installation. `nobody` is shared with daemons.
+# Any process with the id of a build could change its files through /proc/PID/cwd, and so the scripts that
+# root runs at the installation. `nobody` is shared with daemons.
 hand_to_builder() {
     local id
     id=$(python3 -I -B -c '
@@ -163,13 +189,15 @@ print(os.getuid())' "$QBR_TOP/packaging/tools") || die "there is no free user id
 }
 
 host_suite() {
-    if [[ $(. /etc/os-release && echo "${VERSION_CODENAME:-}") == bookworm ]]; then echo bookworm; else echo trixie; fi
+    if [[ $(. /etc/os-release &&
+        echo "${VERSION_CODENAME:-}") == bookworm ]]; then echo bookworm; else echo trixie; fi
 }
 
 need_tree_name() {
     case $1 in
     bookworm | trixie | trixie-backports | trixie-forky | trixie-bare | trixie-arm64) ;;
-    *) die "the trees are bookworm (Debian 12), trixie (Debian 13), trixie-backports, trixie-forky, trixie-bare and trixie-arm64, not '$1'" ;;
+    *) die "the trees are bookworm (Debian 12), trixie (Debian 13), trixie-backports, trixie-forky," \
+        "trixie-bare and trixie-arm64, not '$1'" ;;
     esac
 }
 
@@ -178,7 +206,8 @@ need_package_suites() {
     for suite; do
         case $suite in
         bookworm | trixie | trixie-arm64) ;;
-        *) die "packages are built for bookworm, trixie (which includes its backports) and trixie-arm64, not for '$suite'" ;;
+        *) die "packages are built for bookworm, trixie (which includes its backports) and trixie-arm64," \
+            "not for '$suite'" ;;
         esac
     done
 }
@@ -191,9 +220,11 @@ package_installed() {
     [[ $(dpkg-query -W -f '${db:Status-Abbrev}' "$1" 2> /dev/null) == ?i* ]]
 }
 
-# What installing packages costs, in apt's words: "119 packages, 212 MB to download, 946 MB on disk". Nothing when apt can't tell.
+# What installing packages costs, in apt's words: "119 packages, 212 MB to download, 946 MB on disk". Nothing
+# when apt can't tell.
 price() {
-    { LC_ALL=C apt-get --assume-no --no-install-recommends install "$@" 2> /dev/null < /dev/null || true; } | awk '
+    { LC_ALL=C apt-get --assume-no --no-install-recommends install "$@" 2> /dev/null < /dev/null ||
+        true; } | awk '
         / newly installed, / { count = $3 }
         /^Need to get / { gsub(/^Need to get | of archives\.$/, ""); download = $0 }
         /^After this operation, / { disk = $4 " " $5 }
@@ -202,23 +233,27 @@ price() {
 
 # The list of one source may be expired or gone, while the others have all that is needed.
 update_lists() {
-    run_logged apt-update "${apt[@]}" update || say "not all package lists could be read; going on with those that are there"
+    run_logged apt-update "${apt[@]}" update ||
+        say "not all package lists could be read; going on with those that are there"
 }
 
 need_packages() {
     local package missing=() apt cost
     [[ -z ${QBR_NO_INSTALL:-} ]] || return 0
     command -v dpkg-query > /dev/null ||
-        die "this is not a Debian system: please install what these packages have, and set QBR_NO_INSTALL=1: $*"
+        die "this is not a Debian system: please install what these packages have, and set" \
+            "QBR_NO_INSTALL=1: $*"
     for package; do
         case $package in
         glusterfs-server | ceph-mon | ceph-osd | ceph-mgr | ceph-mds)
-            die "$package starts services, so it belongs in a private tree (scripts/servers/root.sh), never on this machine" ;;
+            die "$package starts services, so it belongs in a private tree (scripts/servers/root.sh), never" \
+                "on this machine" ;;
         esac
         package_installed "$package" || missing+=("$package")
     done
     ((${#missing[@]})) || return 0
-    may_be_root || cannot "these packages are missing, and installing them needs root: apt-get install ${missing[*]}"
+    may_be_root ||
+        cannot "these packages are missing, and installing them needs root: apt-get install ${missing[*]}"
     # Marked as automatically installed, so that `apt-get autoremove` takes them back.
     apt=(env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C.UTF-8
         apt-get -q -y --no-install-recommends --no-remove -o APT::Get::Mark-Auto=true
@@ -239,7 +274,8 @@ need_packages() {
             die "these packages could not be installed: ${missing[*]}"
     fi
     for package in "${missing[@]}"; do
-        package_installed "$package" || die "apt-get says it is done, but $package is not installed (see $QBR_LOG/apt.log)"
+        package_installed "$package" ||
+            die "apt-get says it is done, but $package is not installed (see $QBR_LOG/apt.log)"
     done
 }
 
@@ -251,17 +287,21 @@ debian_mirror() {
     # shellcheck disable=SC2016
     { apt-get indextargets --format '$(ORIGIN)|$(LABEL)|$(CODENAME)|$(REPO_URI)' 2> /dev/null || true; } |
         awk -F '|' -v label="$label" -v url="${2:-.}" '
-            $1 == "Debian" && $2 == label && $3 ~ /^(bookworm|trixie|forky|sid)(-security)?$/ && $4 ~ url && $4 !~ /^cdrom:/ && !found++ { print $4 }'
+            $1 == "Debian" && $2 == label && $3 ~ /^(bookworm|trixie|forky|sid)(-security)?$/ &&
+                $4 ~ url && $4 !~ /^cdrom:/ && !found++ { print $4 }'
 }
 
 # Proxy, certificates, credentials and date checks. No hook, and nothing that weakens the check of signatures.
 apt_transport_settings() {
-    apt-config dump 2> /dev/null | grep -Ei '^(Acquire::(https?|ftp|tor|Check-Valid-Until|Check-Date|ForceIPv[46])(::[^ ]*)?|Dir::Etc::netrc(parts)?) "' || true
+    apt-config dump 2> /dev/null |
+        grep -Ei -e '^Acquire::(https?|ftp|tor|Check-Valid-Until|Check-Date|ForceIPv[46])(::[^ ]*)? "' \
+            -e '^Dir::Etc::netrc(parts)? "' || true
 }
 
 # What scripts/build/archive.sh needs, besides Rust.
 archive_packages() {
-    echo gcc g++ libc6-dev binutils pkg-config libclang-dev libglusterfs-dev librados-dev libradospp-dev libcryptsetup-dev libssl-dev
+    echo gcc g++ libc6-dev binutils pkg-config libclang-dev libglusterfs-dev librados-dev libradospp-dev \
+        libcryptsetup-dev libssl-dev
 }
 
 # Whether the version $1 is $2 or newer.
@@ -278,10 +318,13 @@ rust_is_new() {
 rust_packages() {
     if [[ -n ${QBR_NO_INSTALL:-} ]] || { rust_is_new cargo && rust_is_new rustc; }; then return; fi
     if [[ $(host_suite) != bookworm ]]; then
-        is_debian || is_at_least "$(apt-cache show --no-all-versions rustc 2> /dev/null | sed -n 's/^Version: //p')" 1.85 ||
+        is_debian ||
+            is_at_least "$(apt-cache show --no-all-versions rustc 2> /dev/null |
+            sed -n 's/^Version: //p')" 1.85 ||
             die "Rust 1.85 or newer is needed. Put its cargo and rustc into PATH, for example with rustup"
         echo rustc cargo
-    # Debian 12's plain rustc is 1.63; the -web packages replace it, which is the user's decision when it is there.
+    # Debian 12's plain rustc is 1.63; the -web packages replace it, which is the user's decision when it is
+    # there.
     elif package_installed rustc || package_installed cargo; then
         die "the installed rustc is too old (1.85 is needed). Debian 12 has a newer one, which replaces it:
     apt-get install rustc-web cargo-web"
@@ -299,7 +342,8 @@ need_rust() {
     if ! { rust_is_new cargo && rust_is_new rustc; }; then
         PATH=/usr/bin:$PATH
         hash -r
-        { rust_is_new cargo && rust_is_new rustc; } || die "cargo and rustc 1.85 or newer are needed; 'cargo --version' says $(cargo --version 2>&1)"
+        { rust_is_new cargo && rust_is_new rustc; } ||
+            die "cargo and rustc 1.85 or newer are needed; 'cargo --version' says $(cargo --version 2>&1)"
     fi
 }
 
@@ -352,8 +396,8 @@ at_exit() {
     trap 'exit 129' HUP
 }
 
-# The time a process began, in clock ticks: together with the number it names one process for good. Empty when it is
-# gone or only waits to be reaped.
+# The time a process began, in clock ticks: together with the number it names one process for good. Empty when
+# it is gone or only waits to be reaped.
 pid_birth() {
     local stat rest
     { read -r stat < "/proc/$1/stat"; } 2> /dev/null || return 0

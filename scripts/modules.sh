@@ -2,9 +2,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # make modules: build the drop-in modules for the QEMU that this distribution has installed.
 #
-# Variables: QBR_MODULES_DIR (where block-*.so go; default $QBR_BUILD/modules), QEMU_SOURCE (source folder of the
-# installed QEMU, where Debian's archive does not have it any more), QBR_PACKAGE_VERSION (see meson_options.txt), QBR_BUILD, QBR_SRC.
-# Prints the folder. Try a module with: QEMU_MODULE_DIR=FOLDER qemu-img info gluster://HOST/VOLUME/IMAGE (or rbd:POOL/IMAGE)
+# Variables: QBR_MODULES_DIR (where block-*.so go; default $QBR_BUILD/modules), QEMU_SOURCE (source folder of
+# the installed QEMU, where Debian's archive does not have it any more), QBR_PACKAGE_VERSION (see
+# meson_options.txt), QBR_BUILD, QBR_SRC.
+# Prints the folder. Try a module with: QEMU_MODULE_DIR=FOLDER qemu-img info rbd:POOL/IMAGE
 # For quorum and replication, and for gluster in QEMU 11.1: LD_PRELOAD=FOLDER/qbr-loader.so COMMAND
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -29,11 +30,14 @@ symbols() { nm -D "$@" | sed 's/@.*//'; }
 # The installed programs must find their stamp in the module, and the module every symbol in each of them.
 verify() {
     local module=$1 stamp program stock missing libraries
-    stamp=$(symbols --defined-only "$module" | grep -o 'qemu_stamp_[0-9a-f]*') || die "$module has no QEMU stamp"
+    stamp=$(symbols --defined-only "$module" | grep -o 'qemu_stamp_[0-9a-f]*') ||
+        die "$module has no QEMU stamp"
     grep -qaF "$stamp" /usr/bin/qemu-img ||
-        die "$module has the stamp $stamp, which the installed qemu-img does not accept: this source is not the one it was built from"
+        die "$module has the stamp $stamp, which the installed qemu-img does not accept: this source is not" \
+            "the one it was built from"
     for stock in /usr/lib/*/qemu/"$(basename "$module")"; do
-        [[ ! -f $stock || $(symbols --defined-only "$stock") == *"$stamp"* ]] || die "$stock has another stamp than $module"
+        [[ ! -f $stock || $(symbols --defined-only "$stock") == *"$stamp"* ]] ||
+            die "$stock has another stamp than $module"
     done
     while read -r program; do
         mapfile -t libraries < <(LD_TRACE_LOADED_OBJECTS=1 LD_PRELOAD=$module "${EMULATOR[@]}" "$program" |
@@ -46,7 +50,8 @@ verify() {
 
 need_build "$@"
 take_lock modules
-[[ -x /usr/bin/qemu-img ]] || die "no distribution QEMU is installed here: apt-get install qemu-utils qemu-block-extra"
+[[ -x /usr/bin/qemu-img ]] ||
+    die "no distribution QEMU is installed here: apt-get install qemu-utils qemu-block-extra"
 version=$("${EMULATOR[@]}" /usr/bin/qemu-img --version | sed -n 1p)
 pkgversion=$(sed -n 's/^[^(]*(\(.*\))$/\1/p' <<< "$version")
 step "building modules for ${version}"
@@ -61,9 +66,11 @@ src=$("$QBR_TOP/scripts/build/qemu-source.sh" "${QEMU_SOURCE:-installed}")
 [[ $version == *" $(< "$src/VERSION") "* || $version == *" $(< "$src/VERSION")" ]] ||
     die "$src is QEMU $(< "$src/VERSION"), but the installed one is: $version"
 # meson checks this too, but a warning would stay in its log.
-python3 "$QBR_TOP/scripts/build/review-qemu.py" --check "$src" "${DRIVERS[@]}" || die "the drivers don't fit this QEMU"
+python3 "$QBR_TOP/scripts/build/review-qemu.py" --check "$src" "${DRIVERS[@]}" ||
+    die "the drivers don't fit this QEMU"
 headers=$WORK/qemu
-"$QBR_TOP/scripts/build/qemu-headers.sh" --release-config --pkgversion "$pkgversion" --to "$headers" "$src" > /dev/null
+"$QBR_TOP/scripts/build/qemu-headers.sh" --release-config --pkgversion "$pkgversion" --to "$headers" "$src" \
+    > /dev/null
 
 if [[ -z ${QBR_ARCHIVE:-} ]]; then
     "$QBR_TOP/scripts/build/archive.sh" > /dev/null
@@ -71,12 +78,15 @@ if [[ -z ${QBR_ARCHIVE:-} ]]; then
 fi
 
 drivers=$(IFS=, && echo "${DRIVERS[*]}")
-key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIVE" "$drivers" "${QBR_PACKAGE_VERSION:-}")
+key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIVE" "$drivers" \
+    "${QBR_PACKAGE_VERSION:-}")
 if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$key" ]]; then
     rm -rf "$WORK/build"
     [[ -z $CROSS ]] || run_logged modules meson env2mfile --cross --debarch "$DEB_HOST_ARCH" -o "$WORK/cross"
-    run_logged modules meson setup ${CROSS:+"--cross-file=$WORK/cross"} "$WORK/build" "$QBR_TOP" -Dqemu_source="$src" -Dqemu_build="$headers" \
-        -Darchive="$QBR_ARCHIVE" -Ddrivers="$drivers" -Dmodules_only=true -Dpackage_version="${QBR_PACKAGE_VERSION:-}" ||
+    run_logged modules meson setup ${CROSS:+"--cross-file=$WORK/cross"} "$WORK/build" "$QBR_TOP" \
+        -Dqemu_source="$src" -Dqemu_build="$headers" \
+        -Darchive="$QBR_ARCHIVE" -Ddrivers="$drivers" -Dmodules_only=true \
+        -Dpackage_version="${QBR_PACKAGE_VERSION:-}" ||
         die "the modules could not be configured"
     printf '%s\n' "$key" > "$WORK/key"
 fi
@@ -92,5 +102,6 @@ for file in "$WORK/build"/*.so; do
 done
 say "the modules in $MODULES fit the installed QEMU: ${DRIVERS[*]}"
 compgen -G "/usr/lib/*/glusterfs/*/xlator" > /dev/null ||
-    say "before gluster is used: apt-get install glusterfs-common (libgfapi loads its translators from there, with any driver)"
+    say "before gluster is used: apt-get install glusterfs-common" \
+        "(libgfapi loads its translators from there, with any driver)"
 echo "$MODULES"

@@ -5,12 +5,13 @@
 # Variables:
 #   QEMU=VERSION        7.2, 10.0 (the default), 10.2, 11.1, or a QEMU source folder
 #   BUILTIN=1           without modules: the drivers are in the programs
-#   SYSTEM=1            qemu-system-x86_64 too (the default are the tools: qemu-img, qemu-io, qemu-nbd, qemu-storage-daemon)
+#   SYSTEM=1            qemu-system-x86_64 too (the default are the tools: qemu-img, qemu-io, qemu-nbd,
+#                       qemu-storage-daemon)
 #   STOCK=1             QEMU's own C drivers, otherwise built the same way: for comparisons
 #   QBR_CONFIGURE       further options of QEMU's configure
 #   QBR_BUILD, QBR_SRC, QBR_ARCHIVE (a ready Rust archive)
-# Leaves runnable programs in build/qemu-VERSION[-stock][-builtin]/ and prints that folder. For a source folder,
-# VERSION is local-MAJOR.MINOR.
+# Leaves runnable programs in build/qemu-VERSION[-stock][-builtin]/ and prints that folder. For a source
+# folder, VERSION is local-MAJOR.MINOR.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -41,7 +42,8 @@ take_lock "$name"
 
 # libgfapi loads its translators, which are in glusterfs-common, when it connects.
 # shellcheck disable=SC2046
-need_packages $(qemu_packages "$(< "$src/VERSION")") libgnutls28-dev flex bison glusterfs-common ${SYSTEM:+libfdt-dev libpixman-1-dev libslirp-dev}
+need_packages $(qemu_packages "$(< "$src/VERSION")") libgnutls28-dev flex bison glusterfs-common \
+    ${SYSTEM:+libfdt-dev libpixman-1-dev libslirp-dev}
 
 tree=$src
 if [[ -z ${STOCK:-} ]]; then
@@ -77,7 +79,8 @@ enabled() {
 }
 
 # Without debugging information it is built faster; backtraces have their names all the same.
-options=(--without-default-features --disable-debug-info --disable-docs --disable-install-blobs --disable-user --enable-tools
+options=(--without-default-features --disable-debug-info --disable-docs --disable-install-blobs
+    --disable-user --enable-tools
     --with-pkgversion="$([[ -n ${STOCK:-} ]] && echo "stock drivers" || echo "qemu-block-rs")")
 mapfile -t -O "${#options[@]}" options < <(enabled "${TOOL_FEATURES[@]}")
 [[ -n ${BUILTIN:-} ]] || options+=(--enable-modules)

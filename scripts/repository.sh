@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Builds the packages, with modules for each QEMU that Debian offers now, and adds them to a signed apt repository.
+# Builds the packages, with modules for each QEMU that Debian offers now, and adds them to a signed apt
+# repository.
 #
 # Usage: repository.sh KEY DIRECTORY SUITE...
 # KEY: the fingerprint or address of a secret key in the caller's GnuPG. SUITE: as for scripts/deb.sh.
@@ -29,17 +30,20 @@ published() { repository --architecture "$2" --list-format "$4\n" listmatched "$
 check_key() {
     local public=$REPOSITORY/qemu-block-rs.asc
     [[ ! -s $public || $(gpg --batch --with-colons --show-keys "$public") == *":$FINGERPRINT:"* ]] ||
-        die "$REPOSITORY is signed with another key than '$KEY'; to change the key, delete $public, and give each host the new file"
+        die "$REPOSITORY is signed with another key than '$KEY'; to change the key, delete $public, and" \
+            "give each host the new file"
     gpg --local-user "$FINGERPRINT" --output "$WORK/signature" --detach-sign /dev/null ||
         die "GnuPG can't sign with '$KEY'; for unattended runs, use a key without a passphrase"
 }
 
 configure() {
     local release file=$REPOSITORY/conf/distributions
-    [[ ! -e $file ]] || grep -qx 'Origin: qemu-block-rs' "$file" || die "$REPOSITORY is another repository; name a directory of its own"
+    [[ ! -e $file ]] || grep -qx 'Origin: qemu-block-rs' "$file" ||
+        die "$REPOSITORY is another repository; name a directory of its own"
     mkdir -p "$REPOSITORY/conf"
     for release in bookworm trixie; do
-        printf '%s\n' 'Origin: qemu-block-rs' 'Label: qemu-block-rs' "Codename: $release" 'Architectures: amd64 arm64' 'Components: main' \
+        printf '%s\n' 'Origin: qemu-block-rs' 'Label: qemu-block-rs' "Codename: $release" \
+            'Architectures: amd64 arm64' 'Components: main' \
             "SignWith: $FINGERPRINT" ''
     done > "$file"
     gpg --export --armor "$FINGERPRINT" > "$REPOSITORY/qemu-block-rs.asc"
@@ -48,20 +52,23 @@ configure() {
 # add RELEASE PACKAGE: apt knows a package by its version, so a published version is never replaced.
 add() {
     local name version architecture have
-    read -r name version architecture <<< "$(dpkg-deb --show --showformat '${Package} ${Version} ${Architecture}' "$2")"
+    read -r name version architecture \
+        <<< "$(dpkg-deb --show --showformat '${Package} ${Version} ${Architecture}' "$2")"
     have=$(published "$1" "$architecture" "$name" '${version}')
     [[ $have != "$version" ]] || return 0
-    dpkg --compare-versions "$have" lt "$version" || die "$REPOSITORY has $name $have, which is newer than $version of this checkout"
+    dpkg --compare-versions "$have" lt "$version" ||
+        die "$REPOSITORY has $name $have, which is newer than $version of this checkout"
     repository --export=silent-never includedeb "$1" "$2"
     say "added to $1: $name $version ($architecture)"
 }
 
-# add_metapackage RELEASE BASE_PACKAGE. It also depends on the modules for earlier builds: a host may still have such a QEMU, and
-# `apt autoremove` must leave its modules.
+# add_metapackage RELEASE BASE_PACKAGE. It also depends on the modules for earlier builds: a host may still
+# have such a QEMU, and `apt autoremove` must leave its modules.
 add_metapackage() {
     local architecture depends
     architecture=$(dpkg-deb -f "$2" Architecture)
-    depends=$(published "$1" "$architecture" "$ALL-*" '${package} (>= ${version})' | LC_ALL=C sort | paste -sd , | sed 's/,/, /g')
+    depends=$(published "$1" "$architecture" "$ALL-*" '${package} (>= ${version})' | LC_ALL=C sort |
+        paste -sd , | sed 's/,/, /g')
     [[ -n $depends && $depends != "$(published "$1" "$architecture" "$ALL" '${Depends}')" ]] || return 0
     install -d -m 755 "$WORK/package/DEBIAN"
     cat > "$WORK/package/DEBIAN/control" << END
@@ -77,7 +84,8 @@ END
 }
 
 need_packages reprepro gnupg
-FINGERPRINT=$(gpg --batch --with-colons --list-secret-keys -- "$KEY" 2> /dev/null | awk -F : 'last == "sec" { print $10 } { last = $1 }') ||
+FINGERPRINT=$(gpg --batch --with-colons --list-secret-keys -- "$KEY" 2> /dev/null |
+    awk -F : 'last == "sec" { print $10 } { last = $1 }') ||
     die "GnuPG has no secret key '$KEY'; 'gpg --list-secret-keys' shows those of $(id -un)"
 [[ $FINGERPRINT != *$'\n'* ]] || die "GnuPG has several secret keys for '$KEY'; name one by its fingerprint"
 check_key

@@ -2,8 +2,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Start the private servers for trying things out; standard output is fit for eval "$(make -s servers)".
 #
-# Each is an instance called "servers": Gluster with a volume "vol", Ceph with a pool "rbd" and a parent cache. What is
-# running already is left running.
+# Each is an instance called "servers": Gluster with a volume "vol", Ceph with a pool "rbd" and a parent
+# cache. What is running already is left running.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

@@ -3,8 +3,9 @@
 
 //! What C and Rust must agree on beyond function signatures: versions and flag values.
 //!
-//! cbindgen copies the constants into `include/qemu-block-rs.h`; `adapter/qbr-host.c` and `adapter/qbr-child.c` assert at compile
-//! time that each equals QEMU's own, so a Rust driver never needs a QEMU header.
+//! cbindgen copies the constants into `include/qemu-block-rs.h`; `adapter/qbr-host.c` and
+//! `adapter/qbr-child.c` assert at compile time that each equals QEMU's own, so a Rust driver never needs a
+//! QEMU header.
 
 use crate::sys;
 
@@ -36,9 +37,11 @@ pub const QBR_BLOCK_ZERO: i32 = 0x02;
 /// `BDRV_BLOCK_OFFSET_VALID`: the range is stored at the reported offset of the reported node.
 pub const QBR_BLOCK_OFFSET_VALID: i32 = 0x04;
 
-/// `BDRV_WANT_ZERO` (QEMU 10.1): the caller wants to know where zeroes are. Older QEMU passes a boolean instead.
+/// `BDRV_WANT_ZERO` (QEMU 10.1): the caller wants to know where zeroes are. Older QEMU passes a boolean
+/// instead.
 pub const QBR_WANT_ZERO: u32 = 0x02;
-/// `BDRV_WANT_PRECISE` (QEMU 10.1): the caller wants to know where zeroes are, and where data is stored, as with the boolean of older QEMU.
+/// `BDRV_WANT_PRECISE` (QEMU 10.1): the caller wants to know where zeroes are, and where data is stored, as
+/// with the boolean of older QEMU.
 pub const QBR_WANT_PRECISE: u32 = 0x06;
 
 /// `BDRV_REQ_ZERO_WRITE`: the area that a truncate adds reads as zeroes.

@@ -3,7 +3,8 @@
 
 //! Guest memory, as pointers and lengths that are only ever passed on.
 //!
-//! The guest may rewrite its memory at any moment, so this module never hands out a slice of that memory or a reference into it.
+//! The guest may rewrite its memory at any moment, so this module never hands out a slice of that memory or a
+//! reference into it.
 
 use std::marker::PhantomData;
 use std::ptr::NonNull;
@@ -15,8 +16,8 @@ use crate::sys::host::{qbr_host_qiov_elements, qbr_host_qiov_zero, QEMUIOVector}
 /// The memory of one request: QEMU's vector, borrowed for the request's life.
 ///
 /// # Invariants
-/// The vector and the memory it names stay valid for `'rq`, and `'rq` ends only after every operation of the request
-/// has called back (`host::block_on` waits for them).
+/// The vector and the memory it names stay valid for `'rq`, and `'rq` ends only after every operation of the
+/// request has called back (`host::block_on` waits for them).
 #[derive(Debug)]
 pub struct GuestIov<'rq> {
     qiov: NonNull<QEMUIOVector>,
@@ -122,8 +123,8 @@ impl GuestIov<'_> {
     pub unsafe fn copy_out(&self, at: usize, target: *mut u8, length: usize) {
         let mut done: usize = 0;
         for (start, bytes) in self.parts(at, length) {
-            // SAFETY: `bytes` fits in both; private memory and the guest's don't overlap. The guest may race with us, as with any
-            // device.
+            // SAFETY: `bytes` fits in both; private memory and the guest's don't overlap. The guest may race
+            // with us, as with any device.
             unsafe { target.wrapping_add(done).copy_from_nonoverlapping(start, bytes) }
             done = done.saturating_add(bytes);
         }
@@ -229,7 +230,8 @@ impl Span<'_> {
     /// Wraps memory.
     ///
     /// # Safety
-    /// The memory stays valid for the lifetime chosen by the caller, and until every operation that uses it has called back.
+    /// The memory stays valid for the lifetime chosen by the caller, and until every operation that uses it
+    /// has called back.
     #[must_use]
     pub unsafe fn from_raw(start: *mut u8, length: usize) -> Self {
         Self { start, length, _request: PhantomData }
@@ -269,8 +271,8 @@ impl Span<'_> {
         let mut bytes = Vec::new();
         bytes.try_reserve_exact(self.length).ok()?;
         let target: *mut u8 = bytes.as_mut_ptr();
-        // SAFETY: source and target have `length` bytes, and the target is newly allocated. The guest may race with us, as with any
-        // device.
+        // SAFETY: source and target have `length` bytes, and the target is newly allocated. The guest may
+        // race with us, as with any device.
         unsafe { target.copy_from_nonoverlapping(self.start, self.length) }
         // SAFETY: the copy above has initialised `length` bytes.
         unsafe { bytes.set_len(self.length) }
@@ -280,8 +282,8 @@ impl Span<'_> {
     /// Fills `target` with the bytes from `at` on, as far as the span has them.
     pub fn copy_to(&self, at: usize, target: &mut [u8]) {
         let Some(part) = self.part(at, target.len().min(self.length.saturating_sub(at))) else { return };
-        // SAFETY: source and target have `part.length` bytes, and a span is never a Rust slice. The guest may race with us, as with any
-        // device.
+        // SAFETY: source and target have `part.length` bytes, and a span is never a Rust slice. The guest may
+        // race with us, as with any device.
         unsafe { target.as_mut_ptr().copy_from_nonoverlapping(part.start, part.length) }
     }
 
@@ -292,7 +294,8 @@ impl Span<'_> {
         (0..self.length).step_by(ZEROES.len()).all(|at| {
             let (start, length) =
                 (self.start.wrapping_add(at), self.length.saturating_sub(at).min(ZEROES.len()));
-            // SAFETY: both ranges have at least `length` bytes. The guest may race with us, as with any device.
+            // SAFETY: both ranges have at least `length` bytes. The guest may race with us, as with any
+            // device.
             unsafe { libc::memcmp(start.cast_const().cast(), ZEROES.as_ptr().cast(), length) == 0 }
         })
     }
@@ -300,7 +303,8 @@ impl Span<'_> {
     /// Fills everything from byte `from` on with zeroes.
     pub fn zero_from(&self, from: usize) {
         let rest = self.length.saturating_sub(from);
-        // SAFETY: the range is within the span, which is valid (constructor). Only the guest may access the memory concurrently.
+        // SAFETY: the range is within the span, which is valid (constructor). Only the guest may access the
+        // memory concurrently.
         unsafe { self.start.wrapping_add(from.min(self.length)).write_bytes(0, rest) }
     }
 }
@@ -346,8 +350,8 @@ impl ReadMemory<'_> {
             Self::Buffer(span) => {
                 if let Some(part) = span.part(at, length) {
                     let there = bytes.get(..length).unwrap_or(bytes);
-                    // SAFETY: the part has `length` bytes, and `there` has no more. They don't overlap: a buffer that is lent out as a
-                    // span can't also be borrowed as a slice.
+                    // SAFETY: the part has `length` bytes, and `there` has no more. They don't overlap: a
+                    // buffer that is lent out as a span can't also be borrowed as a slice.
                     unsafe { part.start.copy_from_nonoverlapping(there.as_ptr(), there.len()) }
                     part.zero_from(there.len());
                 }
@@ -373,8 +377,8 @@ impl IovWriter<'_> {
             let room = element.iov_len.saturating_sub(self.skip);
             let (now, later) = bytes.split_at_checked(room).unwrap_or((bytes, &[]));
             let target = element.iov_base.cast::<u8>().wrapping_add(self.skip);
-            // SAFETY: `now` fits in the rest of the element, whose memory is valid for 'rq. No slice refers to that memory, so the two
-            // don't overlap. The guest may race with us, as with any device.
+            // SAFETY: `now` fits in the rest of the element, whose memory is valid for 'rq. No slice refers
+            // to that memory, so the two don't overlap. The guest may race with us, as with any device.
             unsafe { target.copy_from_nonoverlapping(now.as_ptr(), now.len()) }
             bytes = later;
             self.skip = self.skip.saturating_add(now.len());

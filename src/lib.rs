@@ -3,9 +3,9 @@
 
 //! QEMU block drivers in Rust behind the C ABI of QEMU's `BlockDriver` callbacks.
 //!
-//! The path of a request: `ffi` converts the arguments from C, [`host`] runs the driver's future and lets the coroutine sleep, `driver`
-//! holds the logic in safe code, `backend` submits to the C library, and `sys` declares that library. Dependencies run one way only;
-//! `ARCHITECTURE.md` draws the whole picture.
+//! The path of a request: `ffi` converts the arguments from C, [`host`] runs the driver's future and lets the
+//! coroutine sleep, `driver` holds the logic in safe code, `backend` submits to the C library, and `sys`
+//! declares that library. Dependencies run one way only; `ARCHITECTURE.md` draws the whole picture.
 
 pub mod abi;
 pub mod errno;

@@ -63,7 +63,8 @@ impl<K: Into<String>, V: Into<Vec<u8>>> FromIterator<(K, V)> for OptionMap {
     }
 }
 
-/// Parses a number as QEMU's options do: decimal, hexadecimal after `0x`, or octal after `0`. A negative number wraps around.
+/// Parses a number as QEMU's options do: decimal, hexadecimal after `0x`, or octal after `0`. A negative
+/// number wraps around.
 #[must_use]
 pub fn parse_number(text: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(text).ok()?;

@@ -27,7 +27,8 @@ impl ByteRange {
     /// # Errors
     /// `EINVAL` if a number is negative or the end is not representable.
     pub fn new(offset: i64, bytes: i64) -> Result<Self, Errno> {
-        // Tests three sign bits at once. The sum of two non-negative numbers is negative exactly if it has overflowed.
+        // Tests three sign bits at once. The sum of two non-negative numbers is negative exactly if it has
+        // overflowed.
         if (offset | bytes | offset.wrapping_add(bytes)) < 0 {
             return Err(Errno::EINVAL);
         }
@@ -35,7 +36,8 @@ impl ByteRange {
         Ok(Self { offset, bytes })
     }
 
-    /// The range from `start` to `end`. Negative numbers count as 0, and the range is empty if `end` is not above `start`.
+    /// The range from `start` to `end`. Negative numbers count as 0, and the range is empty if `end` is not
+    /// above `start`.
     #[must_use]
     pub fn between(start: i64, end: i64) -> Self {
         let offset = start.max(0);
@@ -76,8 +78,9 @@ impl ByteRange {
         usize::try_from(self.bytes).unwrap_or(usize::MAX)
     }
 
-    /// Refuses a request whose vector of `bytes` bytes differs in size from the range. The block layer always passes a vector of
-    /// exactly that size; with another size the request could touch memory that it does not own.
+    /// Refuses a request whose vector of `bytes` bytes differs in size from the range. The block layer always
+    /// passes a vector of exactly that size; with another size the request could touch memory that it does
+    /// not own.
     ///
     /// # Errors
     /// `EINVAL`.
@@ -147,7 +150,8 @@ impl ByteRange {
     pub fn widen_to(self, alignment: i64) -> Self {
         let mask = alignment.max(1).saturating_sub(1);
         let (start, end) = (self.offset & !mask, self.end().saturating_add(mask) & !mask);
-        // INVARIANT: `start` and `end` are not negative, and `end` is at most the largest multiple that fits in an `i64`.
+        // INVARIANT: `start` and `end` are not negative, and `end` is at most the largest multiple that fits
+        // in an `i64`.
         Self { offset: start, bytes: end.minus(start) }
     }
 
@@ -164,8 +168,9 @@ impl ByteRange {
     }
 }
 
-/// Arithmetic on offsets and lengths that can't overflow, as its operands were checked. A debug build asserts that. A release build saturates.
-/// Where a result may be clamped, `saturating_add` and `saturating_sub` say so.
+/// Arithmetic on offsets and lengths that can't overflow, as its operands were checked. A debug build asserts
+/// that. A release build saturates. Where a result may be clamped, `saturating_add` and `saturating_sub` say
+/// so.
 pub trait Exact: Copy {
     /// The sum.
     #[must_use]
@@ -198,7 +203,8 @@ macro_rules! exact {
 
 exact!(i64, u64, usize);
 
-/// A number of bytes as a length in memory. Saturates: what doesn't fit in a `usize` fits in no buffer either.
+/// A number of bytes as a length in memory. Saturates: what doesn't fit in a `usize` fits in no buffer
+/// either.
 #[must_use]
 pub fn as_len(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
@@ -241,7 +247,11 @@ mod tests {
         }
 
         #[test]
-        fn shrink_to_leaves_the_largest_aligned_part(offset in 0..1_000_i64, bytes in 0..1_000_i64, alignment in 1..100_i64) {
+        fn shrink_to_leaves_the_largest_aligned_part(
+            offset in 0..1_000_i64,
+            bytes in 0..1_000_i64,
+            alignment in 1..100_i64,
+        ) {
             let range = ByteRange::new(offset, bytes).unwrap();
             let inner = range.shrink_to(alignment);
             let aligned = |at: &i64| at.rem_euclid(alignment) == 0;
@@ -259,7 +269,9 @@ mod tests {
             let mut at = offset;
             for sector in range.sectors() {
                 prop_assert_eq!(sector.offset(), at);
-                prop_assert!(sector.bytes() > 0 && sector.offset() / 512 == sector.end().saturating_sub(1) / 512);
+                prop_assert!(
+                    sector.bytes() > 0 && sector.offset() / 512 == sector.end().saturating_sub(1) / 512
+                );
                 at = sector.end();
                 prop_assert!(at == range.end() || at % 512 == 0);
             }
@@ -267,23 +279,38 @@ mod tests {
         }
 
         #[test]
-        fn widen_to_adds_less_than_a_block_at_each_end(offset in 0..100_000_i64, bytes in 1..100_000_i64, shift in 0..13_u32) {
+        fn widen_to_adds_less_than_a_block_at_each_end(
+            offset in 0..100_000_i64,
+            bytes in 1..100_000_i64,
+            shift in 0..13_u32,
+        ) {
             let (range, block) = (ByteRange::new(offset, bytes).unwrap(), 1 << shift);
             let wide = range.widen_to(block);
-            prop_assert_eq!((wide.offset().checked_rem(block), wide.end().checked_rem(block)), (Some(0), Some(0)));
+            prop_assert_eq!(
+                (wide.offset().checked_rem(block), wide.end().checked_rem(block)),
+                (Some(0), Some(0))
+            );
             prop_assert!((0..block).contains(&offset.saturating_sub(wide.offset())));
             prop_assert!((0..block).contains(&wide.end().saturating_sub(range.end())));
         }
 
         #[test]
-        fn shift_moves_a_range_there_and_back(offset in 0..i64::MAX / 2, bytes in 0..i64::MAX / 4, by in 0..i64::MAX / 4) {
+        fn shift_moves_a_range_there_and_back(
+            offset in 0..i64::MAX / 2,
+            bytes in 0..i64::MAX / 4,
+            by in 0..i64::MAX / 4,
+        ) {
             let range = ByteRange::new(offset, bytes).unwrap();
             prop_assert_eq!(range.shift(by).shift(by.saturating_neg()), range);
             prop_assert_eq!(range.shift(by).offset().checked_sub(offset), Some(by));
         }
 
         #[test]
-        fn truncate_and_advance_split_a_range(offset in 0..i64::MAX / 2, bytes in 0..i64::MAX / 2, at in 0..i64::MAX) {
+        fn truncate_and_advance_split_a_range(
+            offset in 0..i64::MAX / 2,
+            bytes in 0..i64::MAX / 2,
+            at in 0..i64::MAX,
+        ) {
             let range = ByteRange::new(offset, bytes).unwrap();
             let (head, tail) = (range.truncate(at), range.advance(at));
             prop_assert_eq!(head.end(), tail.offset());

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The committed C header is what cbindgen makes of the sources, and a header that any C or C++ program can include.
+//! The committed C header is what cbindgen makes of the sources, and a header that any C or C++ program can
+//! include.
 #![expect(clippy::unwrap_used, reason = "a test stops where its set-up fails")]
 
 use std::fs;

@@ -159,8 +159,8 @@ mod tests {
         assert!(fields.len() <= 10 && !fields.iter().any(|field| field.contains("pub")), "{fields:?}");
     }
 
-    /// A call of a method needs no `use`. So where a type has methods in several files, only the file of the type may be called by the
-    /// others, and it calls none of them.
+    /// A call of a method needs no `use`. So where a type has methods in several files, only the file of the
+    /// type may be called by the others, and it calls none of them.
     #[test]
     fn files_that_share_a_type_of_a_quorum_call_one_another_one_way() {
         let sources: Vec<(String, String)> =
@@ -350,7 +350,8 @@ mod tests {
     #[test]
     fn no_source_imports_one_that_imports_it() {
         let modules = Modules::new();
-        // Takes away what imports nothing that is left, and what nobody imports that is left, until only circles are.
+        // Takes away what imports nothing that is left, and what nobody imports that is left, until only
+        // circles are.
         let mut left: BTreeMap<_, _> =
             modules.0.keys().map(|module| (module.clone(), modules.imports(module))).collect();
         assert!(left.values().map(BTreeSet::len).sum::<usize>() > 200, "the imports are not understood");

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Any bytes are a Gluster URI or an error, and what a URI gives can be handed to C and stands for the same place again.
+//! Any bytes are a Gluster URI or an error, and what a URI gives can be handed to C and stands for the same
+//! place again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

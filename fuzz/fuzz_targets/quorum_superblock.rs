@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Any bytes at the start of a child give a header or an error, and a record that is accepted can be written again unchanged.
+//! Any bytes at the start of a child give a header or an error, and a record that is accepted can be written
+//! again unchanged.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

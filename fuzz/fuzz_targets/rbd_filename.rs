@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Any bytes are an RBD file name or an error; what a file name gives stands for the same image again, and reaches the node.
+//! Any bytes are an RBD file name or an error; what a file name gives stands for the same image again, and
+//! reaches the node.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

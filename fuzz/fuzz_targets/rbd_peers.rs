@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Any bytes are what other clients say through locks and notifications, what the parent cache answers, or errors.
+//! Any bytes are what other clients say through locks and notifications, what the parent cache answers, or
+//! errors.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -16,7 +16,8 @@ _qemu_block_rs_words() {
             "$program" "$command" --help | grep -o -e '--[a-z-]\+'
         elif [[ $command == disk ]]; then
             # Any user can name a VM, so a name with characters that the shell interprets is not offered.
-            "$program" top --once | sed '1,/^DISK /d; s/ .*//' | LC_ALL=C grep -x '[A-Za-z0-9_][A-Za-z0-9_.#/-]*'
+            "$program" top --once | sed '1,/^DISK /d; s/ .*//' |
+                LC_ALL=C grep -x '[A-Za-z0-9_][A-Za-z0-9_.#/-]*'
         fi
         ;;
     esac

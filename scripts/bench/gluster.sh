@@ -11,8 +11,8 @@ out=$1
 suite=${BENCH_SUITE:-trixie}
 in_tree() { "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"; }
 
-# Bricks in memory: what is measured is the client, not a disk. Where tmpfs has no trusted attributes, gluster.sh finds
-# another place.
+# Bricks in memory: what is measured is the client, not a disk. Where tmpfs has no trusted attributes,
+# gluster.sh finds another place.
 memory_bricks() {
     mkdir -p "$bricks"
     mount -t tmpfs -o mode=755 private-bricks "$bricks" || return 0
@@ -41,7 +41,8 @@ at_exit clean_up
 memory_bricks
 gluster start
 gluster volume vol plain
-# As Gluster's own settings for virtual machines have it: with cache=none a write is acknowledged by the brick.
+# As Gluster's own settings for virtual machines have it: with cache=none a write is acknowledged by the
+# brick.
 gluster volume-set vol performance.strict-o-direct on
 gluster volume-set vol network.remote-dio disable
 eval "$(gluster env vol)"
@@ -57,5 +58,6 @@ in_tree PYTHONDONTWRITEBYTECODE=1 GLUSTER_HOST="$GLUSTER_HOST" GLUSTER_PORT="$GL
     QBR_BENCH_LIBRARY="$(in_tree sh -c 'gluster --version | sed -n 1p' | cut -d' ' -f1,2)" \
     QBR_BENCH_BRICK="$(stat -f -c %T "$(gluster bricks vol)"); plain volume, strict-o-direct on" \
     QBR_BENCH_REVISION="$(git -C "$QBR_TOP" describe --always --dirty 2> /dev/null || true)" \
-    python3 "$QBR_TOP/benches/run.py" gluster --out "$out" --rounds "${BENCH_ROUNDS:-5}" --seconds "${BENCH_SECONDS:-0.5}" \
+    python3 "$QBR_TOP/benches/run.py" gluster --out "$out" --rounds "${BENCH_ROUNDS:-5}" --seconds \
+    "${BENCH_SECONDS:-0.5}" \
     --only "${BENCH_ONLY:-}"

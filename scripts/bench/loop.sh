@@ -2,14 +2,16 @@
 # What the benchmarks on local disks share: benches/block-loop.c, and files in memory; sourced after lib.sh.
 # shellcheck shell=bash
 
-# link_loop QEMU FOLDER: from the objects of the QEMU built in QEMU, as its qemu-img is made, into FOLDER/block-loop.
+# link_loop QEMU FOLDER: from the objects of the QEMU built in QEMU, as its qemu-img is made, into
+# FOLDER/block-loop.
 link_loop() {
     local commands
     mapfile -t commands < <(cd "$1" && ninja -t commands qemu-img | python3 -c '
 import json, shlex, sys
 source, target = sys.argv[1:]
 with open("compile_commands.json", encoding="utf-8") as stream:
-    words = next(shlex.split(entry["command"]) for entry in json.load(stream) if entry["file"].endswith("/qemu-img.c"))
+    words = next(shlex.split(entry["command"]) for entry in json.load(stream)
+        if entry["file"].endswith("/qemu-img.c"))
 for option in ("-MQ", "-MF"):
     at = words.index(option)
     del words[at:at + 2]
@@ -21,10 +23,12 @@ link = [f"{target}.o" if word.endswith("qemu-img.c.o") else word for word in lin
 print(shlex.join(compile), shlex.join(link), sep="\n")
 ' "$QBR_TOP/benches/block-loop.c" "$2/block-loop")
     ((${#commands[@]} == 2)) || die "$1 has no commands for qemu-img"
-    (cd "$1" && run_logged bench-loop sh -c "${commands[0]} && ${commands[1]}") || die "block-loop could not be built"
+    (cd "$1" && run_logged bench-loop sh -c "${commands[0]} && ${commands[1]}") ||
+        die "block-loop could not be built"
 }
 
-# files_in_memory FOLDER SIZE: a folder until the script ends, for files that are no disk's: what is measured is the driver.
+# files_in_memory FOLDER SIZE: a folder until the script ends, for files that are no disk's: what is measured
+# is the driver.
 files_in_memory() {
     files_in_memory_end "$1"
     at_exit "files_in_memory_end '$1'"

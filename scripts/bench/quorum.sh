@@ -2,10 +2,11 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # The quorum part of make bench: quorum.sh FOLDER, called by bench.sh with BENCH_* in the environment.
 #
-# Both drivers run as modules of the same programs, those of make qemu; and the C driver also where it usually is, in the
-# programs. BENCH_QEMU is a folder with programs that are ready, the C driver in its c-drivers/, and BENCH_STOCK one with
-# QEMU's own programs, or empty (default: build/qemu-10.0 and build/qemu-10.0-stock, which are brought up to date first).
-# BENCH_AIO is how files are read and written: threads (default), io_uring or native.
+# Both drivers run as modules of the same programs, those of make qemu; and the C driver also where it usually
+# is, in the programs. BENCH_QEMU is a folder with programs that are ready, the C driver in its c-drivers/,
+# and BENCH_STOCK one with QEMU's own programs, or empty (default: build/qemu-10.0 and build/qemu-10.0-stock,
+# which are brought up to date first). BENCH_AIO is how files are read and written: threads (default),
+# io_uring or native.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -41,7 +42,8 @@ files=$out/files
 files_in_memory "$files" 512m
 
 step "measuring quorum: ${BENCH_ROUNDS:-5} rounds (a full one takes about a minute and a half)"
-PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_BARE=$out/bare-quorum QBR_BENCH_FILES=$files QBR_BENCH_AIO=${BENCH_AIO:-} \
+PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_BARE=$out/bare-quorum QBR_BENCH_FILES=$files \
+    QBR_BENCH_AIO=${BENCH_AIO:-} \
     QBR_BENCH_QEMU=$programs QBR_BENCH_STOCK=${stock:+$programs/stock} QBR_BENCH_MODULES=$programs/rust \
     QBR_BENCH_C_MODULES=$programs/c \
     QBR_BENCH_REVISION="$(git -C "$QBR_TOP" describe --always --dirty 2> /dev/null || true)" \

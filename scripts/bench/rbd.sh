@@ -2,22 +2,27 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # The rbd part of make bench: rbd.sh FOLDER, called by bench.sh with BENCH_* in the environment.
 #
-# BENCH_SUITE is the Debian whose stock QEMU and Ceph are used: trixie (default), or bookworm. BENCH_FEATURES are the
-# image's features, as `rbd create --image-feature` has them (default: layering). With BENCH_REALTIME=1 cluster and clients
-# keep everything else off the processors while they have work, which makes figures of a busy machine comparable.
-# BENCH_CEPH is what scripts/servers/ceph.sh start gets: "--osds 1 --store memstore" (default), or "--osds 3 --store bluestore" for
-# three copies on disk. BENCH_ONLY also has groups:
+# BENCH_SUITE is the Debian whose stock QEMU and Ceph are used: trixie (default), or bookworm. BENCH_FEATURES
+# are the image's features, as `rbd create --image-feature` has them (default: layering). With
+# BENCH_REALTIME=1 cluster and clients keep everything else off the processors while they have work, which
+# makes figures of a busy machine comparable. BENCH_CEPH is what scripts/servers/ceph.sh start gets: "--osds 1
+# --store memstore" (default), or "--osds 3 --store bluestore" for three copies on disk. BENCH_ONLY also has
+# groups:
 #   rtt      the matrix, and reads from a parent, with a round trip of 1 ms
 #   boot     the first boot of a guest on fresh clones, with and without the parent cache: benches/boot.py
-#   own      sequential and random reads and a boot on a disk's own data, with a round trip of 1 ms, beside a tuned librbd: benches/own.py
+#   own      sequential and random reads and a boot on a disk's own data, with a round trip of 1 ms, beside a
+#            tuned librbd: benches/own.py
 #   clone    reads from the parent, and first writes to objects of 4 MiB, which copy them
 #   copied   cached writes to a clone that has all its objects
-#   wide     writes to 1500 objects in turn, of an image with the default features: first ones, later ones, and without a flush
-#   luks     an encrypted image (luks2, aes-256); a full run leaves it out, as each client derives the key for seconds
+#   wide     writes to 1500 objects in turn, of an image with the default features: first ones, later ones,
+#            and without a flush
+#   luks     an encrypted image (luks2, aes-256); a full run leaves it out, as each client derives the key for
+#            seconds
 #   nbd      writes of 4 KiB through an NBD server: each one flushed, or buffered
 #   disk     qemu-img convert of a file system of 2 GiB to a new image
 #   guest    a virtual machine makes a file system and unpacks files; a full run leaves it out
-#   thin     qemu-img map and convert of thin images of 200 GiB, and of 50 TiB; a full run leaves out the latter
+#   thin     qemu-img map and convert of thin images of 200 GiB, and of 50 TiB; a full run leaves out the
+#            latter
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -74,11 +79,13 @@ measure() {
     in_tree PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_CONF="$CEPH_CONF" QBR_BENCH_POOL=vms \
         QBR_BENCH_CLUSTER="${cluster[*]}" QBR_BENCH_FILES="$files" QBR_BENCH_GUEST="$guest" \
         QBR_BENCH_PATIENCE=60 QBR_BENCH_FEATURES="${BENCH_FEATURES:-layering}" QBR_BENCH_FIRST="${first[*]}" \
-        QBR_BENCH_BARE="$out/bare-rados" QBR_BENCH_MODULES="$out/modules" QBR_BENCH_LATENCY="$out/latency.so" \
+        QBR_BENCH_BARE="$out/bare-rados" QBR_BENCH_MODULES="$out/modules" \
+        QBR_BENCH_LATENCY="$out/latency.so" \
         QBR_BENCH_LIBRARY="$(in_tree ceph --version | cut -d' ' -f1-3)" \
         QBR_BENCH_REVISION="$(git -C "$QBR_TOP" describe --always --dirty 2> /dev/null || true)" \
         setsid --wait sh -c 'echo -15 2> /dev/null > /proc/self/autogroup; exec "$@"' - \
-        python3 "$QBR_TOP/benches/$1" "${@:2}" --out "$out" --rounds "${BENCH_ROUNDS:-5}" --only "${BENCH_ONLY:-}"
+        python3 "$QBR_TOP/benches/$1" "${@:2}" --out "$out" --rounds "${BENCH_ROUNDS:-5}" --only \
+        "${BENCH_ONLY:-}"
 }
 
 step "measuring rbd: ${BENCH_ROUNDS:-5} rounds (a full one takes about five minutes)"

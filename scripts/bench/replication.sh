@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The replication part of make bench: replication.sh FOLDER, called by bench.sh with BENCH_* in the environment.
+# The replication part of make bench: replication.sh FOLDER, called by bench.sh with BENCH_* in the
+# environment.
 #
-# Both drivers run as modules of the same program, which starts the replication itself. BENCH_QEMU is a folder with a build
-# that is ready, the C drivers in its c-drivers/ (default: build/qemu-10.0, which is brought up to date first).
+# Both drivers run as modules of the same program, which starts the replication itself. BENCH_QEMU is a folder
+# with a build that is ready, the C drivers in its c-drivers/ (default: build/qemu-10.0, which is brought up
+# to date first).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"

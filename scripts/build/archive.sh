@@ -3,7 +3,8 @@
 # Builds the Rust archive: build/lib/libqemu_block_rs.a, one object in which nothing but qbr_* is visible.
 #
 # Usage: archive.sh [--dev] [OUTPUT]     a copy of the archive goes to OUTPUT
-# --dev: build/lib/dev/libqemu_block_rs.a, for tests only: not optimised, with debug assertions, rebuilt in seconds.
+# --dev: build/lib/dev/libqemu_block_rs.a, for tests only: not optimised, with debug assertions, rebuilt in
+# seconds.
 # Variables: QBR_BUILD (folder for everything that is built), QBR_FEATURES (drivers, default: all).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -34,25 +35,28 @@ fi
 take_lock "archive-$profile"
 step "Rust archive ($profile)"
 if [[ $profile == debug ]]; then
-    # With a test among the targets, dependencies get the features that they have in `cargo test`, so both share one build.
+    # With a test among the targets, dependencies get the features that they have in `cargo test`, so both
+    # share one build.
     run_logged cargo-archive-dev dev_cargo build --test structure "${options[@]}"
 else
     say "after a change of the source, this takes 5 to 13 minutes on one core"
     # Messages of panics name source files. Wherever the archive is built, it has the same bytes.
     read -ra flags <<< "${RUSTFLAGS:-}"
-    flags+=("--remap-path-prefix=$QBR_TOP=qemu-block-rs" "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo")
+    flags+=("--remap-path-prefix=$QBR_TOP=qemu-block-rs"
+        "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo")
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}") CARGO_TARGET_DIR=$QBR_BUILD/cargo \
         run_long cargo-archive cargo build --release "${options[@]}"
 fi
 
 raw=$QBR_BUILD/cargo/${target:+$target/}$profile/libqemu_block_rs.a
 if [ "$raw" -nt "$lib/libqemu_block_rs.a" ]; then
-    # One relocatable object, so that symbols can become local to it. Sections stay apart: a module drops what it doesn't use,
-    # such as the drivers that it isn't for.
+    # One relocatable object, so that symbols can become local to it. Sections stay apart: a module drops what
+    # it doesn't use, such as the drivers that it isn't for.
     # Without --unique, constants of different crates that have the same name would share a section.
     "${CROSS}ld" -r --unique='.data.rel.ro.*' --whole-archive "$raw" -o "$work/all.o"
     # The standard library brings the compiler's intermediate code along, which no linker here needs.
-    "${CROSS}objcopy" --wildcard --keep-global-symbol='qbr_*' --remove-section=.llvmbc --remove-section=.llvmcmd \
+    "${CROSS}objcopy" --wildcard --keep-global-symbol='qbr_*' --remove-section=.llvmbc \
+        --remove-section=.llvmcmd \
         "$work/all.o" "$work/qemu_block_rs.o"
     rm -f "$work/libqemu_block_rs.a"
     "${CROSS}ar" crs "$work/libqemu_block_rs.a" "$work/qemu_block_rs.o"

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Build QEMU's own, original C drivers as modules for a QEMU that has ours, so that the same programs run with either.
+# Build QEMU's own, original C drivers as modules for a QEMU that has ours, so that the same programs run with
+# either.
 #
 # Usage: c-modules.sh VERSION        (after QEMU=VERSION scripts/qemu.sh)
-# Leaves build/qemu-VERSION/c-drivers/block-DRIVER.so and prints that folder; QEMU_MODULE_DIR=FOLDER chooses them.
-# For the drivers whose C form needs nothing but QEMU, and for rbd, whose C form needs librbd: the oracle runs the same program
-# with either. gluster has a stock build (STOCK=1 scripts/qemu.sh) to be compared with.
+# Leaves build/qemu-VERSION/c-drivers/block-DRIVER.so and prints that folder; QEMU_MODULE_DIR=FOLDER chooses
+# them.
+# For the drivers whose C form needs nothing but QEMU, and for rbd, whose C form needs librbd: the oracle runs
+# the same program with either. gluster has a stock build (STOCK=1 scripts/qemu.sh) to be compared with.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -47,15 +49,20 @@ else:
 END
 }
 
-# Every function that the module needs must be in each program: QEMU takes along only what some object asks for.
+# Every function that the module needs must be in each program: QEMU takes along only what some object asks
+# for.
 check_symbols() {
     local module=$1 program missing libraries
     for program in "${PROGRAMS[@]}"; do
         [[ -x $folder/$program ]] || continue
-        mapfile -t libraries < <(ldd "$folder/$program" "$module" | sed -n 's/.*=> \(\/[^ ]*\).*/\1/p' | sort -u)
-        missing=$(comm -23 <(nm -D --undefined-only "$module" | awk '$1 == "U" { sub(/@.*/, "", $2); print $2 }' | sort -u) \
-            <(nm -D --defined-only "$folder/$program" "${libraries[@]}" | awk 'NF { sub(/@.*/, "", $NF); print $NF }' | sort -u))
-        [[ -z $missing ]] || die "$program lacks what the C form of $(basename "$module") needs: ${missing//$'\n'/ }"
+        mapfile -t libraries < <(ldd "$folder/$program" "$module" | sed -n 's/.*=> \(\/[^ ]*\).*/\1/p' |
+            sort -u)
+        missing=$(comm -23 <(nm -D --undefined-only "$module" |
+            awk '$1 == "U" { sub(/@.*/, "", $2); print $2 }' | sort -u) \
+            <(nm -D --defined-only "$folder/$program" "${libraries[@]}" |
+            awk 'NF { sub(/@.*/, "", $NF); print $NF }' | sort -u))
+        [[ -z $missing ]] ||
+            die "$program lacks what the C form of $(basename "$module") needs: ${missing//$'\n'/ }"
     done
 }
 
@@ -73,7 +80,8 @@ make_module() {
     printf '%s\n' '#include "qemu/osdep.h"' "$@" "#include \"$original\"" > "$source"
     mapfile -t words < <(compile_command "$driver" "$source" "$module.o")
     ((${#words[@]} > 2)) || die "there is no compile command for $driver"
-    (cd "${words[0]}" && run_logged "c-modules-$version" "${words[@]:1}") || die "$original could not be compiled"
+    (cd "${words[0]}" && run_logged "c-modules-$version" "${words[@]:1}") ||
+        die "$original could not be compiled"
     run_logged "c-modules-$version" gcc -shared -fPIC -o "$module.new" "$module.o" "$stamp" \
         -Wl,--allow-shlib-undefined -Wl,-z,relro -Wl,-z,now ${LIBRARIES[$driver]:-} ||
         die "$module could not be linked"

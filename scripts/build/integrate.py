@@ -6,13 +6,14 @@ usage: integrate.py apply  TREE [--drivers NAME,...] [--archive FILE]
        integrate.py revert TREE
        integrate.py status TREE
 
-apply replaces QEMU's C drivers by the adapters in adapter/, and edits block/meson.build so that they are built and
-linked with the Rust archive: as modules, or into the programs when QEMU is configured without modules. Where a driver
-needs another library than QEMU's own did, meson.build looks for that one. A QEMU that has dropped gluster (11.1) gets
-its configure option, the search for its library and its options in the QAPI schema back. Default are all drivers that have an adapter,
-and build/lib/libqemu_block_rs.a, or the archive that was installed with this script. A second apply brings the tree up
-to date with the adapters and changes nothing that is up to date already. revert restores every byte and removes every
-file that apply added. The originals and the list of what was done are kept in TREE/.qemu-block-rs until then.
+apply replaces QEMU's C drivers by the adapters in adapter/, and edits block/meson.build so that they are
+built and linked with the Rust archive: as modules, or into the programs when QEMU is configured without
+modules. Where a driver needs another library than QEMU's own did, meson.build looks for that one. A QEMU that
+has dropped gluster (11.1) gets its configure option, the search for its library and its options in the QAPI
+schema back. Default are all drivers that have an adapter, and build/lib/libqemu_block_rs.a, or the archive
+that was installed with this script. A second apply brings the tree up to date with the adapters and changes
+nothing that is up to date already. revert restores every byte and removes every file that apply added. The
+originals and the list of what was done are kept in TREE/.qemu-block-rs until then.
 
 A setting of Ceph that a distribution has added to its block/rbd.c, as Proxmox has for the cache, is kept.
 
@@ -43,11 +44,12 @@ SHARED = {
     "block/qbr/qemu-block-rs.h": "include/qemu-block-rs.h",
 }
 
-# One row per driver. "dependency": QEMU's name for the library whose presence decides whether the driver is built;
-# "condition": a Meson condition instead, or None; "row": the line of the module list that QEMU has for it (None: it has none,
-# as the driver is always built in, and a line is added); "built_in": the text that builds it in, which is taken out;
-# "services": sources with services for drivers of its kind; "library": what to change in the search for its library, where
-# ours needs another one than QEMU's (what to find, what to put there).
+# One row per driver. "dependency": QEMU's name for the library whose presence decides whether the driver is
+# built; "condition": a Meson condition instead, or None; "row": the line of the module list that QEMU has for
+# it (None: it has none, as the driver is always built in, and a line is added); "built_in": the text that
+# builds it in, which is taken out; "services": sources with services for drivers of its kind; "library": what
+# to change in the search for its library, where ours needs another one than QEMU's (what to find, what to put
+# there).
 DRIVERS = {
     "gluster": {
         "dependency": "glusterfs",
@@ -60,9 +62,11 @@ DRIVERS = {
         "built_in": None,
         "services": ["qbr/qbr-image.c"],
         # Ours speaks to librados itself, and librbd need not be there.
-        "library": (r"^(rbd = not_found\nif not get_option\('rbd'\)\.auto\(\) or have_block\n"
-                    r"  librados = cc\.find_library\([^)]*\)[^)]*\)\n)(?:  .*\n)+endif\n",
-                    r"\1  rbd = librados\nendif\n"),
+        "library": (
+            r"^(rbd = not_found\nif not get_option\('rbd'\)\.auto\(\) or have_block\n"
+            r"  librados = cc\.find_library\([^)]*\)[^)]*\)\n)(?:  .*\n)+endif\n",
+            r"\1  rbd = librados\nendif\n",
+        ),
     },
     "quorum": {
         "condition": None,
@@ -73,16 +77,21 @@ DRIVERS = {
     "replication": {
         "condition": "not get_option('replication').disabled()",
         "row": None,
-        "built_in": r"^if (?:not get_option\('replication'\)\.disabled\(\)|get_option\('replication'\)\.allowed\(\))\n"
-                    r"  block_ss\.add\(files\('replication\.c'\)\)\nendif\n",
+        "built_in": (
+            r"^if (?:not get_option\('replication'\)\.disabled\(\)|get_option\('replication'\)\.allowed\(\))"
+            r"\n"
+            r"  block_ss\.add\(files\('replication\.c'\)\)\nendif\n"
+        ),
         "services": ["qbr/qbr-child.c", "qbr/qbr-replication.c"],
     },
 }
 LIST_START = r"^modsrc = \[\]\nforeach m : \[\n"
 
-# A setting of Ceph with a fixed value in block/rbd.c: indentation, name and value. QEMU itself only has rbd_cache.
+# A setting of Ceph with a fixed value in block/rbd.c: indentation, name and value. QEMU itself only has
+# rbd_cache.
 CEPH_SETTING = r'^([ \t]*).*?\brados_conf_set\([^,()]+,\s*"(?!rbd_cache")(\w+)",\s*"([^"\\]*)"\s*\)'
-# The linker sends the archive's calls of rados_connect() here, so the settings have the same rank as in the C driver.
+# The linker sends the archive's calls of rados_connect() here, so the settings have the same rank as in the C
+# driver.
 SETTINGS_WRAPPER = """
 /* Added by integrate.py: the settings of the block/rbd.c that this file replaces. */
 #include <rados/librados.h>
@@ -140,25 +149,56 @@ GLUSTER_CREATE_OPTIONS = """\
             '*preallocation': 'PreallocMode' } }
 
 """
-# What a QEMU without gluster lacks: file -> rows of what it is, the text before which it goes, and the text. `make` generates
-# meson-buildoptions.sh again from meson_options.txt, so its lines are those that QEMU's generator writes.
+# What a QEMU without gluster lacks: file -> rows of what it is, the text before which it goes, and the text.
+# `make` generates meson-buildoptions.sh again from meson_options.txt, so its lines are those that QEMU's
+# generator writes.
 GLUSTER_ADDITIONS = {
     MESON: [("module row", r"^  \[libiscsi, 'iscsi',", "  [glusterfs, 'gluster', files('gluster.c')],\n")],
-    TOP_MESON: [("search for the library", r"^rbd = not_found$",
-                 "glusterfs = not_found\nif not get_option('glusterfs').auto() or have_block\n"
-                 "  glusterfs = dependency('glusterfs-api', required: get_option('glusterfs'), method: 'pkg-config')\nendif\n\n")],
-    "meson_options.txt": [("option", r"^option\('rbd',",
-                           "option('glusterfs', type : 'feature', value : 'auto',\n       description: 'Gluster block device driver')\n")],
+    TOP_MESON: [
+        (
+            "search for the library",
+            r"^rbd = not_found$",
+            "glusterfs = not_found\nif not get_option('glusterfs').auto() or have_block\n"
+            "  glusterfs = dependency('glusterfs-api', required: get_option('glusterfs'), method: "
+            "'pkg-config')\nendif\n\n",
+        )
+    ],
+    "meson_options.txt": [
+        (
+            "option",
+            r"^option\('rbd',",
+            "option('glusterfs', type : 'feature', value : 'auto',\n       description: 'Gluster block "
+            "device driver')\n",
+        )
+    ],
     "scripts/meson-buildoptions.sh": [
-        ("help", r"^  printf .* '  gnutls ", """  printf "%s\\n" '  glusterfs       Gluster block device driver'\n"""),
-        ("options of configure", r"^    --enable-gnutls\)", '    --enable-glusterfs) printf "%s" -Dglusterfs=enabled ;;\n'
-                                                            '    --disable-glusterfs) printf "%s" -Dglusterfs=disabled ;;\n')],
-    SCHEMA: [("name", r"^ +\{ ?'name': 'host_cdrom',", "            'gluster',\n"),
-             ("options", r"^##\n# @BlockdevOptionsRbd:$", GLUSTER_OPTIONS),
-             ("branch of the options", r"^ +'rbd': +'BlockdevOptionsRbd',", "      'gluster':    'BlockdevOptionsGluster',\n"),
-             ("create options", r"^##\n# @BlockdevCreateOptionsRbd:$", GLUSTER_CREATE_OPTIONS),
-             ("branch of the create options", r"^ +'rbd': +'BlockdevCreateOptionsRbd',",
-              "      'gluster':        'BlockdevCreateOptionsGluster',\n")],
+        (
+            "help",
+            r"^  printf .* '  gnutls ",
+            """  printf "%s\\n" '  glusterfs       Gluster block device driver'\n""",
+        ),
+        (
+            "options of configure",
+            r"^    --enable-gnutls\)",
+            '    --enable-glusterfs) printf "%s" -Dglusterfs=enabled ;;\n'
+            '    --disable-glusterfs) printf "%s" -Dglusterfs=disabled ;;\n',
+        ),
+    ],
+    SCHEMA: [
+        ("name", r"^ +\{ ?'name': 'host_cdrom',", "            'gluster',\n"),
+        ("options", r"^##\n# @BlockdevOptionsRbd:$", GLUSTER_OPTIONS),
+        (
+            "branch of the options",
+            r"^ +'rbd': +'BlockdevOptionsRbd',",
+            "      'gluster':    'BlockdevOptionsGluster',\n",
+        ),
+        ("create options", r"^##\n# @BlockdevCreateOptionsRbd:$", GLUSTER_CREATE_OPTIONS),
+        (
+            "branch of the create options",
+            r"^ +'rbd': +'BlockdevCreateOptionsRbd',",
+            "      'gluster':        'BlockdevCreateOptionsGluster',\n",
+        ),
+    ],
 }
 
 
@@ -186,14 +226,16 @@ def write(path, data):
     os.replace(temporary, path)
 
 
-# --- what a tree is to look like ---------------------------------------------------------------------------------
+# --- what a tree is to look like ----------------------------------------------------------------------------
 
 
 def substitute(text, pattern, replacement, what, name=MESON):
     """Replace the one place where pattern matches."""
     result, count = re.subn(pattern, replacement, text, flags=re.MULTILINE)
     if count != 1:
-        raise Refused(f"{name}: {what}: found {count} times instead of once; this QEMU is not one that is known here")
+        raise Refused(
+            f"{name}: {what}: found {count} times instead of once; this QEMU is not one that is known here"
+        )
     return result
 
 
@@ -210,8 +252,9 @@ def quote(text):
 def archive_text(archive):
     """The Meson lines that bring in the Rust archive.
 
-    It is copied into the build folder, so that a new archive is linked again. Nothing of it is visible outside the
-    module or program that it is linked into, and what none of the drivers there reaches is dropped.
+    It is copied into the build folder, so that a new archive is linked again. Nothing of it is visible
+    outside the module or program that it is linked into, and what none of the drivers there reaches is
+    dropped.
     """
     return (
         "qbr_archive = custom_target('libqemu_block_rs.a', output: 'libqemu_block_rs.a',\n"
@@ -230,7 +273,10 @@ def ceph_settings(source):
     found = re.findall(CEPH_SETTING, code, re.MULTILINE)
     for indentation, name, _ in found:
         if indentation != "    ":
-            raise Refused(f"block/rbd.c sets {name} under a condition, which can't be kept; remove that, and make the setting in ceph.conf")
+            raise Refused(
+                f"block/rbd.c sets {name} under a condition, which can't be kept; remove that, and make the "
+                "setting in ceph.conf"
+            )
     return [(name, value) for _, name, value in found]
 
 
@@ -239,7 +285,9 @@ def dependency_text(name, driver, has_wrapper):
     library = driver.get("dependency")
     if library:
         link_args = ", link_args: ['-Wl,--wrap=rados_connect']" if has_wrapper and name == "rbd" else ""
-        value = f"{library}.found() ? declare_dependency(dependencies: [qbr, {library}]{link_args}) : {library}"
+        value = (
+            f"{library}.found() ? declare_dependency(dependencies: [qbr, {library}]{link_args}) : {library}"
+        )
     elif driver["condition"]:
         value = f"{driver['condition']} ? qbr : dependency('', required: false)"
     else:
@@ -252,7 +300,9 @@ def edit_meson(text, names, archive, has_wrapper):
     added = ""
     for name in names:
         driver = DRIVERS[name]
-        sources = ", ".join(quote(source) for source in [f"{name}.c", "qbr/qbr-host.c", *driver.get("services", [])])
+        sources = ", ".join(
+            quote(source) for source in [f"{name}.c", "qbr/qbr-host.c", *driver.get("services", [])]
+        )
         row = f"  [qbr_{name}, '{name}', files({sources})],\n"
         if driver["built_in"]:
             text = substitute(text, driver["built_in"], "", f"the line that builds {name} in")
@@ -260,7 +310,9 @@ def edit_meson(text, names, archive, has_wrapper):
             text = substitute(text, driver["row"], literal(row), f"the module row of {name}")
         else:
             added += row
-    definitions = archive_text(archive) + "".join(dependency_text(name, DRIVERS[name], has_wrapper) for name in names)
+    definitions = archive_text(archive) + "".join(
+        dependency_text(name, DRIVERS[name], has_wrapper) for name in names
+    )
     start = "modsrc = []\n" + definitions + "foreach m : [\n" + added
     return substitute(text, LIST_START, literal(start), "the list of block modules")
 
@@ -280,7 +332,9 @@ def with_gluster(original_of):
     for name, additions in GLUSTER_ADDITIONS.items():
         text = (original_of(name) or b"").decode()
         for what, place, addition in additions:
-            text = substitute(text, f"(?={place})", literal(addition), f"the place for gluster's {what}", name)
+            text = substitute(
+                text, f"(?={place})", literal(addition), f"the place for gluster's {what}", name
+            )
         files[name] = text.encode()
     return files
 
@@ -289,7 +343,10 @@ def check_names(path, data):
     """QEMU finds out by text which source has which driver; a line of another kind would confuse it."""
     for number, line in enumerate(data.decode().splitlines(), 1):
         if "static BlockDriver" in line and "static BlockDriver " not in line:
-            raise Refused(f"{path}:{number}: '{line.strip()}' would be taken for a driver table by QEMU's module_block.py")
+            raise Refused(
+                f"{path}:{number}: '{line.strip()}' would be taken for a driver table by QEMU's "
+                "module_block.py"
+            )
 
 
 def wanted_files(original_of, names, archive):
@@ -306,18 +363,23 @@ def wanted_files(original_of, names, archive):
     if settings:
         calls = "".join(f'    rados_conf_set(cluster, "{name}", "{value}");\n' for name, value in settings)
         files["block/rbd.c"] += SETTINGS_WRAPPER.format(calls=calls).encode()
-    files[MESON] = edit_meson((files.get(MESON) or original_of(MESON)).decode(), names, archive, bool(settings)).encode()
+    files[MESON] = edit_meson(
+        (files.get(MESON) or original_of(MESON)).decode(), names, archive, bool(settings)
+    ).encode()
     if any("library" in DRIVERS[name] for name in names):
-        files[TOP_MESON] = edit_top_meson((files.get(TOP_MESON) or original_of(TOP_MESON)).decode(), names).encode()
+        files[TOP_MESON] = edit_top_meson(
+            (files.get(TOP_MESON) or original_of(TOP_MESON)).decode(), names
+        ).encode()
     return files
 
 
-# --- the record of what was done ---------------------------------------------------------------------------------
+# --- the record of what was done ----------------------------------------------------------------------------
 
 
 class Tree:
-    """A QEMU source tree and the record in it. For each file the record has the content it had before (None: there
-    was none) and those that we have written to it, as digests; the last one is what it should have now."""
+    """A QEMU source tree and the record in it. For each file the record has the content it had before (None:
+    there was none) and those that we have written to it, as digests; the last one is what it should have
+    now."""
 
     def __init__(self, path):
         self.path = os.path.abspath(path)
@@ -365,8 +427,10 @@ class Tree:
                 changed.append(name)
         if changed:
             raise Refused(
-                f"{self.path}: changed by somebody else since the drivers were put in: {', '.join(sorted(changed))}\n"
-                f"    Move these changes away (the originals are in {self.keep}/original) and try again")
+                f"{self.path}: changed by somebody else since the drivers were put in: "
+                f"{', '.join(sorted(changed))}\n"
+                f"    Move these changes away (the originals are in {self.keep}/original) and try again"
+            )
 
     def keep_original(self, name):
         data = self.current(name)
@@ -393,7 +457,13 @@ def apply(tree, names, archive):
     """Bring the tree to the wanted state; returns whether anything had to be done."""
     tree.check_unchanged()
     files = wanted_files(tree.original, names, archive)
-    review = [sys.executable, os.path.join(TOP, "scripts", "build", "review-qemu.py"), "--check", tree.path, *names]
+    review = [
+        sys.executable,
+        os.path.join(TOP, "scripts", "build", "review-qemu.py"),
+        "--check",
+        tree.path,
+        *names,
+    ]
     if subprocess.run(review, check=False).returncode:
         raise Refused(f"{tree.path}: QEMU's private code is not as the drivers assume; nothing was changed")
     settings = {"version": read(tree.at("VERSION")).decode().strip(), "drivers": names, "archive": archive}
@@ -413,7 +483,8 @@ def apply(tree, names, archive):
     tree.record.update(settings)
     if not changed and json.dumps(tree.record, sort_keys=True) == before:
         return False
-    # The record says what may be found in the files before any of them is touched, so that a crash loses nothing.
+    # The record says what may be found in the files before any of them is touched, so that a crash loses
+    # nothing.
     tree.save()
     for name in changed:
         write(tree.at(name), files[name])
@@ -451,14 +522,21 @@ def chosen_drivers(text):
 
 def default_archive():
     if os.path.exists(os.path.join(TOP, "scripts", "build", "archive.sh")):
-        return os.path.join(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"), "lib", "libqemu_block_rs.a")
-    found = subprocess.run(["pkg-config", "--variable=libdir", "qemu-block-rs"], stdout=subprocess.PIPE, text=True, check=False)
+        return os.path.join(
+            os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"), "lib", "libqemu_block_rs.a"
+        )
+    found = subprocess.run(
+        ["pkg-config", "--variable=libdir", "qemu-block-rs"], stdout=subprocess.PIPE, text=True, check=False
+    )
     return os.path.join(found.stdout.strip(), "libqemu_block_rs.a")
 
 
 def main():
-    parser = argparse.ArgumentParser(usage=__doc__.split("usage: ")[1].split("\n\n")[0], add_help=True,
-                                     description=__doc__.split("\n\n")[0])
+    parser = argparse.ArgumentParser(
+        usage=__doc__.split("usage: ")[1].split("\n\n")[0],
+        add_help=True,
+        description=__doc__.split("\n\n")[0],
+    )
     parser.add_argument("command", choices=["apply", "revert", "status"])
     parser.add_argument("tree")
     parser.add_argument("--drivers", help="comma-separated; default: all that have an adapter")
@@ -482,8 +560,10 @@ def main():
             sys.exit(1)
         else:
             tree.check_unchanged()
-            print(f"{tree.path}: QEMU {tree.record['version']} with {', '.join(tree.record['drivers'])} "
-                  f"from {tree.record['archive']}")
+            print(
+                f"{tree.path}: QEMU {tree.record['version']} with {', '.join(tree.record['drivers'])} "
+                f"from {tree.record['archive']}"
+            )
     except (Refused, OSError) as error:
         sys.exit(f"error: {error}")
 

@@ -4,8 +4,9 @@
 
 usage: link-block.py BUILD SOURCE PROGRAM
 
-Compiled and linked like the qemu-img of the build folder, which has to be up to date; the file takes the place of
-qemu-img's own. Does nothing when PROGRAM is newer than both. Drivers that are modules come from QEMU_MODULE_DIR.
+Compiled and linked like the qemu-img of the build folder, which has to be up to date; the file takes the
+place of qemu-img's own. Does nothing when PROGRAM is newer than both. Drivers that are modules come from
+QEMU_MODULE_DIR.
 """
 
 import json
@@ -18,13 +19,19 @@ import sys
 def commands(build, source, program):
     """What compiles qemu-img.c, and what links qemu-img, with other names."""
     with open(os.path.join(build, "compile_commands.json"), encoding="utf-8") as stream:
-        words = next(shlex.split(entry["command"]) for entry in json.load(stream) if entry["file"].endswith("/qemu-img.c"))
+        words = next(
+            shlex.split(entry["command"])
+            for entry in json.load(stream)
+            if entry["file"].endswith("/qemu-img.c")
+        )
     for option in ("-MQ", "-MF"):
         at = words.index(option)
-        del words[at:at + 2]
+        del words[at : at + 2]
     compiling = [word for word in words if word != "-MD"]
     compiling[compiling.index("-o") + 1], compiling[compiling.index("-c") + 1] = f"{program}.o", source
-    listed = subprocess.run(["ninja", "-t", "commands", "qemu-img"], cwd=build, capture_output=True, text=True, check=True)
+    listed = subprocess.run(
+        ["ninja", "-t", "commands", "qemu-img"], cwd=build, capture_output=True, text=True, check=True
+    )
     linking = shlex.split(listed.stdout.rstrip().rsplit("\n", 1)[-1])
     linking[linking.index("-o") + 1] = program
     return compiling, [f"{program}.o" if word.endswith("qemu-img.c.o") else word for word in linking]

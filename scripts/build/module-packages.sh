@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The part of scripts/deb.sh that adds the packages qemu-block-rs-modules-QEMU_VERSION to the other packages in build/deb/SUITE/.
+# The part of scripts/deb.sh that adds the packages qemu-block-rs-modules-QEMU_VERSION to the other packages
+# in build/deb/SUITE/.
 #
 # Usage: module-packages.sh SUITE installed    for the QEMU of the private tree
-#        module-packages.sh SUITE current      for each QEMU that Debian offers now for the release, with Debian 13's backports
+#        module-packages.sh SUITE current      for each QEMU that Debian offers now for the release, with
+#                                              Debian 13's backports
 # A package that exists is kept. If one build fails, the others are still made, and the exit status is 1.
-# Each package is built and tested in a temporary overlay of the private tree, in which that QEMU is installed.
+# Each package is built and tested in a temporary overlay of the private tree, in which that QEMU is
+# installed.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -28,7 +31,8 @@ in_overlay() {
         mount -t overlay overlay -o "lowerdir=$0,upperdir=$1/upper,workdir=$1/work" "$1/root"
         shift
         exec "$@"' "$QBR_BUILD/roots/$suite" "$QBR_BUILD/deb/overlay" \
-        "$QBR_TOP/scripts/servers/in-root" "$QBR_BUILD/deb/overlay/root" DEBIAN_FRONTEND=noninteractive "$SELF" "$suite" "$@"
+        "$QBR_TOP/scripts/servers/in-root" "$QBR_BUILD/deb/overlay/root" DEBIAN_FRONTEND=noninteractive \
+        "$SELF" "$suite" "$@"
 }
 
 # The name of a package can't have a colon or a tilde.
@@ -40,23 +44,30 @@ package_name() {
 installed_qemu() { dpkg-query -W -f "\${$1}" qemu-utils; }
 
 read_lists() {
-    [[ $suite != trixie* ]] || sed -n '1s/ trixie / trixie-backports /p' /etc/apt/sources.list > /etc/apt/sources.list.d/backports.list
-    run_logged "modules-$suite" apt-get -q update --error-on=any || die "the package lists for $suite could not be read"
+    [[ $suite != trixie* ]] ||
+        sed -n '1s/ trixie / trixie-backports /p' /etc/apt/sources.list \
+        > /etc/apt/sources.list.d/backports.list
+    run_logged "modules-$suite" apt-get -q update --error-on=any ||
+        die "the package lists for $suite could not be read"
 }
 
 # A line for each build of QEMU in the archive: its version, and a suite that has it.
 offered_qemus() {
-    apt-cache madison "qemu-utils:$ARCHITECTURE" | awk '$NF == "Packages" && !seen[$3]++ { sub("/.*", "", $6); print $3, $6 }'
+    apt-cache madison "qemu-utils:$ARCHITECTURE" |
+        awk '$NF == "Packages" && !seen[$3]++ { sub("/.*", "", $6); print $3, $6 }'
 }
 
 # install_qemu VERSION DEBIAN_SUITE
 install_qemu() {
     local packages
     read_lists
-    mapfile -t packages < <(dpkg-query -W -f '${source:Package} ${db:Status-Status} ${Package}:${Architecture}\n' |
-        awk -v version="$1" '$1 == "qemu" && $2 == "installed" && $3 ~ /^qemu-(utils|block|system)/ { print $3 "=" version }')
+    mapfile -t packages < <(dpkg-query \
+        -W -f '${source:Package} ${db:Status-Status} ${Package}:${Architecture}\n' |
+        awk -v version="$1" '$1 == "qemu" && $2 == "installed" &&
+            $3 ~ /^qemu-(utils|block|system)/ { print $3 "=" version }')
     mkdir -p /build/archives/partial
-    run_logged "modules-$suite" apt-get -q -y -o Dir::Cache::archives=/build/archives --allow-downgrades -t "$2" install "${packages[@]}" ||
+    run_logged "modules-$suite" apt-get -q -y -o Dir::Cache::archives=/build/archives --allow-downgrades \
+        -t "$2" install "${packages[@]}" ||
         die "QEMU $1 could not be installed"
 }
 
@@ -65,7 +76,8 @@ write_packaging() {
     local name maintainer
     name=$(package_name "$1") maintainer=$(dpkg-deb -f "$2" Maintainer)
     cp -r "$QBR_TOP/packaging/modules" debian
-    sed -i "s|@PACKAGE@|$name|; s|@MAINTAINER@|$maintainer|; s|@QEMU@|$1|; s|@QEMU_SOURCE@|$(installed_qemu source:Version)|" debian/control
+    sed -i "s|@PACKAGE@|$name|; s|@MAINTAINER@|$maintainer|; s|@QEMU@|$1|;
+        s|@QEMU_SOURCE@|$(installed_qemu source:Version)|" debian/control
     cp kit/usr/share/doc/libqemu-block-rs-dev/copyright debian/
     cat > debian/changelog << END
 $name ($(dpkg-deb -f "$2" Version)) ${suite%%-*}; urgency=medium
@@ -78,7 +90,8 @@ END
 
 # build VERSION [DEBIAN_SUITE]
 build() {
-    local qemu=$1 kit=("$OUT"/libqemu-block-rs-dev_*.deb "$OUT"/qemu-block-rs-auto_*.deb) package source findings
+    local qemu=$1 kit=("$OUT"/libqemu-block-rs-dev_*.deb "$OUT"/qemu-block-rs-auto_*.deb) package source \
+        findings
     step "modules for QEMU $qemu"
     [[ $(installed_qemu Version) == "$qemu" ]] || install_qemu "$@"
     source=$("$QBR_TOP/scripts/build/qemu-source.sh" installed)
@@ -87,7 +100,8 @@ build() {
     # The tree of a cross build has these from the start.
     # shellcheck disable=SC2046
     [[ $ARCHITECTURE != "$(dpkg --print-architecture)" ]] ||
-        need_packages debhelper $(qemu_packages "$(< "$source/VERSION")") $(blkio_packages "$(< "$source/VERSION")")
+        need_packages debhelper $(qemu_packages "$(< "$source/VERSION")") $(blkio_packages \
+        "$(< "$source/VERSION")")
 
     # The user of the build may have no access to the checkout.
     mkdir -p /build/qemu /build/modules/source
@@ -97,8 +111,10 @@ build() {
     write_packaging "$qemu" "${kit[0]}"
     hand_to_builder /build/modules
     run_logged "modules-$suite" unshare --net "${AS_BUILDER[@]}" \
-        env QEMU_SOURCE=/build/qemu dpkg-buildpackage "-a$ARCHITECTURE" -us -uc -b -nc || die "the modules for QEMU $qemu could not be built"
-    run_logged "lintian-modules-$suite" lintian --allow-root --fail-on error ../*.deb || die "lintian finds errors in the package for QEMU $qemu"
+        env QEMU_SOURCE=/build/qemu dpkg-buildpackage "-a$ARCHITECTURE" -us -uc -b -nc ||
+        die "the modules for QEMU $qemu could not be built"
+    run_logged "lintian-modules-$suite" lintian --allow-root --fail-on error ../*.deb ||
+        die "lintian finds errors in the package for QEMU $qemu"
     # An interrupted copy must not count as a package.
     package=$(basename ../*.deb)
     install -m 644 "../$package" "$OUT/new"
@@ -112,7 +128,8 @@ installed | current)
     [[ -n $builds ]] || die "Debian's archive has no QEMU for $suite"
     status=0
     while read -r qemu from; do
-        compgen -G "$OUT/$(package_name "$qemu")_*.deb" > /dev/null || in_overlay --build "$qemu" "$from" < /dev/null || status=1
+        compgen -G "$OUT/$(package_name "$qemu")_*.deb" > /dev/null ||
+            in_overlay --build "$qemu" "$from" < /dev/null || status=1
     done <<< "$builds"
     exit "$status"
     ;;

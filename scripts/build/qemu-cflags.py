@@ -4,7 +4,8 @@
 
 usage: qemu-cflags.py [--object] FOLDER
 
-They are taken from the tree's own compile command of a driver that every QEMU has, with every path made absolute.
+They are taken from the tree's own compile command of a driver that every QEMU has, with every path made
+absolute.
 With --object, print that command's object file instead (a ninja target).
 """
 

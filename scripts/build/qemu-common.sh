@@ -13,8 +13,8 @@ source_packages() {
     ! is_debian || echo debian-archive-keyring
 }
 
-# The Debian packages that configuring QEMU version $1 needs, with the libraries that show in its headers and those of the
-# drivers that exist here.
+# The Debian packages that configuring QEMU version $1 needs, with the libraries that show in its headers and
+# those of the drivers that exist here.
 qemu_packages() {
     echo gcc libc6-dev make pkg-config ninja-build meson python3 python3-venv libglib2.0-dev zlib1g-dev \
         libaio-dev liburing-dev libzstd-dev libglusterfs-dev librados-dev
@@ -31,7 +31,8 @@ blkio_packages() {
 # else one in a virtual environment under the build folder.
 qemu_python() {
     local src=$1 need have venv=$QBR_BUILD/tools/meson
-    need=$(sed -n 's/^meson *=.*accepted *= *">=\([0-9.]*\)".*/\1/p' "$src/pythondeps.toml" 2>/dev/null | head -1)
+    need=$(sed -n 's/^meson *=.*accepted *= *">=\([0-9.]*\)".*/\1/p' "$src/pythondeps.toml" 2>/dev/null |
+        head -1)
     have=$(/usr/bin/meson --version 2>/dev/null || echo 0)
     if [[ -z $need ]] || is_at_least "$have" "$need"; then
         echo /usr/bin/python3
@@ -39,10 +40,12 @@ qemu_python() {
     fi
     have=$("$venv/bin/meson" --version 2>/dev/null || echo 0)
     if ! is_at_least "$have" "$need"; then
-        step "meson $need or newer is needed and this system has an older one: putting meson 1.7 into ${venv#"$QBR_BUILD/"} under the build folder"
+        step "meson $need or newer is needed and this system has an older one: putting meson 1.7 into" \
+            "${venv#"$QBR_BUILD/"} under the build folder"
         rm -rf "$venv"
         run_logged meson-venv /usr/bin/python3 -m venv "$venv"
-        run_logged meson-venv "$venv/bin/python3" -m pip install --disable-pip-version-check 'meson>=1.7,<1.8' ||
+        run_logged meson-venv "$venv/bin/python3" -m pip install --disable-pip-version-check \
+            'meson>=1.7,<1.8' ||
             die "meson could not be installed from PyPI"
     fi
     echo "$venv/bin/python3"
@@ -61,7 +64,8 @@ qemu_configure() {
     shift 2
     if ! qemu_is_tested "$src"; then
         [[ -n ${QBR_UNTESTED_QEMU:-} ]] ||
-            cannot "the drivers were not tested with QEMU $(< "$src/VERSION"). To try it anyway, set QBR_UNTESTED_QEMU=1"
+            cannot "the drivers were not tested with QEMU $(< "$src/VERSION"). To try it anyway, set" \
+                "QBR_UNTESTED_QEMU=1"
         set -- "$@" --extra-cflags=-DQBR_UNTESTED_QEMU
     fi
     case $(<"$src/VERSION") in
@@ -69,13 +73,16 @@ qemu_configure() {
     *) python=--python=$(qemu_python "$src") ;;
     esac
     key=$(printf '%s\n' "$src" "$(qemu_source_version "$src")" "$python" "$@")
-    if [[ -f $folder/build.ninja && -f $folder/.configured && $(<"$folder/.configured") == "$key" ]]; then return; fi
+    if [[ -f $folder/build.ninja && -f $folder/.configured &&
+        $(<"$folder/.configured") == "$key" ]]; then return; fi
     step "configuring QEMU $(<"$src/VERSION") in ${folder#"$QBR_TOP/"}"
     rm -rf "$folder"
     mkdir -p "$folder"
-    # Only the system's own tools: a Python or a compiler of the user's would change what is found. And QEMU's iotests, which list
-    # themselves, make their folder in the source, unless they are told of another.
-    (cd "$folder" && TEST_DIR=$folder/scratch PATH=/usr/sbin:/usr/bin:/sbin:/bin run_logged "configure-$(basename "$folder")" \
+    # Only the system's own tools: a Python or a compiler of the user's would change what is found. And QEMU's
+    # iotests, which list themselves, make their folder in the source, unless they are told of another.
+    (cd "$folder" &&
+        TEST_DIR=$folder/scratch PATH=/usr/sbin:/usr/bin:/sbin:/bin run_logged \
+        "configure-$(basename "$folder")" \
         "$src/configure" "$python" "$@") ||
         die "QEMU could not be configured"
     printf '%s\n' "$key" > "$folder/.configured"

@@ -2,12 +2,13 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Configure a QEMU source tree just far enough to compile block drivers against it, without building QEMU.
 #
-#   scripts/build/qemu-headers.sh [--cflags] [--pkgversion TEXT] [--to FOLDER] [--release-config] VERSION|SOURCE-FOLDER
+#   scripts/build/qemu-headers.sh [--cflags] [--pkgversion TEXT] [--to FOLDER] [--release-config]
+#       VERSION|SOURCE-FOLDER
 #
-# Prints the configured folder (default build/headers/NAME-OF-SOURCE), or with --cflags the compiler flags for an
-# adapter on one line; the flags are also in FOLDER/adapter-cflags, one per line. All paths are absolute.
-# VERSION is what scripts/build/qemu-source.sh takes. --release-config: the modules are to run in Debian's own executables,
-# so a feature of Debian's build that shows in QEMU's headers must not be left out.
+# Prints the configured folder (default build/headers/NAME-OF-SOURCE), or with --cflags the compiler flags for
+# an adapter on one line; the flags are also in FOLDER/adapter-cflags, one per line. All paths are absolute.
+# VERSION is what scripts/build/qemu-source.sh takes. --release-config: the modules are to run in Debian's own
+# executables, so a feature of Debian's build that shows in QEMU's headers must not be left out.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -22,12 +23,12 @@ while [[ $# -gt 0 ]]; do
     --release-config) release=1 ;;
     --pkgversion) pkgversion=$2; shift ;;
     --to) folder=$2; shift ;;
-    -*) die "unknown option $1; usage: $(sed -n '5s/^# *//p' "${BASH_SOURCE[0]}")" ;;
+    -*) die "unknown option $1; usage: $(sed -n '5,6s/^# *//p' "${BASH_SOURCE[0]}")" ;;
     *) what=$1 ;;
     esac
     shift
 done
-[[ -n $what ]] || die "usage: $(sed -n '5s/^# *//p' "${BASH_SOURCE[0]}")"
+[[ -n $what ]] || die "usage: $(sed -n '5,6s/^# *//p' "${BASH_SOURCE[0]}")"
 
 src=$("$QBR_TOP/scripts/build/qemu-source.sh" "$what")
 folder=${folder:-$QBR_BUILD/headers/$(basename "$src")}
@@ -35,10 +36,13 @@ folder=${folder:-$QBR_BUILD/headers/$(basename "$src")}
 need_packages $(qemu_packages "$(< "$src/VERSION")")
 
 # The features that decide about enumerations and structures in QEMU's headers are the ones of Debian's build,
-# as the modules must agree with Debian's executables. libblkio stands for four rows of the driver enumeration.
-options=(--target-list= --without-default-features --disable-system --disable-user --enable-tools --enable-modules
+# as the modules must agree with Debian's executables. libblkio stands for four rows of the driver
+# enumeration.
+options=(--target-list= --without-default-features --disable-system --disable-user --enable-tools
+    --enable-modules
     --enable-replication --enable-linux-aio --enable-linux-io-uring --enable-zstd
-    --disable-docs --disable-install-blobs --with-pkgversion="${pkgversion:-Debian $(qemu_source_version "$src")}")
+    --disable-docs --disable-install-blobs
+        --with-pkgversion="${pkgversion:-Debian $(qemu_source_version "$src")}")
 if grep -qs -- '^# --enable-blkio' "$src/debian/control"; then
     blkio=$(blkio_packages "$(< "$src/VERSION")")
     if [[ -n $blkio ]] || pkg-config --exists blkio; then

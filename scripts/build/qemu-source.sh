@@ -2,17 +2,20 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Fetch a Debian QEMU source package, patched, into build/src/ and print its folder.
 #
-#   scripts/build/qemu-source.sh VERSION          build/src/qemu-VERSION: 7.2 (bookworm), 10.0 (trixie), 11.1 (its backports), 10.2 (sid)
+#   scripts/build/qemu-source.sh VERSION          build/src/qemu-VERSION: 7.2 (bookworm), 10.0 (trixie), 11.1
+#                                                 (its backports), 10.2 (sid)
 #   scripts/build/qemu-source.sh installed        the source of exactly the QEMU that dpkg has installed here
 #   scripts/build/qemu-source.sh FOLDER           any QEMU source tree: checked, and printed as it is
 #
 # Variables: QBR_BUILD (state folder), QBR_SRC (where sources go, default $QBR_BUILD/src),
-# QBR_REFRESH=1 (look for a newer revision of a source that is already here), QBR_MIRROR and QBR_SECURITY_MIRROR (default: apt's),
-# QBR_DOWNLOADS (a directory in which downloaded files stay, so that another attempt needn't fetch them).
+# QBR_REFRESH=1 (look for a newer revision of a source that is already here), QBR_MIRROR and
+# QBR_SECURITY_MIRROR (default: apt's), QBR_DOWNLOADS (a directory in which downloaded files stay, so that
+# another attempt needn't fetch them).
 #
-# apt's own sources are neither used nor changed: a private configuration with deb-src lines only, with its own lists and cache,
-# stands in their place. Of the host's configuration it has only proxy, credentials, certificates and date checks.
-# On another distribution, such as Ubuntu, `installed` takes the source from the host's own repositories.
+# apt's own sources are neither used nor changed: a private configuration with deb-src lines only, with its
+# own lists and cache, stands in their place. Of the host's configuration it has only proxy, credentials,
+# certificates and date checks. On another distribution, such as Ubuntu, `installed` takes the source from the
+# host's own repositories.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -29,12 +32,14 @@ suites=()
 # Set if not all of those lists could be read.
 lists_are_incomplete=''
 
-usage() { sed -n '4,6s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
+usage() { sed -n '5,/^#$/s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
 write_sources() {
     local main security suite
     main=$(debian_mirror main)
-    [[ -n $main ]] || die "apt has no source of the origin Debian, so QEMU's source cannot be fetched; run 'apt-get update', or name a mirror" \
+    [[ -n $main ]] ||
+        die "apt has no source of the origin Debian, so QEMU's source cannot be fetched; run 'apt-get" \
+            "update', or name a mirror" \
         "(QBR_MIRROR; for qemu-block-rs-auto, MIRROR in /etc/default/qemu-block-rs)"
     [[ -f $KEYRING ]] || die "$KEYRING is missing (package debian-archive-keyring)"
     security=$(debian_mirror security)
@@ -46,7 +51,8 @@ write_sources() {
     done
 }
 
-# apt keeps its state files in APT_DIR only. An option can't take back a hook of the host, so the host's files are not read at all.
+# apt keeps its state files in APT_DIR only. An option can't take back a hook of the host, so the host's files
+# are not read at all.
 write_configuration() {
     apt_transport_settings
     cat << END
@@ -73,14 +79,15 @@ shown_mirror() { debian_mirror main | sed 's|//.*@|//|'; }
 # fail_with_log NAME TEXT
 fail_with_log() {
     tail -n 20 "$QBR_LOG/$1.log" | sed 's/^/    | /' >&2
-    cannot "$2; see $QBR_LOG/$1.log"
+    cannot "${*:2}; see $QBR_LOG/$1.log"
 }
 
 # The lists may be half a day old, unless they have to be read anew: refresh_lists now.
 refresh_lists() {
     local want
     want=$(write_sources) || exit
-    if [[ -z ${1:-} && -f $APT_DIR/sources.list && $(<"$APT_DIR/sources.list") == "$want" && -f $APT_DIR/updated ]] &&
+    if [[ -z ${1:-} && -f $APT_DIR/sources.list && $(<"$APT_DIR/sources.list") == "$want" &&
+        -f $APT_DIR/updated ]] &&
         [[ -n $(find "$APT_DIR/updated" -mmin -720) ]]; then
         return
     fi
@@ -94,7 +101,9 @@ refresh_lists() {
     fi
     # A mirror may well lack a suite, or have an expired one, that isn't needed now.
     lists_are_incomplete=1
-    [[ -n $(known_versions) ]] || fail_with_log apt-sources "Debian's source package lists could not be read from $(shown_mirror) (${suites[*]})"
+    [[ -n $(known_versions) ]] ||
+        fail_with_log apt-sources \
+            "Debian's source package lists could not be read from $(shown_mirror) (${suites[*]})"
     say "not all of them could be read ($QBR_LOG/apt-sources.log); going on with the others"
 }
 
@@ -123,14 +132,17 @@ fetch() {
     files=$(realpath -m "${QBR_DOWNLOADS:-$tmp}/${version#*:}")
     mkdir -p "$files" || die "$files could not be made"
     # apt keeps a file that is there only if it has the checksum in the lists.
-    (cd "$files" && private_apt apt-get -q source --download-only --only-source "qemu=$version") > "$log" 2>&1 < /dev/null || return 1
+    (cd "$files" &&
+        private_apt apt-get -q source --download-only --only-source "qemu=$version") > "$log" 2>&1 \
+        < /dev/null || return 1
     step "unpacking it with the distribution's patches"
     (cd "$tmp" && run_logged qemu-unpack dpkg-source --no-check -x "$files"/*.dsc tree) ||
         die "the source of QEMU $version could not be unpacked"
     # The sources of firmware are two thirds of the tree, and no build here reads them.
     rm -rf "$tmp/tree/roms"
     # QEMU 11.1 does not configure without the Python packages of its own tests, which Debian 12 and 13 lack.
-    [[ ! -f $tmp/tree/pythondeps.toml ]] || sed -i '/^pycotap *=/d; /^\[tooling\]/,/^$/{/^"/d}' "$tmp/tree/pythondeps.toml"
+    [[ ! -f $tmp/tree/pythondeps.toml ]] ||
+        sed -i '/^pycotap *=/d; /^\[tooling\]/,/^$/{/^"/d}' "$tmp/tree/pythondeps.toml"
     printf '%s\n' "$version" > "$tmp/tree/$MARK"
     rm -rf "$folder.old"
     [[ ! -e $folder ]] || mv "$folder" "$folder.old" || die "$folder is in the way"
@@ -157,7 +169,8 @@ by_number() {
     refresh_lists
     version=$(newest "$number")
     [[ -n $version ]] ||
-        cannot "no suite of Debian that could be read has a source package of QEMU $number; there are: $(known_versions | tr '\n' ' ')"
+        cannot "no suite of Debian that could be read has a source package of QEMU $number; there are:" \
+            "$(known_versions | tr '\n' ' ')"
     [[ $version == "$have" ]] || fetch "$version" "$folder" ||
         fail_with_log qemu-source "the source of QEMU $version could not be downloaded from $(shown_mirror)"
     case $number:$version in
@@ -167,7 +180,8 @@ by_number() {
     echo "$folder"
 }
 
-# from_own_sources VERSION: on another distribution, fetches from a private copy of apt's sources, made into deb-src.
+# from_own_sources VERSION: on another distribution, fetches from a private copy of apt's sources, made into
+# deb-src.
 from_own_sources() {
     local list parts file folder=$SRC/qemu-${1#*:}
     eval "$(apt-config shell list Dir::Etc::sourcelist/f parts Dir::Etc::sourceparts/d)"
@@ -176,7 +190,8 @@ from_own_sources() {
     # A source may have a password.
     chmod 700 "$APT_DIR/sources.list.d"
     for file in "$list" "$parts"*.list "$parts"*.sources; do
-        [[ ! -r $file ]] || sed -E 's/^[[:space:]]*deb[[:space:]]/deb-src /; s/^Types:.*/Types: deb-src/' "$file" \
+        [[ ! -r $file ]] ||
+            sed -E 's/^[[:space:]]*deb[[:space:]]/deb-src /; s/^Types:.*/Types: deb-src/' "$file" \
             >> "$APT_DIR/sources.list.d/${file##*/}"
     done
     echo "Dir::Etc::sourceparts \"$APT_DIR/sources.list.d\";" >> "$APT_DIR/apt.conf"
@@ -184,20 +199,22 @@ from_own_sources() {
     # Many repositories have no source packages.
     private_apt apt-get -q update > "$QBR_LOG/apt-sources.log" 2>&1 < /dev/null || true
     grep -qxF "$1" <<< "$(known_versions)" || fail_with_log apt-sources \
-        "apt's sources lack the source of the installed QEMU, $1. Update QEMU, or unpack that source and set QEMU_SOURCE=FOLDER"
+        "apt's sources lack the source of the installed QEMU, $1." \
+        "Update QEMU, or unpack that source and set QEMU_SOURCE=FOLDER"
     fetch "$1" "$folder" || fail_with_log qemu-source "the source of QEMU $1 could not be downloaded"
     echo "$folder"
 }
 
 installed() {
     local binary source wanted folder f versions newer advice own_lists_are_incomplete listed=''
-    command -v dpkg-query > /dev/null || die "without dpkg the source of the installed QEMU can't be fetched; set QEMU_SOURCE=FOLDER"
+    command -v dpkg-query > /dev/null ||
+        die "without dpkg the source of the installed QEMU can't be fetched; set QEMU_SOURCE=FOLDER"
     binary=$(dpkg-query -W -f '${Version}' qemu-utils 2> /dev/null || true)
     [[ -n $binary ]] ||
         die "no distribution QEMU is installed here (package qemu-utils): apt-get install qemu-utils"
     source=$(dpkg-query -W -f '${source:Version}' qemu-utils)
-    # A backport whose own source is gone is the rebuild of a version that may still be there. modules.sh compares
-    # the stamp of what it builds with the installed program, so a wrong guess cannot pass.
+    # A backport whose own source is gone is the rebuild of a version that may still be there. modules.sh
+    # compares the stamp of what it builds with the installed program, so a wrong guess cannot pass.
     for wanted in "$source" "${source%%~bpo*}"; do
         for f in "$SRC"/qemu-*/"$MARK"; do
             if [[ -f $f && $(< "$f") == "$wanted" ]]; then dirname "$f"; return; fi
@@ -220,22 +237,27 @@ installed() {
     versions=$(known_versions)
     for wanted in "$source" "${source%%~bpo*}"; do
         grep -qxF "$wanted" <<< "$versions" || continue
-        [[ $wanted == "$source" ]] || say "the source of the backport $source is gone; trying $wanted, from which it was made"
+        [[ $wanted == "$source" ]] ||
+            say "the source of the backport $source is gone; trying $wanted, from which it was made"
         folder=$SRC/qemu-${wanted#*:}
         listed=$wanted
         fetch "$wanted" "$folder" || continue
         echo "$folder"
         return
     done
-    [[ -z $listed ]] || fail_with_log qemu-source "the source of QEMU $listed could not be downloaded from $(shown_mirror)"
+    [[ -z $listed ]] ||
+        fail_with_log qemu-source "the source of QEMU $listed could not be downloaded from $(shown_mirror)"
     [[ -z $own_lists_are_incomplete ]] ||
-        fail_with_log apt-sources "the source of QEMU $source was not found, as not all package lists could be read from $(shown_mirror) and the security mirror"
+        fail_with_log apt-sources "the source of QEMU $source was not found, as not all package lists" \
+            "could be read from $(shown_mirror) and the security mirror"
     newer=$(newest "$(sed 's/^[0-9]*://; s/^\([0-9]*\.[0-9]*\).*/\1/' <<< "$source")")
     if [[ -n $newer ]] && dpkg --compare-versions "$newer" gt "$source"; then
-        advice="Debian has replaced it by $newer. Update QEMU (apt-get update, apt-get upgrade), and run this again."
+        advice="Debian has replaced it by $newer."
+        advice+=" Update QEMU (apt-get update, apt-get upgrade), and run this again."
     else
         advice="It isn't of your release: 'apt-cache policy qemu-utils' lists the version that is, which
-    'apt-get install --allow-downgrades qemu-utils=VERSION' installs (likewise qemu-block-extra and qemu-system-*)."
+    'apt-get install --allow-downgrades qemu-utils=VERSION' installs
+    (likewise qemu-block-extra and qemu-system-*)."
     fi
     die "the source of the installed QEMU, $source, is not in Debian's archive at $(shown_mirror) any more.
     $advice
@@ -251,7 +273,8 @@ for what; do
     installed) installed ;;
     -*) usage ;;
     *)
-        [[ -f $what/VERSION && -f $what/block/meson.build ]] || die "$what is neither 7.2, 10.0, 10.2, 11.1, 'installed' nor a QEMU source folder"
+        [[ -f $what/VERSION && -f $what/block/meson.build ]] ||
+            die "$what is neither 7.2, 10.0, 10.2, 11.1, 'installed' nor a QEMU source folder"
         (cd "$what" && pwd) ;;
     esac
 done

@@ -4,17 +4,20 @@
 
 usage: review-qemu.py --check SOURCE DRIVER...  fail if QEMU's private code is not as these drivers assume
        review-qemu.py SOURCE            for a source package of Debian: one line for each finding, or nothing
-       review-qemu.py --accept SOURCE   record this source in review-qemu.json, after reading its changes and running its cell
+       review-qemu.py --accept SOURCE   record this source in review-qemu.json, after reading its changes and
+                                        running its cell
 
 integrate.py and meson.build run the first form. It checks:
-- the functions of block/io.c that make overlapping requests wait. qbr_host_co_serialise() depends on their rules, and
-  qbr_host_co_wait_serialising() takes part in them. Together they have to be those of one tested version, of which a stable
-  release may have taken them over. With QBR_UNTESTED_QEMU=1 a change is only a warning;
+- the functions of block/io.c that make overlapping requests wait. qbr_host_co_serialise() depends on their
+  rules, and qbr_host_co_wait_serialising() takes part in them. Together they have to be those of one tested
+  version, of which a stable release may have taken them over. With QBR_UNTESTED_QEMU=1 a change is only a
+  warning;
 - the first field of the NBD driver's state, which QBR_NBD_CHANNEL() reads.
 
 qemu-block-rs-auto runs the second form, and builds no modules for a source with findings. It also checks:
 - the minor version. It was tested, or is one of BETWEEN;
-- the options and macros of Debian's build. The stamp doesn't cover them, and some move the members of QEMU's structures.
+- the options and macros of Debian's build. The stamp doesn't cover them, and some move the members of QEMU's
+  structures.
 """
 
 import hashlib
@@ -26,8 +29,15 @@ import sys
 RECORD = os.path.splitext(os.path.abspath(__file__))[0] + ".json"
 # Versions that lie between two tested ones, each with the one before it.
 BETWEEN = {"11.0": "10.2"}
-FUNCTIONS = ("tracked_request_begin", "tracked_request_end", "tracked_request_overlaps", "tracked_request_set_serialising",
-             "bdrv_find_conflicting_request", "bdrv_wait_serialising_requests_locked", "bdrv_make_request_serialising")
+FUNCTIONS = (
+    "tracked_request_begin",
+    "tracked_request_end",
+    "tracked_request_overlaps",
+    "tracked_request_set_serialising",
+    "bdrv_find_conflicting_request",
+    "bdrv_wait_serialising_requests_locked",
+    "bdrv_make_request_serialising",
+)
 
 
 def read(*names):
@@ -41,10 +51,14 @@ def code(source, name):
 
 
 def checksums(source):
-    """Function -> checksum of its parameters and body, without comments and white space; None if there is no such function."""
+    """Function -> checksum of its parameters and body, without comments and white space; None if there is no
+    such function."""
     text = code(source, "io.c")
     found = {name: re.search(rf"\b{name}\([^;{{]*\)\n\{{\n.*?\n\}}\n", text, re.DOTALL) for name in FUNCTIONS}
-    return {name: match and hashlib.sha256("".join(match[0].split()).encode()).hexdigest()[:16] for name, match in found.items()}
+    return {
+        name: match and hashlib.sha256("".join(match[0].split()).encode()).hexdigest()[:16]
+        for name, match in found.items()
+    }
 
 
 def build_options(source):
@@ -59,25 +73,39 @@ def minor_version(source):
 def changed_serialising(source, known):
     """The finding, if there is one."""
     functions = checksums(source)
-    changed = min(([name for name in FUNCTIONS if functions[name] != tested.get(name)]
-                   for tested in known["functions"].values()), key=len)
-    return changed and (f"block/io.c has changed in {', '.join(changed)}, so overlapping requests of quorum and rbd "
-                        "could deadlock, or return wrong data")
+    changed = min(
+        (
+            [name for name in FUNCTIONS if functions[name] != tested.get(name)]
+            for tested in known["functions"].values()
+        ),
+        key=len,
+    )
+    return changed and (
+        f"block/io.c has changed in {', '.join(changed)}, so overlapping requests of quorum and rbd "
+        "could deadlock, or return wrong data"
+    )
 
 
 def changed_nbd_state(source):
     """The finding, if there is one."""
     is_first = re.search(r"struct BDRVNBDState \{\s*QIOChannel \*ioc;", code(source, "nbd.c"))
-    return not is_first and ("BDRVNBDState in block/nbd.c doesn't begin with 'QIOChannel *ioc', so quorum would crash "
-                             "with members on NBD servers")
+    return not is_first and (
+        "BDRVNBDState in block/nbd.c doesn't begin with 'QIOChannel *ioc', so quorum would crash "
+        "with members on NBD servers"
+    )
 
 
 def check(source, drivers, known):
     if "quorum" in drivers and (finding := changed_nbd_state(source)):
-        sys.exit(f"{finding}. Build without the driver quorum, or change QBR_NBD_CHANNEL in adapter/qbr-compat.h and this check")
+        sys.exit(
+            f"{finding}. Build without the driver quorum, or change QBR_NBD_CHANNEL in adapter/qbr-compat.h "
+            "and this check"
+        )
     if {"quorum", "rbd"} & set(drivers) and (finding := changed_serialising(source, known)):
         if not os.environ.get("QBR_UNTESTED_QEMU"):
-            sys.exit(f"{finding}. To try it anyway, set QBR_UNTESTED_QEMU=1, and run 'make check QEMU=FOLDER'")
+            sys.exit(
+                f"{finding}. To try it anyway, set QBR_UNTESTED_QEMU=1, and run 'make check QEMU=FOLDER'"
+            )
         print(f"warning: {finding}", file=sys.stderr)
 
 

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# A private Ceph cluster on the loopback address, run from a private Debian tree; this machine's own Ceph is never touched.
+# A private Ceph cluster on the loopback address, run from a private Debian tree; this machine's own Ceph is
+# never touched.
 #
 #   scripts/servers/ceph.sh start [--osds N] [--store memstore|bluestore] [--mgr]
-#                                                 start it; a new one gets 1 OSD with memstore. --mgr adds a manager, which only
-#                                                 quotas, `ceph df` and `ceph pg` need
+#                                                 start it; a new one gets 1 OSD with memstore. --mgr adds a
+#                                                 manager, which only quotas, `ceph df` and `ceph pg` need
 #   scripts/servers/ceph.sh pool NAME [--erasure] [--size N]
-#                                                 make a pool for images; --erasure: for their data only, 2+1, bluestore on 3 OSDs
+#                                                 make a pool for images; --erasure: for their data only, 2+1,
+#                                                 bluestore on 3 OSDs
 #   scripts/servers/ceph.sh namespace POOL NAME   make a namespace for images in a pool
 #   scripts/servers/ceph.sh cli ARG...            run the ceph command line tool against it
 #   scripts/servers/ceph.sh rbd ARG...            the same with rbd
@@ -15,28 +17,35 @@
 #   scripts/servers/ceph.sh pids                  print every process of this instance
 #   scripts/servers/ceph.sh osd-pid N             print the process of one OSD (from 0)
 #   scripts/servers/ceph.sh kill-osd N            kill -9 of one OSD
-#   scripts/servers/ceph.sh start-osd N           start it again, and wait until it is up (bluestore only: memstore forgets)
+#   scripts/servers/ceph.sh start-osd N           start it again, and wait until it is up (bluestore only:
+#                                                 memstore forgets)
 #   scripts/servers/ceph.sh stop-osds, cont-osds  let all OSDs hang (SIGSTOP), and go on (SIGCONT)
 #   scripts/servers/ceph.sh stop-mon, cont-mon    the same with the monitor
-#   scripts/servers/ceph.sh kill-mon, start-mon   kill -9 of the monitor; start it again, and wait until it answers
-#   scripts/servers/ceph.sh start-cache           start the parent cache, empty; clients use it with rbd_parent_cache_enabled
-#   scripts/servers/ceph.sh kill-cache            kill -9 of the parent cache; its files stay in the instance's folder cache/
+#   scripts/servers/ceph.sh kill-mon, start-mon   kill -9 of the monitor; start it again, and wait until it
+#                                                 answers
+#   scripts/servers/ceph.sh start-cache           start the parent cache, empty; clients use it with
+#                                                 rbd_parent_cache_enabled
+#   scripts/servers/ceph.sh kill-cache            kill -9 of the parent cache; its files stay in the
+#                                                 instance's folder cache/
 #   scripts/servers/ceph.sh stop-cache, cont-cache  let it hang, and go on
-#   scripts/servers/ceph.sh mirror POOL OTHER     have the running instance OTHER and this one mirror the images of POOL that are enabled
-#                                                 for it, both ways; starts an rbd-mirror for each
+#   scripts/servers/ceph.sh mirror POOL OTHER     have the running instance OTHER and this one mirror the
+#                                                 images of POOL that are enabled for it, both ways; starts an
+#                                                 rbd-mirror for each
 #   scripts/servers/ceph.sh start-mirror          start this instance's rbd-mirror
 #   scripts/servers/ceph.sh wait-clean            wait until every placement group is active and clean
 #   scripts/servers/ceph.sh stop                  end all of it; pools and data stay for the next start
 #   scripts/servers/ceph.sh destroy               the same, and remove pools and data
 #
 # Variables: QBR_CEPH (name of the instance, default "default"; any number can run side by side, each in
-# build/servers/ceph/NAME), QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18, trixie-forky: 20; default: this machine's release; read when an
-# instance is first started), QBR_CEPH_OLD_KEYS=1 (for Ceph 20: keys and tickets that clients of Ceph 18 can read).
+# build/servers/ceph/NAME), QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18, trixie-forky: 20; default: this
+# machine's release; read when an instance is first started), QBR_CEPH_OLD_KEYS=1 (for Ceph 20: keys and
+# tickets that clients of Ceph 18 can read).
 #
-# Users, all with their keys in the keyring that ceph.conf names: client.admin; client.vm, with what Ceph's documentation gives
-# to a virtual machine (profile rbd); client.nobl, which may do everything but put other clients on the blocklist.
-# The tools run in the tree: of this machine's files they see the checkout and the build folder. Pools keep as many
-# copies as there are OSDs, at most three, and go on while one of three is gone; so do those with --erasure.
+# Users, all with their keys in the keyring that ceph.conf names: client.admin; client.vm, with what Ceph's
+# documentation gives to a virtual machine (profile rbd); client.nobl, which may do everything but put other
+# clients on the blocklist. The tools run in the tree: of this machine's files they see the checkout and the
+# build folder. Pools keep as many copies as there are OSDs, at most three, and go on while one of three is
+# gone; so do those with --erasure.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -68,14 +77,14 @@ instance_pids() {
     done
 }
 
-# --- set-up --------------------------------------------------------------------------------------------------------
+# --- set-up -------------------------------------------------------------------------------------------------
 
 mon_addresses() { echo "[v2:$HOST:$port/0,v1:$HOST:$((port + 1))/0]"; }
 
 write_conf() {
     local size=$osds min_size=1 grace=20
-    # On an overloaded machine an OSD hears nothing of itself for a while, and then may serve no reads any more: with others beside
-    # it, one of them takes over; alone, it never does again.
+    # On an overloaded machine an OSD hears nothing of itself for a while, and then may serve no reads any
+    # more: with others beside it, one of them takes over; alone, it never does again.
     ((osds > 1)) || grace=3600
     ((size <= 3)) || size=3
     ((size < 3)) || min_size=2
@@ -190,8 +199,8 @@ osd recovery sleep = 0
 osd recovery delay start = 0
 osd memory target = 939524096
 memstore device bytes = $MEMSTORE_BYTES
-# Ceph 16's count of a memstore's bytes can drop below zero, and the OSD is then full for good (Ceph's bug 51092). With this option
-# the OSD adds up the sizes of its placement groups instead.
+# Ceph 16's count of a memstore's bytes can drop below zero, and the OSD is then full for good (Ceph's bug
+# 51092). With this option the OSD adds up the sizes of its placement groups instead.
 fake statfs for testing = $([[ $store == memstore ]] && echo "$MEMSTORE_BYTES" || echo 0)
 bluestore block create = true
 bluestore block size = 8589934592
@@ -232,11 +241,13 @@ make_stores() {
         cd "$dir"
         key keys.mon mon. --cap mon "allow *"
         key mgr/keyring mgr.a --cap mon "allow profile mgr" --cap osd "allow *"
-        key keyring.admin client.admin --cap mon "allow *" --cap osd "allow *" --cap mgr "allow *" --cap mds "allow *"
+        key keyring.admin client.admin --cap mon "allow *" --cap osd "allow *" \
+            --cap mgr "allow *" --cap mds "allow *"
         key keyring.vm client.vm --cap mon "profile rbd" --cap osd "profile rbd" --cap mgr "profile rbd"
         key keyring.nobl client.nobl --cap mon "allow r" --cap osd "allow *"
         for ((i = 0; i < osds; i++)); do
-            key "osd.$i/keyring" "osd.$i" --cap mon "allow profile osd" --cap mgr "allow profile osd" --cap osd "allow *"
+            key "osd.$i/keyring" "osd.$i" --cap mon "allow profile osd" --cap mgr "allow profile osd" \
+                --cap osd "allow *"
         done
         ( umask 077
           cat keyring.* > keyring
@@ -265,11 +276,12 @@ move_ports() {
     write_conf
     # shellcheck disable=SC2016
     run_logged "ceph-$name" tree bash -c '
-        monmaptool --create --clobber $4 --fsid "$2" --addv a "$3" "$1/monmap" && ceph-mon -i a --inject-monmap "$1/monmap"' \
+        monmaptool --create --clobber $4 --fsid "$2" --addv a "$3" "$1/monmap" &&
+            ceph-mon -i a --inject-monmap "$1/monmap"' \
         bash "$dir" "$fsid" "$(mon_addresses)" "$ciphers" || die "the monitor's map could not be changed"
 }
 
-# --- asking the cluster --------------------------------------------------------------------------------------------
+# --- asking the cluster -------------------------------------------------------------------------------------
 
 # One Python process does what would be many starts of the ceph tool.
 admin() {
@@ -284,7 +296,8 @@ class Refused(Exception):
     pass
 
 cluster = rados.Rados(conffile=os.environ["CEPH_CONF"], rados_id="admin",
-                      conf={"mon_client_hunt_interval": "0.1", "client_mount_timeout": "60", "rados_mon_op_timeout": "60"})
+                      conf={"mon_client_hunt_interval": "0.1", "client_mount_timeout": "60",
+                          "rados_mon_op_timeout": "60"})
 
 def mon(prefix, data=b"", **args):
     code, out, text = cluster.mon_command(json.dumps({"prefix": prefix, "format": "json", **args}), data)
@@ -316,7 +329,8 @@ def wait_up(*since):
     """Each argument is OSD:EPOCH, where EPOCH is when it last came up before it was started."""
     def missing():
         now = osds()
-        return [w for w in since for n, e in [map(int, w.split(":"))] if not now[n]["up"] or now[n]["up_from"] == e]
+        return [w for w in since for n, e in [map(int, w.split(":"))]
+            if not now[n]["up"] or now[n]["up_from"] == e]
     until("OSDs come up", missing)
 
 def states():
@@ -328,9 +342,11 @@ def states():
         for seed in range(pool["pg_num"]):
             pg = f"{pool['pool']}.{seed:x}"
             try:
-                code, out, text = cluster.pg_command(pg, json.dumps({"prefix": "query", "pgid": pg, "format": "json"}), b"",
+                code, out, text = cluster.pg_command(pg,
+                    json.dumps({"prefix": "query", "pgid": pg, "format": "json"}), b"",
                                                      timeout=5)
-                answer = json.loads(out) if code == 0 else {"epoch": known, "state": text or os.strerror(-code)}
+                answer = json.loads(out) if code == 0 else {"epoch": known,
+                    "state": text or os.strerror(-code)}
                 found[pg] = answer["state"] if answer["epoch"] >= known else "behind"
             except rados.Error as error:
                 found[pg] = str(error)
@@ -350,7 +366,8 @@ def pool(name, kind, size):
                      "scripts/servers/ceph.sh start --osds 3 --store bluestore")
             mon("osd erasure-code-profile set", name="two-plus-one",
                 profile=["k=2", "m=1", "crush-failure-domain=osd"])
-            mon("osd pool create", pool=name, pg_num=8, pgp_num=8, pool_type="erasure", erasure_code_profile="two-plus-one")
+            mon("osd pool create", pool=name, pg_num=8, pgp_num=8, pool_type="erasure",
+                erasure_code_profile="two-plus-one")
         else:
             mon("osd pool create", pool=name, pg_num=8, pgp_num=8, pool_type="replicated")
     if kind == "erasure":
@@ -389,14 +406,16 @@ finally:
 END
 }
 
-# --- daemons -------------------------------------------------------------------------------------------------------
+# --- daemons ------------------------------------------------------------------------------------------------
 
 # Start a daemon, named as Ceph does: mon.a, osd.0, mgr.a.
 daemon() {
     local id=$1
     if daemon_pid "$dir/pid/$id" > /dev/null; then return; fi
-    # Debian 13's OSD looks for its classes in a relative folder. Debian 12's daemons lack the allocator of Ceph's other builds.
-    start_daemon "$dir/pid/$id" "$dir/log/$id.start" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C / LD_PRELOAD=libtcmalloc.so.4 \
+    # Debian 13's OSD looks for its classes in a relative folder. Debian 12's daemons lack the allocator of
+    # Ceph's other builds.
+    start_daemon "$dir/pid/$id" "$dir/log/$id.start" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C / \
+        LD_PRELOAD=libtcmalloc.so.4 \
         "ceph-${id%.*}" -f -i "${id#*.}" -c "$conf" || die "$id of '$name' did not start"
 }
 
@@ -422,7 +441,8 @@ start_cache() {
     start_daemon "$dir/pid/cache" "$dir/log/cache.start" "$QBR_TOP/scripts/servers/in-root" "$suite" \
         ceph-immutable-object-cache -f --id vm -c "$conf" || die "the parent cache of '$name' did not start"
     until [[ -S $run/cache.sock ]]; do
-        daemon_pid "$dir/pid/cache" > /dev/null && ((SECONDS < end)) || die "the parent cache does not listen; see $dir/log/cache.start"
+        daemon_pid "$dir/pid/cache" > /dev/null && ((SECONDS < end)) ||
+            die "the parent cache does not listen; see $dir/log/cache.start"
         sleep 0.05
     done
 }
@@ -432,18 +452,22 @@ start_mirror() {
     if daemon_pid "$dir/pid/mirror" > /dev/null; then return; fi
     # It uses one file for both clusters, and finds that only by the environment.
     grep -v '^fsid' "$conf" > "$dir/mirror.conf"
-    start_daemon "$dir/pid/mirror" "$dir/log/mirror.start" "$QBR_TOP/scripts/servers/in-root" "$suite" CEPH_CONF="$dir/mirror.conf" \
-        rbd-mirror -f --id admin --log-file "$dir/log/mirror.log" || die "the rbd-mirror of '$name' did not start"
+    start_daemon "$dir/pid/mirror" "$dir/log/mirror.start" "$QBR_TOP/scripts/servers/in-root" "$suite" \
+        CEPH_CONF="$dir/mirror.conf" \
+        rbd-mirror -f --id admin --log-file "$dir/log/mirror.log" ||
+        die "the rbd-mirror of '$name' did not start"
 }
 
-# Make this instance and the one named $2 peers for the pool $1. Holds no lock, which the other instance's daemon would inherit.
+# Make this instance and the one named $2 peers for the pool $1. Holds no lock, which the other instance's
+# daemon would inherit.
 mirror() {
     local pool=$1 one self=${BASH_SOURCE[0]}
     for one in "$name" "$2"; do
         QBR_CEPH=$one "$self" pool "$pool"
         QBR_CEPH=$one "$self" rbd mirror pool enable "$pool" image
     done
-    tree rbd mirror pool peer bootstrap create "$pool" | QBR_CEPH=$2 "$self" rbd mirror pool peer bootstrap import "$pool" -
+    tree rbd mirror pool peer bootstrap create "$pool" |
+        QBR_CEPH=$2 "$self" rbd mirror pool peer bootstrap import "$pool" -
     for one in "$name" "$2"; do QBR_CEPH=$one "$self" start-mirror; done
 }
 
@@ -481,14 +505,17 @@ start() {
         shift 2 || usage
     done
     [[ ${want_osds:-1} =~ ^[1-9]$ ]] || die "--osds wants a number from 1 to 9"
-    case ${want_store:-memstore} in memstore | bluestore) ;; *) die "--store wants memstore or bluestore" ;; esac
+    case ${want_store:-memstore} in memstore | bluestore) ;; *) die "--store wants memstore or bluestore" ;;
+        esac
     if load; then
         [[ ${want_osds:-$osds} == "$osds" && ${want_store:-$store} == "$store" ]] ||
-            die "the Ceph '$name' has $osds OSDs with $store; for another kind, destroy it or choose another name (QBR_CEPH)"
+            die "the Ceph '$name' has $osds OSDs with $store; for another kind, destroy it or choose" \
+                "another name (QBR_CEPH)"
         [[ -z $want_mgr ]] || mgr=1
     else
         new_instance
-        osds=${want_osds:-1} store=${want_store:-memstore} mgr=$want_mgr fsid=$(< /proc/sys/kernel/random/uuid)
+        osds=${want_osds:-1} store=${want_store:-memstore} mgr=$want_mgr \
+            fsid=$(< /proc/sys/kernel/random/uuid)
     fi
     write_settings store osds fsid mgr
     for ((i = 0; i < osds; i++)); do all+=("$i"); done
@@ -568,20 +595,22 @@ kill_daemon() {
     rm -f "$dir/pid/$1"
 }
 
-# --- commands ------------------------------------------------------------------------------------------------------
+# --- commands -----------------------------------------------------------------------------------------------
 
 (($# >= 1)) || usage
 command=$1
 case $command in
 env) ;;
-start | pool | namespace | cli | rbd | rados | pids | osd-pid | kill-osd | start-osd | stop-osds | cont-osds | *-mon | *-cache | \
+start | pool | namespace | cli | rbd | rados | pids | osd-pid | kill-osd | start-osd | stop-osds | cont-osds \
+    | *-mon | *-cache | \
     mirror | start-mirror | wait-clean | stop | destroy) need_root "$@" ;;
 *) usage ;;
 esac
 shift
 case $command in
 # These change the instance, one at a time.
-start | pool | kill-osd | start-osd | *-mon | *-cache | start-mirror | stop | destroy) take_lock "ceph-$name" ;;
+start | pool | kill-osd | start-osd | *-mon | *-cache | start-mirror | stop | destroy) take_lock \
+    "ceph-$name" ;;
 esac
 case $command in
 start)
@@ -639,7 +668,8 @@ kill-osd)
 start-osd)
     (($# == 1)) || usage
     need_running
-    [[ $store == bluestore ]] || osd_pid "$1" > /dev/null || die "OSD $1 has a memstore: what was in it is gone, and it cannot come back"
+    [[ $store == bluestore ]] || osd_pid "$1" > /dev/null ||
+        die "OSD $1 has a memstore: what was in it is gone, and it cannot come back"
     start_osds "$1"
     ;;
 stop-osds | cont-osds)

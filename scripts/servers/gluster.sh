@@ -1,36 +1,43 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# A private Gluster on the loopback address, run from a private Debian tree; this machine's own Gluster is never touched.
+# A private Gluster on the loopback address, run from a private Debian tree; this machine's own Gluster is
+# never touched.
 #
-#   scripts/servers/gluster.sh start                       start glusterd (and the bricks of the volumes there are)
-#   scripts/servers/gluster.sh volume NAME TYPE            make and start a volume; TYPE: plain, distribute (2 bricks), replica3,
-#                                                          arbiter (2+1), disperse (2+1), shard (one brick, 4 MiB shards)
+#   scripts/servers/gluster.sh start                       start glusterd (and the bricks of the volumes there
+#                                                          are)
+#   scripts/servers/gluster.sh volume NAME TYPE            make and start a volume; TYPE: plain, distribute (2
+#                                                          bricks), replica3, arbiter (2+1), disperse (2+1),
+#                                                          shard (one brick, 4 MiB shards)
 #   scripts/servers/gluster.sh volume-set NAME KEY VALUE   set an option of a volume
 #   scripts/servers/gluster.sh volume-delete NAME          stop and remove a volume with its data
 #   scripts/servers/gluster.sh bricks NAME                 print the brick folders, one per line
-#   scripts/servers/gluster.sh brick-pids NAME             print the brick processes, one per line, "-" for one that is dead
+#   scripts/servers/gluster.sh brick-pids NAME             print the brick processes, one per line, "-" for
+#                                                          one that is dead
 #   scripts/servers/gluster.sh kill-brick NAME INDEX       kill -9 of one brick (INDEX from 0)
 #   scripts/servers/gluster.sh restart-bricks NAME         start the bricks that are dead, and wait for them
 #   scripts/servers/gluster.sh stop-glusterd               end glusterd only; bricks and clients stay
 #   scripts/servers/gluster.sh start-glusterd              start it again
 #   scripts/servers/gluster.sh cli ARG...                  run the gluster command line tool against it
-#   scripts/servers/gluster.sh env [NAME]                  print lines for eval: GLUSTER_URL, GLUSTER_SOCKET and so on (volume NAME, or vol)
+#   scripts/servers/gluster.sh env [NAME]                  print lines for eval: GLUSTER_URL, GLUSTER_SOCKET
+#                                                          and so on (volume NAME, or vol)
 #   scripts/servers/gluster.sh host-port                   print HOST:PORT
 #   scripts/servers/gluster.sh pids                        print every process of this instance
-#   scripts/servers/gluster.sh stop                        end all of it; volumes and data stay for the next start
+#   scripts/servers/gluster.sh stop                        end all of it; volumes and data stay for the next
+#                                                          start
 #   scripts/servers/gluster.sh destroy                     the same, and remove volumes and data
 #
 # Variables: QBR_GLUSTER (name of the instance, default "default"; any number can run side by side, each in
-# build/servers/gluster/NAME), QBR_GLUSTER_SUITE (bookworm: Gluster 10.3, trixie: 11.1, trixie-forky: 11.2; default: this machine's release; read
-# when an instance is first started).
+# build/servers/gluster/NAME), QBR_GLUSTER_SUITE (bookworm: Gluster 10.3, trixie: 11.1, trixie-forky: 11.2;
+# default: this machine's release; read when an instance is first started).
 #
-# How it stays private: glusterd gets a volume file with its own folders, sockets, address and ports. Three things that
-# glusterd cannot be told are done in its own mount namespace or in the volume files it writes:
-# - it refuses bricks on a host that is literally loopback, so the host is called "private-brick", a name that only exists in
-#   its /etc/hosts, and a filter (Gluster runs those over every volume file) writes 127.0.0.1 for the clients;
+# How it stays private: glusterd gets a volume file with its own folders, sockets, address and ports. Three
+# things that glusterd cannot be told are done in its own mount namespace or in the volume files it writes:
+# - it refuses bricks on a host that is literally loopback, so the host is called "private-brick", a name that
+#   only exists in its /etc/hosts, and a filter (Gluster runs those over every volume file) writes 127.0.0.1
+#   for the clients;
 # - clients ask port 24007 for a brick's port unless the volume file names another: the same filter adds it;
-# - bricks and the self-heal daemon ask port 24007 for their volume file: they are started through a wrapper that
-#   passes the right port.
+# - bricks and the self-heal daemon ask port 24007 for their volume file: they are started through a wrapper
+#   that passes the right port.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -49,7 +56,8 @@ need_running() { need_daemon "$dir/glusterd.pid" glusterd; }
 gcli() {
     local pid
     pid=$(daemon_pid "$dir/glusterd.pid") || return 1
-    nsenter --target "$pid" --mount --root --wd -- /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root \
+    nsenter --target "$pid" --mount --root --wd -- /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin \
+        HOME=/root \
         LC_ALL=C.UTF-8 gluster --mode=script --log-file="$dir/log/cli.log" "$@"
 }
 
@@ -69,7 +77,8 @@ brick_store() {
     case ${QBR_BRICK_STORE:-}:$(stat -f -c %T "$bricks") in
     :ext2/ext3 | :xfs | :btrfs)
         touch "$dir/.xattr"
-        if "$QBR_TOP/scripts/servers/in-root" "$suite" setfattr -n trusted.test -v 1 "$dir/.xattr" 2> /dev/null; then
+        if "$QBR_TOP/scripts/servers/in-root" "$suite" setfattr -n trusted.test -v 1 "$dir/.xattr" \
+            2> /dev/null; then
             rm -f "$dir/.xattr"
             return
         fi
@@ -81,10 +90,12 @@ brick_store() {
         run_logged "gluster-$name" mkfs.ext4 -q -F "$dir/bricks.img" || die "mkfs.ext4 failed"
     fi
     if mount -o loop,noatime "$dir/bricks.img" "$bricks" 2> /dev/null; then return; fi
-    # No loop devices (a container): keep the bricks in memory. They are gone after stop, and so are the volumes.
+    # No loop devices (a container): keep the bricks in memory. They are gone after stop, and so are the
+    # volumes.
     rm -rf "$dir/bricks.img" "$dir/work"
     mount -t tmpfs -o "mode=755${QBR_BRICK_SIZE:+,size=$QBR_BRICK_SIZE}" private-bricks "$bricks" ||
-        die "bricks need a file system with trusted.* extended attributes: $bricks has none, and nothing can be mounted there"
+        die "bricks need a file system with trusted.* extended attributes: $bricks has none, and nothing" \
+            "can be mounted there"
 }
 
 write_files() {
@@ -124,7 +135,8 @@ END
 exec sed -i -e '/^ *option remote-port /d' \\
     -e 's/^\( *\)option remote-host .*/\1option remote-host $HOST\n\1option remote-port $port/' "\$1"
 END
-    # At each start glusterd runs Python some fifty times to configure geo-replication, which nothing here uses.
+    # At each start glusterd runs Python some fifty times to configure geo-replication, which nothing here
+    # uses.
     printf '%s\n' '#!/bin/sh' 'echo gsyncd' > "$dir/sbin/gsyncd"
     printf '%s\n' '127.0.0.1 localhost' "$HOST $BRICK_HOST" > "$dir/hosts"
     # Runs inside the tree, in the mount namespace that glusterd and all its children live in.
@@ -149,14 +161,16 @@ start_glusterd() {
     local end volume
     if daemon_pid "$dir/glusterd.pid" > /dev/null; then return; fi
     if is_listening "$port"; then
-        [[ -z $(instance_pids) ]] || die "port $port is taken by another program, and bricks of '$name' still run"
+        [[ -z $(instance_pids) ]] ||
+            die "port $port is taken by another program, and bricks of '$name' still run"
         move_ports
     fi
     rm -f "$run/glusterd.socket"
     for volume in "$dir"/work/vols/*/; do
         [[ ! -d $volume ]] || forget_dead_bricks "$(basename "$volume")"
     done
-    start_daemon "$dir/glusterd.pid" "$dir/log/start.log" "$QBR_TOP/scripts/servers/in-root" "$suite" "$dir/sbin/launch" ||
+    start_daemon "$dir/glusterd.pid" "$dir/log/start.log" "$QBR_TOP/scripts/servers/in-root" "$suite" \
+        "$dir/sbin/launch" ||
         die "glusterd did not start"
     end=$((SECONDS + 60))
     until [[ -S $run/glusterd.socket ]] && gcli --timeout=10 pool list > /dev/null 2>&1; do
@@ -262,17 +276,20 @@ volume() {
         run_logged "gluster-$name" gcli volume create "$volume" "${words[@]}" "${bricks[@]}" force ||
             die "the volume $volume could not be made"
         if [[ $type == shard ]]; then
-            run_logged "gluster-$name" gcli volume set "$volume" features.shard on features.shard-block-size 4MB ||
+            run_logged "gluster-$name" gcli volume set "$volume" features.shard on features.shard-block-size \
+                4MB ||
                 die "sharding could not be turned on"
         fi
     fi
     if ! volume_started "$volume"; then
-        run_logged "gluster-$name" gcli volume start "$volume" || die "the volume $volume could not be started"
+        run_logged "gluster-$name" gcli volume start "$volume" ||
+            die "the volume $volume could not be started"
     fi
     wait_bricks "$volume"
 }
 
-# glusterd takes a process number in a left-over file for a running brick whenever some process has that number.
+# glusterd takes a process number in a left-over file for a running brick whenever some process has that
+# number.
 forget_dead_bricks() {
     local i
     for ((i = 0; i < $(brick_count "$1"); i++)); do
@@ -308,7 +325,8 @@ stop() {
 command=$1
 case $command in
 env | host-port | bricks) ;;
-start | volume | volume-* | brick-pids | kill-brick | restart-bricks | *-glusterd | cli | pids | stop | destroy) need_root "$@" ;;
+start | volume | volume-* | brick-pids | kill-brick | restart-bricks | *-glusterd | cli | pids | stop | \
+    destroy) need_root "$@" ;;
 *) usage ;;
 esac
 shift
@@ -334,7 +352,8 @@ volume-delete)
     (($# == 1)) || usage
     need_running
     if volume_exists "$1"; then
-        ! volume_started "$1" || run_logged "gluster-$name" gcli volume stop "$1" force || die "volume stop $1 failed"
+        ! volume_started "$1" || run_logged "gluster-$name" gcli volume stop "$1" force ||
+            die "volume stop $1 failed"
         run_logged "gluster-$name" gcli volume delete "$1" || die "volume delete $1 failed"
         rm -rf "${dir:?}/bricks/$1"
     fi

@@ -1,8 +1,10 @@
 # shellcheck shell=bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# What ceph.sh and gluster.sh share: the name, folder, settings and ports of an instance. Sourced after lib.sh.
+# What ceph.sh and gluster.sh share: the name, folder, settings and ports of an instance. Sourced after
+# lib.sh.
 #
-# The script defines stop, and calls select_instance first. The functions keep the instance in these variables:
+# The script defines stop, and calls select_instance first. The functions keep the instance in these
+# variables:
 #   server   "ceph" or "gluster"               name   the instance's name
 #   dir      build/servers/SERVER/NAME         run    the folder of its Unix sockets
 #   suite    the Debian tree that it runs in   port   the first of its PORT_BLOCK ports
@@ -11,8 +13,8 @@
 HOST=127.0.0.1
 PORT_BLOCK=200
 
-# select_instance SERVER FIRST-PORT LAST-PORT: the instance that QBR_CEPH or QBR_GLUSTER names. The range of ports is the
-# server's own, and lies below the kernel's range for outgoing connections.
+# select_instance SERVER FIRST-PORT LAST-PORT: the instance that QBR_CEPH or QBR_GLUSTER names. The range of
+# ports is the server's own, and lies below the kernel's range for outgoing connections.
 select_instance() {
     local variable=QBR_${1^^}
     server=$1 first_port=$2 last_port=$3 name=${!variable:-default}
@@ -65,7 +67,8 @@ write_settings() {
 
 is_listening() { [[ -n $(ss -Htln "sport = :$1") ]]; }
 
-# The first port of a block in which nobody listens, and that no other instance has reserved: it may be about to start.
+# The first port of a block in which nobody listens, and that no other instance has reserved: it may be about
+# to start.
 free_block() {
     local try first used
     used=$(
@@ -74,7 +77,8 @@ free_block() {
     )
     for ((try = 0; try < 100; try++)); do
         first=$((first_port + RANDOM % ((last_port + 1 - first_port) / PORT_BLOCK) * PORT_BLOCK))
-        if ! awk -v a="$first" -v b=$((first + PORT_BLOCK)) '$1 >= a && $1 < b { found = 1 } END { exit !found }' <<< "$used"; then
+        if ! awk -v a="$first" -v b=$((first + PORT_BLOCK)) \
+            '$1 >= a && $1 < b { found = 1 } END { exit !found }' <<< "$used"; then
             echo "$first"
             return
         fi

@@ -1,18 +1,22 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Private Debian trees under build/roots/: the distribution's own QEMU, servers and build tools, apart from this machine's.
+# Private Debian trees under build/roots/: the distribution's own QEMU, servers and build tools, apart from
+# this machine's.
 #
 #   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below
-#   scripts/servers/root.sh run SUITE [--] CMD...  run CMD inside it; the same as scripts/servers/in-root SUITE CMD..., which says what CMD sees
+#   scripts/servers/root.sh run SUITE [--] CMD...  run CMD inside it; the same as scripts/servers/in-root
+#                                                  SUITE CMD..., which says what CMD sees
 #   scripts/servers/root.sh path SUITE             print its folder
 #   scripts/servers/root.sh versions SUITE         print the versions of QEMU, Gluster, Ceph and rustc in it
 #   scripts/servers/root.sh destroy SUITE          remove it
 #
-# SUITE: bookworm, trixie, or a copy of trixie with newer packages: trixie-backports (QEMU of the backports), trixie-forky (Ceph and
-# Gluster of Debian's testing). Where those packages can't be fetched, create ends with status 77. trixie-bare has
-# systemd and little else, for tests of the packages. trixie-arm64 has a cross compiler, qemu-user, and the QEMU and libraries of arm64.
-# QBR_REFRESH=1 create also upgrades what is installed. Packages come from QBR_MIRROR, or the Debian mirror that this machine's apt uses,
-# with the proxy and certificates it uses; apt here is neither changed nor used. They are in build/cache/apt until they are installed.
+# SUITE: bookworm, trixie, or a copy of trixie with newer packages: trixie-backports (QEMU of the backports),
+# trixie-forky (Ceph and Gluster of Debian's testing). Where those packages can't be fetched, create ends with
+# status 77. trixie-bare has systemd and little else, for tests of the packages. trixie-arm64 has a cross
+# compiler, qemu-user, and the QEMU and libraries of arm64. QBR_REFRESH=1 create also upgrades what is
+# installed. Packages come from QBR_MIRROR, or the Debian mirror that this machine's apt uses, with the proxy
+# and certificates it uses; apt here is neither changed nor used. They are in build/cache/apt until they are
+# installed.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -23,7 +27,7 @@ KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
 PATH=$PATH:/usr/sbin:/sbin
 
 usage() {
-    sed -n '5,9s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2
+    sed -n '6,/^#$/s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2
     exit 2
 }
 
@@ -36,7 +40,8 @@ packages() {
         echo ca-certificates procps strace xz-utils python3 python3-venv qemu-user
         echo build-essential crossbuild-essential-arm64 rustc cargo libclang-dev meson ninja-build
         echo {qemu-utils,qemu-block-extra,qemu-system-x86,pkgconf,libstd-rust-dev}:arm64
-        echo lib{aio,blkio,cryptsetup,glib2.0,glusterfs,rados,radospp,ssl,uring,zstd}-dev:arm64 zlib1g-dev:arm64
+        echo lib{aio,blkio,cryptsetup,glib2.0,glusterfs,rados,radospp,ssl,uring,zstd}-dev:arm64 \
+            zlib1g-dev:arm64
         return
     fi
     echo ca-certificates procps iproute2 attr strace e2fsprogs xz-utils python3
@@ -44,10 +49,13 @@ packages() {
     echo qemu-system-x86 busybox-static kmod
     echo qemu-utils qemu-block-extra
     echo glusterfs-server glusterfs-client libglusterfs-dev
-    echo ceph-mon ceph-osd ceph-mgr ceph-common ceph-immutable-object-cache librados-dev libradospp-dev python3-rados python3-rbd rbd-mirror rbd-nbd
+    echo ceph-mon ceph-osd ceph-mgr ceph-common ceph-immutable-object-cache librados-dev libradospp-dev \
+        python3-rados python3-rbd rbd-mirror rbd-nbd
     echo libcryptsetup-dev libssl-dev
-    echo gcc g++ make pkg-config meson ninja-build libclang-dev libglib2.0-dev zlib1g-dev dpkg-dev patch flex bison
-    # Ceph of testing may upgrade Python or a library. After that upgrade, Debian 13's packages for a build can't be added.
+    echo gcc g++ make pkg-config meson ninja-build libclang-dev libglib2.0-dev zlib1g-dev dpkg-dev patch \
+        flex bison
+    # Ceph of testing may upgrade Python or a library. After that upgrade, Debian 13's packages for a build
+    # can't be added.
     [[ $1 != trixie-forky ]] || qemu_packages 10.0
     case $1 in
     # Debian 12 has qemu-storage-daemon in another package, and a new enough Rust under another name.
@@ -102,7 +110,8 @@ END
 tree_apt() {
     local root=$1
     shift
-    "$QBR_TOP/scripts/servers/in-root" "$root" DEBIAN_FRONTEND=noninteractive apt-get -q -y --no-install-recommends "$@"
+    "$QBR_TOP/scripts/servers/in-root" "$root" DEBIAN_FRONTEND=noninteractive apt-get \
+        -q -y --no-install-recommends "$@"
 }
 
 # Write the tree's own settings: apt's, and no service ever starts in it.
@@ -112,7 +121,8 @@ configure() {
     sources "$suite" > "$root/etc/apt/sources.list"
     apt_conf "$suite" > "$root/etc/apt/apt.conf.d/90build"
     # As with backports, apt takes only those packages from testing that are asked for.
-    [[ $suite != *-forky ]] || printf 'Package: *\nPin: release n=forky\nPin-Priority: 100\n' > "$root/etc/apt/preferences.d/forky"
+    [[ $suite != *-forky ]] ||
+        printf 'Package: *\nPin: release n=forky\nPin-Priority: 100\n' > "$root/etc/apt/preferences.d/forky"
     printf '#!/bin/sh\nexit 101\n' > "$root/usr/sbin/policy-rc.d"
     chmod 755 "$root/usr/sbin/policy-rc.d"
     touch "$root/etc/host-ca-certificates.crt" "$root/etc/resolv.conf" "$root/etc/hosts"
@@ -128,17 +138,21 @@ bootstrap() {
     [[ ${proxy:-DIRECT} == DIRECT ]] || export http_proxy=$proxy
     if is_debian; then
         [[ -x /usr/sbin/debootstrap && -f $KEYRING ]] || need_packages debootstrap debian-archive-keyring
-        [[ -e /usr/share/debootstrap/scripts/$suite ]] || die "debootstrap on this machine does not know $suite"
+        [[ -e /usr/share/debootstrap/scripts/$suite ]] ||
+            die "debootstrap on this machine does not know $suite"
     else
-        "$QBR_TOP/scripts/servers/debootstrap.sh" fetch "$(mirror main http://deb.debian.org/debian/)" "$tools"
-        debootstrap=(env "DEBOOTSTRAP_DIR=$tools/usr/share/debootstrap" "$tools/usr/sbin/debootstrap" --arch=amd64
+        "$QBR_TOP/scripts/servers/debootstrap.sh" fetch "$(mirror main http://deb.debian.org/debian/)" \
+            "$tools"
+        debootstrap=(env "DEBOOTSTRAP_DIR=$tools/usr/share/debootstrap" "$tools/usr/sbin/debootstrap"
+            --arch=amd64
             "--keyring=$tools$KEYRING" --force-check-gpg)
     fi
     rm -rf --one-file-system "$tmp"
     mkdir -p "$tmp" "$cache/partial"
     # debootstrap takes a container without this right for a file system that is mounted with noexec.
     mknod "$tmp/null" c 1 3 2> /dev/null && : 2> /dev/null > "$tmp/null" ||
-        cannot "this needs to make device files, and may not do so in $tmp; in a container: --privileged, and not rootless"
+        cannot "this needs to make device files, and may not do so in $tmp; in a container: --privileged," \
+            "and not rootless"
     rm "$tmp/null"
     step "making a Debian $suite tree (about a minute)"
     run_logged "root-$suite" "${debootstrap[@]}" --variant=minbase --cache-dir="$cache" \
@@ -160,16 +174,19 @@ install_packages() {
     ((${#newer[@]} == 0)) || fail=cannot
     configure "$suite" "$root"
     mkdir -p "$QBR_BUILD/cache/apt/$suite/partial"
-    run_logged "root-$suite" tree_apt "$root" update || "$fail" "the package lists of $suite could not be read"
+    run_logged "root-$suite" tree_apt "$root" update ||
+        "$fail" "the package lists of $suite could not be read"
     [[ -z ${QBR_REFRESH:-} && -e $root/.complete ]] ||
         run_logged "root-$suite" tree_apt "$root" dist-upgrade || die "upgrading the $suite tree failed"
     say "installing its packages"
     # shellcheck disable=SC2046
-    run_long "root-$suite" tree_apt "$root" install $(packages "$suite") || die "installing packages in the $suite tree failed"
+    run_long "root-$suite" tree_apt "$root" install $(packages "$suite") ||
+        die "installing packages in the $suite tree failed"
     if ((${#newer[@]})); then
         run_logged "root-$suite" tree_apt "$root" install --download-only -t "${newer[@]}" ||
             cannot "the packages of ${newer[0]} could not be fetched"
-        run_logged "root-$suite" tree_apt "$root" install -t "${newer[@]}" || die "installing the packages of ${newer[0]} failed"
+        run_logged "root-$suite" tree_apt "$root" install -t "${newer[@]}" ||
+            die "installing the packages of ${newer[0]} failed"
     fi
     rm -f "$QBR_BUILD/cache/apt/$suite"/*.deb
     { packages "$suite" && newer_packages "$suite"; } > "$root/.complete.new"
@@ -186,7 +203,8 @@ create() {
         step "bringing the Debian $suite tree up to date"
         install_packages "$suite" "$root"
     else
-        if [[ -n $(newer_packages "$suite") ]]; then copy_of_trixie "$root.tmp"; else bootstrap "$suite" "$root.tmp"; fi
+        if [[ -n $(newer_packages "$suite") ]]; then copy_of_trixie "$root.tmp"; else bootstrap "$suite" \
+            "$root.tmp"; fi
         install_packages "$suite" "$root.tmp"
         rm -rf --one-file-system "$root"
         mv "$root.tmp" "$root"
@@ -196,7 +214,8 @@ create() {
 
 versions() {
     awk '/^Package: / { name = $2 } /^Status: / { is_installed = $4 == "installed" }
-        /^Version: / && is_installed && name ~ /^(qemu-utils|glusterfs-server|ceph-osd|rustc|rustc-web)$/ { print name "=" $2 }' \
+        /^Version: / && is_installed &&
+            name ~ /^(qemu-utils|glusterfs-server|ceph-osd|rustc|rustc-web)$/ { print name "=" $2 }' \
         "$1/var/lib/dpkg/status"
 }
 

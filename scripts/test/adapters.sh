@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The adapters and one version of QEMU's source: they compile with gcc and clang without a warning, pass check-adapters.py, and integrate.py puts
-# them in and takes them out.
+# The adapters and one version of QEMU's source: they compile with gcc and clang without a warning, pass
+# check-adapters.py, and integrate.py puts them in and takes them out.
 #
 # Usage: adapters.sh VERSION        (as scripts/build/qemu-source.sh takes it)
 set -euo pipefail
@@ -16,10 +16,12 @@ cflags=$("$QBR_TOP/scripts/build/qemu-headers.sh" --cflags "$version")
 read -ra flags <<< "$cflags"
 need_packages clang-19
 # The flags are gcc's. Older versions of clang misjudge QEMU's guards of the graph lock.
-for compiler in gcc 'clang-19 -Wno-unknown-warning-option -Wno-gnu-variable-sized-type-not-at-end -Wthread-safety'; do
+for compiler in gcc \
+    'clang-19 -Wno-unknown-warning-option -Wno-gnu-variable-sized-type-not-at-end -Wthread-safety'; do
     for file in "$QBR_TOP"/adapter/*.c; do
         name="$(basename "$file") compiles against QEMU $(< "$src/VERSION") with ${compiler%% *}"
-        if $compiler "${flags[@]}" -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers -Wno-sign-compare -Werror \
+        if $compiler "${flags[@]}" -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers \
+            -Wno-sign-compare -Werror \
             -I "$QBR_TOP/adapter" -I "$QBR_TOP/include" -c -o /dev/null "$file"; then
             echo "ok - $name"
         else

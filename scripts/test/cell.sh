@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The end-to-end tests of tests/qemu with one set of QEMU programs, which is built first where it is missing or out of date.
+# The end-to-end tests of tests/qemu with one set of QEMU programs, which is built first where it is missing
+# or out of date.
 #
 # Usage: cell.sh [--prepare-only] CELL [ARGUMENT-OF-RUN.PY...]
-# CELL: debian12, debian13, debian13-backports, debian13-forky (the distribution's own programs with the drop-in modules, in a private
-# tree), debian13-arm64 (the same under qemu-user, with the modules of the Debian package),
-# qemu-VERSION (programs with our driver as a module), qemu-VERSION-builtin (with the driver in them),
-# qemu-local-VERSION (from the source directory in the variable QEMU).
+# CELL: debian12, debian13, debian13-backports, debian13-forky (the distribution's own programs with the
+# drop-in modules, in a private tree), debian13-arm64 (the same under qemu-user, with the modules of the
+# Debian package), qemu-VERSION (programs with our driver as a module), qemu-VERSION-builtin (with the driver
+# in them), qemu-local-VERSION (from the source directory in the variable QEMU).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -27,16 +28,19 @@ tree() {
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
     # A release has one archive, as its packages have, also where the libraries or QEMU are newer.
     # The packages are built with Debian's Rust, so the archive of a host with another Rust won't do.
-    if [[ $release == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" && $(realpath "$(command -v rustc)") == /usr/bin/rustc ]]; then
+    if [[ $release == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" &&
+        $(realpath "$(command -v rustc)") == /usr/bin/rustc ]]; then
         "$QBR_TOP/scripts/build/archive.sh" > /dev/null
         tested=$QBR_BUILD/lib/libqemu_block_rs.a
         archive=("QBR_ARCHIVE=$tested")
     elif [[ $release != "$1" ]]; then
         "$QBR_TOP/scripts/servers/root.sh" create "$release"
-        "$QBR_TOP/scripts/servers/in-root" "$release" "QBR_BUILD=$QBR_BUILD/in-$release" "$QBR_TOP/scripts/build/archive.sh" > /dev/null
+        "$QBR_TOP/scripts/servers/in-root" "$release" "QBR_BUILD=$QBR_BUILD/in-$release" \
+            "$QBR_TOP/scripts/build/archive.sh" > /dev/null
         archive=("QBR_ARCHIVE=$tested")
     fi
-    "$QBR_TOP/scripts/servers/in-root" "$1" "QBR_BUILD=$QBR_BUILD/in-$1" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "${archive[@]}" \
+    "$QBR_TOP/scripts/servers/in-root" "$1" "QBR_BUILD=$QBR_BUILD/in-$1" \
+        "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "${archive[@]}" \
         "$QBR_TOP/scripts/modules.sh" > /dev/null
     ln -sfn "$tested" "$QBR_BUILD/in-$1/tested.a"
 }
@@ -47,7 +51,8 @@ packaged() {
     "$QBR_TOP/scripts/deb.sh" "$1"
     rm -rf "$folder/packages" "$folder/modules"
     mkdir -p "$folder/modules"
-    for package in "$QBR_BUILD/deb/$1"/qemu-block-rs{_,-modules-}*.deb; do dpkg-deb -x "$package" "$folder/packages"; done
+    for package in "$QBR_BUILD/deb/$1"/qemu-block-rs{_,-modules-}*.deb; do dpkg-deb -x "$package" \
+        "$folder/packages"; done
     find "$folder/packages" -type f -name '*.so' -exec cp -t "$folder/modules" {} +
 }
 
@@ -59,9 +64,11 @@ qemu-*)
     version=${cell#qemu-}
     builtin=''
     [[ $version != *-builtin ]] || builtin=1
-    # With the emulator, as only there a test decides how time passes; and with QEMU's own drivers beside ours to compare with.
+    # With the emulator, as only there a test decides how time passes; and with QEMU's own drivers beside ours
+    # to compare with.
     [[ $version == local-* ]] || QEMU=${version%-builtin}
-    # The compiler can't check which locks the Rust code has when it calls a service. These builds check it at run time.
+    # The compiler can't check which locks the Rust code has when it calls a service. These builds check it at
+    # run time.
     case $version in
     local-7.*) ;;
     local-* | 11.1) export QBR_CONFIGURE="--enable-debug-graph-lock ${QBR_CONFIGURE:-}" ;;
@@ -69,7 +76,8 @@ qemu-*)
     QEMU=$QEMU BUILTIN=$builtin SYSTEM=1 "$QBR_TOP/scripts/qemu.sh" > /dev/null
     [[ -n $builtin ]] || "$QBR_TOP/scripts/build/c-modules.sh" "$version" > /dev/null
     ;;
-*) die "there is no cell '$cell': debian12, debian13, debian13-backports, debian13-forky, debian13-arm64, qemu-VERSION or qemu-VERSION-builtin" ;;
+*) die "there is no cell '$cell': debian12, debian13, debian13-backports, debian13-forky, debian13-arm64," \
+    "qemu-VERSION or qemu-VERSION-builtin" ;;
 esac
 [[ -z $only ]] || exit 0
 

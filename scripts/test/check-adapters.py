@@ -17,7 +17,9 @@ import tempfile
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 ADAPTER = os.path.join(TOP, "adapter")
-SRC = os.environ.get("QBR_SRC") or os.path.join(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"), "src")
+SRC = os.environ.get("QBR_SRC") or os.path.join(
+    os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"), "src"
+)
 
 MAX_LINES = 150
 
@@ -29,7 +31,8 @@ EXPECTED = {
     "replication": [("replication", None)],
 }
 
-# The sections of an adapter, in their order: name, and what one of them begins with. %d is the driver, %D in capitals.
+# The sections of an adapter, in their order: name, and what one of them begins with. %d is the driver, %D in
+# capitals.
 SECTIONS = [
     ("licence", r"^/\* SPDX-License-Identifier: GPL-2\.0-or-later \*/$"),
     ("copyright", r"^/\* Copyright \(c\) "),
@@ -85,8 +88,10 @@ def check_sections(driver, lines):
 
 def check_size(driver, text):
     count = sum(1 for line in code_of(text).splitlines() if line.strip())
-    report(f"adapter {driver}: {count} lines of code, at most {MAX_LINES}",
-           [f"{count} lines; move what is long to Rust or to qbr-host.c"] if count > MAX_LINES else [])
+    report(
+        f"adapter {driver}: {count} lines of code, at most {MAX_LINES}",
+        [f"{count} lines; move what is long to Rust or to qbr-host.c"] if count > MAX_LINES else [],
+    )
 
 
 def check_logic(driver, text):
@@ -104,7 +109,8 @@ def check_logic(driver, text):
 
 
 def members(driver, text):
-    """The members that the common macro sets, or the one table of a driver that has no such macro, with their values."""
+    """The members that the common macro sets, or the one table of a driver that has no such macro, with their
+    values."""
     macro = re.search(rf"#define QBR_{driver.upper()}_COMMON((?:[^\n]*\\\n)*[^\n]*)\n", text)
     table = re.search(rf"static BlockDriver qbr_{driver} = \{{(.*?)\n\}};", text, re.DOTALL)
     found = macro or table
@@ -114,7 +120,9 @@ def members(driver, text):
 def check_members(driver, text):
     problems = []
     for name, value in members(driver, text):
-        good = value.startswith((f"qbr_{driver}_", f"&qbr_{driver}_")) or re.fullmatch(rf"QBR_\w+\({driver}\)", value)
+        good = value.startswith((f"qbr_{driver}_", f"&qbr_{driver}_")) or re.fullmatch(
+            rf"QBR_\w+\({driver}\)", value
+        )
         if re.match(r"bdrv_|QBR_BDRV_", name) and not good and value not in OWN_CALLBACKS:
             problems.append(f".{name} = {value}: a callback points straight at an export")
     if not members(driver, text):
@@ -128,7 +136,7 @@ def check_alike(texts):
     orders = {driver: [name for name, _ in members(driver, text)] for driver, text in texts.items()}
     drivers = sorted(orders)
     for i, first in enumerate(drivers):
-        for second in drivers[i + 1:]:
+        for second in drivers[i + 1 :]:
             a = [name for name in orders[first] if name in orders[second]]
             b = [name for name in orders[second] if name in orders[first]]
             if a != b:
@@ -165,9 +173,22 @@ def check_module_block(source, texts):
 
 
 def check_assumptions(source):
-    done = subprocess.run([sys.executable, os.path.join(TOP, "scripts", "build", "review-qemu.py"), "--check", source, *EXPECTED],
-                          capture_output=True, text=True, check=False)
-    report(f"the private code of {os.path.basename(source)} is as the adapters assume", done.stderr.splitlines() if done.returncode else [])
+    done = subprocess.run(
+        [
+            sys.executable,
+            os.path.join(TOP, "scripts", "build", "review-qemu.py"),
+            "--check",
+            source,
+            *EXPECTED,
+        ],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    report(
+        f"the private code of {os.path.basename(source)} is as the adapters assume",
+        done.stderr.splitlines() if done.returncode else [],
+    )
 
 
 def main():
@@ -186,10 +207,16 @@ def main():
         check_members(driver, text)
     check_alike(texts)
 
-    sources = sys.argv[1:] or [path for path in sorted(glob.glob(os.path.join(SRC, "qemu-*")))
-                               if os.path.exists(os.path.join(path, "scripts/modules/module_block.py"))]
+    sources = sys.argv[1:] or [
+        path
+        for path in sorted(glob.glob(os.path.join(SRC, "qemu-*")))
+        if os.path.exists(os.path.join(path, "scripts/modules/module_block.py"))
+    ]
     if not sources:
-        print("skip - module_block.py finds the tables # no QEMU source in build/src (scripts/build/qemu-source.sh 10.0)")
+        print(
+            "skip - module_block.py finds the tables # no QEMU source in build/src "
+            "(scripts/build/qemu-source.sh 10.0)"
+        )
     for source in sources:
         check_module_block(os.path.normpath(source), texts)
         check_assumptions(os.path.normpath(source))

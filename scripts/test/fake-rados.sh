@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Run tests/backends/rados/compare.sh on a private Ceph: the librados of tests/abi has to answer as a real cluster does.
+# Run tests/backends/rados/compare.sh on a private Ceph: the librados of tests/abi has to answer as a real
+# cluster does.
 #
 # Usage: fake-rados.sh SUITE        (bookworm: Ceph 16, trixie: Ceph 18, trixie-forky: Ceph 20)
 set -euo pipefail

@@ -3,10 +3,12 @@
 # A small Linux guest of Debian's kernel and busybox, for tests that boot a virtual machine.
 #
 # Usage: guest.sh SUITE        (after scripts/servers/root.sh create SUITE)
-# Leaves vmlinuz, initrd and disk.raw, a disk of 64 MiB with an ext4 file system, in build/guest-SUITE and prints that folder.
+# Leaves vmlinuz, initrd and disk.raw, a disk of 64 MiB with an ext4 file system, in build/guest-SUITE and
+# prints that folder.
 #
-# The guest checks the files of its disk. On its first start it then writes more files, says "guest: files are written", and goes on
-# writing until it is killed. On the next one it checks those files, too, says "guest: files are whole", and switches itself off.
+# The guest checks the files of its disk. On its first start it then writes more files, says "guest: files are
+# written", and goes on writing until it is killed. On the next one it checks those files, too, says "guest:
+# files are whole", and switches itself off.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -74,7 +76,8 @@ run_logged "guest-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" "GUEST=$fo
         [[ $word == insmod ]] || continue
         name=$(basename "$path" .xz)
         [[ ! -e initrd/modules/$name ]] || continue
-        case $path in *.xz) xz -dc "$path" > "initrd/modules/$name" ;; *) cp "$path" "initrd/modules/$name" ;; esac
+        case $path in *.xz) xz -dc "$path" > "initrd/modules/$name" ;;
+            *) cp "$path" "initrd/modules/$name" ;; esac
         echo "$name" >> initrd/modules/order
     done
     touch initrd/modules/order

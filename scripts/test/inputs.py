@@ -10,7 +10,8 @@ import subprocess
 # In place of a digest: the inputs are unknown, or have changed during the run.
 UNKNOWN = "-"
 PACKAGES = ("fleet", "security", "domains")
-# Besides the steps of make quick, only these steps read these files. Every other file is an input of all steps.
+# Besides the steps of make quick, only these steps read these files. Every other file is an input of all
+# steps.
 READERS = {
     "*.md": ("*@*", "rustdoc*", *PACKAGES),
     "tests/abi/*": ("abi*", "chaos", "fake-rados-*"),
@@ -28,8 +29,11 @@ def files(top):
     """The checksum of each file that git doesn't ignore. Empty outside of a checkout."""
     names, checksums = b"", {}
     with contextlib.suppress(OSError, subprocess.CalledProcessError):
-        names = subprocess.check_output(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-                                        cwd=top, stderr=subprocess.DEVNULL)
+        names = subprocess.check_output(
+            ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
+            cwd=top,
+            stderr=subprocess.DEVNULL,
+        )
     for name in os.fsdecode(names).split("\0"):
         if os.path.isfile(path := os.path.join(top, name)):
             with open(path, "rb") as file:
@@ -41,8 +45,12 @@ def digest(step, checksums):
     """`checksums`: the result of files()."""
     names = set(checksums)
     for pattern, readers in READERS.items():
-        if "quick" not in step.tiers and not any(fnmatch.fnmatchcase(step.name, reader) for reader in readers):
+        if "quick" not in step.tiers and not any(
+            fnmatch.fnmatchcase(step.name, reader) for reader in readers
+        ):
             names.difference_update(fnmatch.filter(checksums, pattern))
-    variables = sorted(pair for pair in os.environ.items() if pair[0].startswith("QBR_") and pair[0] not in NEUTRAL_VARIABLES)
+    variables = sorted(
+        pair for pair in os.environ.items() if pair[0].startswith("QBR_") and pair[0] not in NEUTRAL_VARIABLES
+    )
     text = ascii((step.command, variables, [(name, checksums[name]) for name in sorted(names)]))
     return hashlib.sha256(text.encode()).hexdigest()[:16] if checksums else UNKNOWN

@@ -1,24 +1,31 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The oracle: random operations on rbd images through our driver and through librbd, on a private Ceph; all must be equal.
+# The oracle: random operations on rbd images through our driver and through librbd, on a private Ceph; all
+# must be equal.
 #
-#   scripts/test/oracle.sh [--short] [--ops N] [--seed S] [--combo WORD] [--kind turns|twins] [--features NAMES] [--self-check] ...
+#   scripts/test/oracle.sh [--short] [--ops N] [--seed S] [--combo WORD] [--kind turns|twins] [--features
+#   NAMES] [--self-check] ...
 #
-# --short: about a minute, all combinations, for make check-all. Default: 3,850 operations in each trial. --self-check:
-# the C driver against itself, with some of its requests spoiled too, which has to be found. --erasure: images with their data in an
-# erasure-coded pool, on three OSDs with BlueStore. --features default: images as rbd create makes them, with the exclusive lock
-# and the object map; clients are killed, too, and the rbd tool changes the images meanwhile, also through our driver
-# as the owner of the lock (--maintenance says how often). --clones: images with up to 17 parents, of
-# both clone formats, which our driver reads through a parent cache that fails now and then. --encrypted: images with LUKS1 or LUKS2, of format 2, neither striped nor clones: Debian 12's librbd, which the C
-# driver uses, can't read all that it writes to those. Without --features or --combo there are three runs: with the feature layering alone,
-# with all of those, and with clones (not if they are encrypted). The latter two are of format 2 only, in parts that each have a cluster
-# of their own. --journal: images with the default features and a journal of small objects. --migration: images that are migrated to
-# other layouts again and again, by turns. The runs without --features or --combo end with some trials of each of these two.
-# What else there is: tests/oracle/oracle.py --help.
-# Prints `ok - oracle ...` or `not ok - oracle ...` for each combination of format, object size, striping, data pool and namespace.
+# --short: about a minute, all combinations, for make check-all. Default: 3,850 operations in each trial.
+# --self-check:
+# the C driver against itself, with some of its requests spoiled too, which has to be found. --erasure: images
+# with their data in an erasure-coded pool, on three OSDs with BlueStore. --features default: images as rbd
+# create makes them, with the exclusive lock and the object map; clients are killed, too, and the rbd tool
+# changes the images meanwhile, also through our driver as the owner of the lock (--maintenance says how
+# often). --clones: images with up to 17 parents, of both clone formats, which our driver reads through a
+# parent cache that fails now and then. --encrypted: images with LUKS1 or LUKS2, of format 2, neither striped
+# nor clones: Debian 12's librbd, which the C driver uses, can't read all that it writes to those. Without
+# --features or --combo there are three runs: with the feature layering alone, with all of those, and with
+# clones (not if they are encrypted). The latter two are of format 2 only, in parts that each have a cluster
+# of their own. --journal: images with the default features and a journal of small objects. --migration:
+# images that are migrated to other layouts again and again, by turns. The runs without --features or --combo
+# end with some trials of each of these two. What else there is: tests/oracle/oracle.py --help. Prints
+# `ok - oracle ...` or `not ok - oracle ...` for each combination of format, object size, striping, data pool
+# and namespace.
 #
-# Variables: QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18), QBR_ORACLE_CEPH (an instance of scripts/servers/ceph.sh that runs
-# already and goes on running), QBR_ORACLE_OURS (folder of our block-rbd.so; default build/qemu-10.0).
+# Variables: QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18), QBR_ORACLE_CEPH (an instance of
+# scripts/servers/ceph.sh that runs already and goes on running), QBR_ORACLE_OURS (folder of our block-rbd.so;
+# default build/qemu-10.0).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -51,7 +58,8 @@ if [[ -z $self_check ]]; then
     [[ -f $ours/block-rbd.so ]] || die "$ours has no block-rbd.so; QEMU=10.0 scripts/qemu.sh makes it"
     cp "$ours/block-rbd.so" "$out/drivers/ours/"
 fi
-run_logged oracle python3 "$QBR_TOP/scripts/build/link-block.py" "$qemu" "$QBR_TOP/tests/oracle/worker.c" "$out/worker" ||
+run_logged oracle python3 "$QBR_TOP/scripts/build/link-block.py" "$qemu" "$QBR_TOP/tests/oracle/worker.c" \
+    "$out/worker" ||
     die "the worker could not be built"
 
 ceph() { QBR_CEPH=${QBR_ORACLE_CEPH:-oracle} "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
@@ -64,17 +72,21 @@ new_cluster() {
     fi
     run_logged oracle ceph pool oracle && run_logged oracle ceph pool oracle-data ${erasure:+--erasure} ||
         die "the pools could not be made"
-    # By default an OSD pauses for 5 s between the objects of removed snapshots, and those then fill a cluster in memory.
-    run_logged oracle ceph cli config set osd osd_snap_trim_sleep_hdd 0 || die "the OSDs could not be configured"
+    # By default an OSD pauses for 5 s between the objects of removed snapshots, and those then fill a cluster
+    # in memory.
+    run_logged oracle ceph cli config set osd osd_snap_trim_sleep_hdd 0 ||
+        die "the OSDs could not be configured"
     run_logged oracle ceph namespace oracle space || die "the namespace could not be made"
     # Debian's librbd has no plugin for the parent cache, so only our driver follows this.
-    run_logged oracle ceph start-cache && run_logged oracle ceph cli config set client rbd_parent_cache_enabled true ||
+    run_logged oracle ceph start-cache &&
+        run_logged oracle ceph cli config set client rbd_parent_cache_enabled true ||
         die "the parent cache could not be started"
     eval "$(ceph env)"
     export QBR_ORACLE_CONF=$CEPH_CONF
 }
 
-# Every few seconds, until the file $out/upset is gone, the parent cache loses files, hangs, or is killed and started again.
+# Every few seconds, until the file $out/upset is gone, the parent cache loses files, hangs, or is killed and
+# started again.
 upset_cache() {
     local files=${CEPH_CONF%/*}/cache
     while sleep 4 && [[ -e $out/upset ]]; do
@@ -107,9 +119,11 @@ oracle() {
 
 status=0
 case " ${options[*]} " in
-*" --combo "* | *" --self-check "* | *" --list "* | *" --known "*) oracle --ops "$default_ops" "${options[@]}" || status=$? ;;
+*" --combo "* | *" --self-check "* | *" --list "* | *" --known "*) oracle --ops "$default_ops" \
+    "${options[@]}" || status=$? ;;
 *)
-    # What a cluster in memory has held it keeps, and a long run of all would need more of it than most machines have.
+    # What a cluster in memory has held it keeps, and a long run of all would need more of it than most
+    # machines have.
     parts=(format2-64K format2-4M format2-32M)
     runs=("${parts[@]/%/ --features default}" "${parts[@]/%/ --features default --clones}")
     case " ${options[*]} " in
@@ -124,7 +138,8 @@ case " ${options[*]} " in
             "format2-64K-striped --combo format2-64K-plain --journal --kind turns"
             "format2-64K-striped --combo format2-64K-plain --features default --migration")
         ;;
-    *) runs=(format1 "${parts[@]}" "${runs[@]}" "format2-64K --journal" "format2-64K --features default --migration") ;;
+    *) runs=(format1 "${parts[@]}" "${runs[@]}" "format2-64K --journal"
+        "format2-64K --features default --migration") ;;
     esac
     for run in "${runs[@]}"; do
         [[ $run == "${runs[0]}" || " ${options[*]} " == *" --quick "* ]] || new_cluster
@@ -137,12 +152,14 @@ if [[ -n $self_check ]] && ((status == 0)); then
     # A worker that spoils some requests of a kind: the oracle must see it.
     for sabotage in "${SABOTAGE[@]}"; do
         for kind in turns twins; do
-            if oracle --ops 1500 --self-check --combo format2-64K-striped-datapool-namespace --kind "$kind" --jobs 1 \
+            if oracle --ops 1500 --self-check --combo format2-64K-striped-datapool-namespace --kind "$kind" \
+                --jobs 1 \
                 --sabotage "$sabotage" > "$out/log/sabotage-$kind-$sabotage" 2>&1; then
                 echo "not ok - oracle sees a spoiled ${sabotage%:*} ($kind)"
                 status=1
             else
-                echo "ok - oracle sees a spoiled ${sabotage%:*} ($kind): $(sed -n 's/^# seed [^:]*: //p' "$out/log/sabotage-$kind-$sabotage" | head -n 1)"
+                echo "ok - oracle sees a spoiled ${sabotage%:*} ($kind):" \
+                    "$(sed -n 's/^# seed [^:]*: //p' "$out/log/sabotage-$kind-$sabotage" | head -n 1)"
             fi
         done
     done

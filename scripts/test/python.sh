@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Look for errors in all Python of the project: syntax, undefined names, unused imports and variables. Check the types of the commands.
+# Look for errors in all Python of the project: syntax, undefined names, unused imports and variables. Check
+# the types of the commands.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -22,5 +23,6 @@ check() {
 }
 
 check flake8 flake8 --isolated --jobs 1 --select E9,F benches packaging scripts tests packaging/tools/main
-check mypy mypy --config-file packaging/tools/mypy.ini --cache-dir "$QBR_BUILD/tools/mypy" packaging/tools/qemu_block_rs
+check mypy mypy --config-file packaging/tools/mypy.ini --cache-dir "$QBR_BUILD/tools/mypy" \
+    packaging/tools/qemu_block_rs
 exit "$status"

@@ -4,14 +4,15 @@
 
 usage: runner.py quick|check|check-all SUITE     (SUITE: the private tree of this machine's release)
 
-Variables: DRIVER (only the steps that test this driver), STEPS (only these: names or shell patterns; "failed" stands for those
-that failed or did not finish last time; "list" prints the names and runs nothing; "list-unproven" prints those that
-have not passed with the current files), QEMU (a source directory: only
+Variables: DRIVER (only the steps that test this driver), STEPS (only these: names or shell patterns; "failed"
+stands for those that failed or did not finish last time; "list" prints the names and runs nothing;
+"list-unproven" prints those that have not passed with the current files), QEMU (a source directory: only
 the steps that test this QEMU, with their logs in build/log/check-local/).
 
-build/log/TIER/ gets STEP.log, steps.txt (each step's result, wall time and processor time) and slowest.txt (the 20 slowest
-tests). A run with DRIVER or STEPS replaces only the results of its own steps. The last line of the output is "N passed, N failed"
-(and ", N skipped"); the exit status is 0 if something passed and nothing failed.
+build/log/TIER/ gets STEP.log, steps.txt (each step's result, wall time and processor time) and slowest.txt
+(the 20 slowest tests). A run with DRIVER or STEPS replaces only the results of its own steps. The last line
+of the output is "N passed, N failed" (and ", N skipped"); the exit status is 0 if something passed and
+nothing failed.
 """
 
 import collections
@@ -41,9 +42,11 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 GRACE = 60
 SLOWEST = 20
 
-# `state` is ok, failed, skipped (this machine can't run the step) or unfinished (it needs a step that failed, or the run was
-# interrupted). Then numbers of tests, seconds, and the digest of the step's inputs.
-Result = collections.namedtuple("Result", "state passed failed skipped wall processor inputs", defaults=(0, 0, 0, 0, 0, inputs.UNKNOWN))
+# `state` is ok, failed, skipped (this machine can't run the step) or unfinished (it needs a step that failed,
+# or the run was interrupted). Then numbers of tests, seconds, and the digest of the step's inputs.
+Result = collections.namedtuple(
+    "Result", "state passed failed skipped wall processor inputs", defaults=(0, 0, 0, 0, 0, inputs.UNKNOWN)
+)
 
 
 class Records:
@@ -90,7 +93,9 @@ class Records:
 
     def set(self, name, result):
         self.results[name] = result
-        head = self.ROW.format("step", "result", "passed", "failed", "skipped", "wall/s", "processor/s", "inputs")
+        head = self.ROW.format(
+            "step", "result", "passed", "failed", "skipped", "wall/s", "processor/s", "inputs"
+        )
         self._write("steps.txt", [head, *(self.ROW.format(step, *row) for step, row in self.results.items())])
 
     def has_passed(self, step, checksums):
@@ -106,23 +111,40 @@ class Records:
 
     def write_slowest(self):
         """From the lines `ok - NAME (1.5 s)` of all logs."""
-        timed = [(float(seconds), step, test) for step in self.results
-                 for test, seconds in re.findall(r"^(?:not )?ok - (.*) \(([0-9.]+) s\b[^()]*\)$", self.log(step), re.MULTILINE)]
-        self._write("slowest.txt", [f"{seconds:6.1f} s  {step}: {test}\n" for seconds, step, test in sorted(timed, reverse=True)[:SLOWEST]])
+        timed = [
+            (float(seconds), step, test)
+            for step in self.results
+            for test, seconds in re.findall(
+                r"^(?:not )?ok - (.*) \(([0-9.]+) s\b[^()]*\)$", self.log(step), re.MULTILINE
+            )
+        ]
+        self._write(
+            "slowest.txt",
+            [
+                f"{seconds:6.1f} s  {step}: {test}\n"
+                for seconds, step, test in sorted(timed, reverse=True)[:SLOWEST]
+            ],
+        )
 
 
 def choose(steps, tier, driver, patterns, earlier):
-    """The tests that the user asks for and the steps that they need, in the order of the table. `earlier`: the last results."""
+    """The tests that the user asks for and the steps that they need, in the order of the table. `earlier`:
+    the last results."""
     tests = [step for step in steps if tier in step.tiers]
     if patterns:
         extra = [step for step in steps if step.tiers and step not in tests and tier == "check-all"]
         named = []
         for pattern in patterns:
             if pattern == "failed":
-                found = [step for step in tests + extra if step.name in earlier and earlier[step.name].state in ("failed", "unfinished")]
+                found = [
+                    step
+                    for step in tests + extra
+                    if step.name in earlier and earlier[step.name].state in ("failed", "unfinished")
+                ]
             else:
-                found = ([step for step in tests if fnmatch.fnmatchcase(step.name, pattern)]
-                         or [step for step in extra if fnmatch.fnmatchcase(step.name, pattern)])
+                found = [step for step in tests if fnmatch.fnmatchcase(step.name, pattern)] or [
+                    step for step in extra if fnmatch.fnmatchcase(step.name, pattern)
+                ]
             if not found:
                 sys.exit(f"error: no step of make {tier} matches '{pattern}'; STEPS=list prints their names")
             named += found
@@ -138,14 +160,17 @@ def choose(steps, tier, driver, patterns, earlier):
 def count(log):
     """Passed, failed and skipped tests in a log: the lines of our own tests, and cargo's sums."""
     sums = re.findall(r"^test result: \w+\. (\d+) passed; (\d+) failed; (\d+) ignored", log, re.MULTILINE)
-    return [len(re.findall(f"^{word} - ", log, re.MULTILINE)) + sum(int(numbers[index]) for numbers in sums)
-            for index, word in enumerate(("ok", "not ok", "skip"))]
+    return [
+        len(re.findall(f"^{word} - ", log, re.MULTILINE)) + sum(int(numbers[index]) for numbers in sums)
+        for index, word in enumerate(("ok", "not ok", "skip"))
+    ]
 
 
 def supervise(command, log_path):
     """In a child of the runner: run the command in a new session, and exit with its status.
 
-    Servers detach from the script that starts them. As their subreaper this process collects their processor time too.
+    Servers detach from the script that starts them. As their subreaper this process collects their processor
+    time too.
     """
     status = 1
     try:
@@ -156,7 +181,9 @@ def supervise(command, log_path):
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
         with open(log_path, "wb") as log:
-            child = subprocess.Popen(["bash", "-c", command], cwd=TOP, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            child = subprocess.Popen(
+                ["bash", "-c", command], cwd=TOP, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
         while (ended := os.wait())[0] != child.pid:
             pass
         status = os.waitstatus_to_exitcode(ended[1])
@@ -169,7 +196,8 @@ def clock(seconds):
 
 
 class Run:
-    """Starts steps in the order of the table, each when what it needs has ended and the running steps leave a processor idle."""
+    """Starts steps in the order of the table, each when what it needs has ended and the running steps leave a
+    processor idle."""
 
     def __init__(self, steps, records, processors):
         self.waiting, self.records, self.processors = list(steps), records, processors
@@ -185,8 +213,12 @@ class Run:
 
     def run(self):
         """Returns the signal that interrupted the run, or None."""
-        # Blocked signals stay pending, so sigwait misses none. One that the caller ignores, as nohup does, stays ignored.
-        events = {signal.SIGCHLD, *(number for number in STOP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN)}
+        # Blocked signals stay pending, so sigwait misses none. One that the caller ignores, as nohup does,
+        # stays ignored.
+        events = {
+            signal.SIGCHLD,
+            *(number for number in STOP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN),
+        }
         signal.pthread_sigmask(signal.SIG_BLOCK, events)
         self.records.begin(step.name for step in self.waiting)
         try:
@@ -229,7 +261,12 @@ class Run:
                 return
             if pid in self.running:
                 step, begin = self.running.pop(pid)
-                yield step, os.waitstatus_to_exitcode(status), round(time.monotonic() - begin), round(usage.ru_utime + usage.ru_stime)
+                yield (
+                    step,
+                    os.waitstatus_to_exitcode(status),
+                    round(time.monotonic() - begin),
+                    round(usage.ru_utime + usage.ru_stime),
+                )
 
     def _stop(self):
         for number in (signal.SIGTERM, signal.SIGKILL):
@@ -275,14 +312,22 @@ class Run:
         digest = inputs.digest(step, self.checksums)
         if digest != inputs.digest(step, inputs.files(TOP)):
             digest = inputs.UNKNOWN
-        self._set(step, Result("failed" if failed else "ok", passed, failed, skipped, wall, processor, digest))
+        self._set(
+            step, Result("failed" if failed else "ok", passed, failed, skipped, wall, processor, digest)
+        )
 
     def summarize(self):
-        """Print failures, second tries, reasons for skipped steps and the sums; whether the run has succeeded."""
-        passed, failed, skipped, processor = (sum(getattr(result, field) for result in self.results.values())
-                                              for field in ("passed", "failed", "skipped", "processor"))
+        """Print failures, second tries, reasons for skipped steps and the sums; whether the run has
+        succeeded."""
+        passed, failed, skipped, processor = (
+            sum(getattr(result, field) for result in self.results.values())
+            for field in ("passed", "failed", "skipped", "processor")
+        )
         self.records.write_slowest()
-        self.say(f"done, processor {clock(processor)}; logs, steps.txt and slowest.txt are in {self.records.folder}")
+        self.say(
+            f"done, processor {clock(processor)}; logs, steps.txt and slowest.txt are in "
+            f"{self.records.folder}"
+        )
         for name, result in self.results.items():
             log = self.records.log(name)
             if result.state == "failed":
@@ -290,7 +335,10 @@ class Run:
             for test in re.findall(r"^ok - (.*), at the second try\)$", log, re.MULTILINE):
                 print(f"unstable: {test})")
         for reason in dict.fromkeys(self.reasons.values()):
-            print(f"skipped: {' '.join(name for name in self.reasons if self.reasons[name] == reason)}: {reason}")
+            print(
+                f"skipped: {' '.join(name for name in self.reasons if self.reasons[name] == reason)}: "
+                f"{reason}"
+            )
         print(f"{passed} passed, {failed} failed{f', {skipped} skipped' if skipped else ''}")
         return passed > 0 and failed == 0
 
@@ -299,14 +347,22 @@ def destroy_servers():
     """Destroy the servers that steps have left, as they were killed."""
     for folder in glob.glob(os.path.join(glob.escape(BUILD), "servers", "*", "check-*")):
         server, name = folder.split(os.sep)[-2:]
-        subprocess.run([os.path.join(TOP, "scripts", "servers", f"{server}.sh"), "destroy"], check=False,
-                       env={**os.environ, f"QBR_{server.upper()}": name}, stdin=subprocess.DEVNULL)
+        subprocess.run(
+            [os.path.join(TOP, "scripts", "servers", f"{server}.sh"), "destroy"],
+            check=False,
+            env={**os.environ, f"QBR_{server.upper()}": name},
+            stdin=subprocess.DEVNULL,
+        )
 
 
 def main():
     if len(sys.argv) != 3 or sys.argv[1] not in table.TIERS:
         sys.exit(__doc__)
-    tier, driver, patterns = sys.argv[1], os.environ.get("DRIVER") or None, os.environ.get("STEPS", "").split()
+    tier, driver, patterns = (
+        sys.argv[1],
+        os.environ.get("DRIVER") or None,
+        os.environ.get("STEPS", "").split(),
+    )
     if driver not in (None, *table.DRIVERS):
         sys.exit(f"error: DRIVER={driver}: it is one of: {' '.join(table.DRIVERS)}")
     source = os.environ.get("QEMU")
@@ -314,8 +370,13 @@ def main():
     records = Records(os.path.join(BUILD, "log", f"{tier}-local" if source else tier))
     if patterns in (["list"], ["list-unproven"]):
         checksums = inputs.files(TOP)
-        print("\n".join(step.name for step in choose(steps, tier, driver, [], {})
-                        if step.tiers and (patterns == ["list"] or not records.has_passed(step, checksums))))
+        print(
+            "\n".join(
+                step.name
+                for step in choose(steps, tier, driver, [], {})
+                if step.tiers and (patterns == ["list"] or not records.has_passed(step, checksums))
+            )
+        )
         return 0
     run = Run(choose(steps, tier, driver, patterns, records.results), records, len(os.sched_getaffinity(0)))
     if driver or patterns:

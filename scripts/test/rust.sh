@@ -11,7 +11,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 need_build "$@"
 if [[ ${1:-} == --in ]]; then
     # Without incremental compilation the first build takes a quarter less.
-    exec "$QBR_TOP/scripts/servers/in-root" "$2" "QBR_BUILD=$QBR_BUILD/in-$2" CARGO_INCREMENTAL=0 "$QBR_TOP/scripts/test/rust.sh" "${@:3}"
+    exec "$QBR_TOP/scripts/servers/in-root" "$2" "QBR_BUILD=$QBR_BUILD/in-$2" CARGO_INCREMENTAL=0 \
+        "$QBR_TOP/scripts/test/rust.sh" "${@:3}"
 fi
 # shellcheck disable=SC2046
 need_packages $(archive_packages) g++
@@ -34,7 +35,8 @@ lint() {
 old_clippy_options() {
     if dpkg --compare-versions "$(rustc --version | cut -d ' ' -f 2)" lt 1.95; then
         printf -- '-A %s ' unfulfilled_lint_expectations \
-            clippy::{arithmetic_side_effects,comparison_chain,format_collect,multiple_unsafe_ops_per_block,precedence,undocumented_unsafe_blocks}
+            clippy::{arithmetic_side_effects,comparison_chain,format_collect} \
+            clippy::{multiple_unsafe_ops_per_block,precedence,undocumented_unsafe_blocks}
     fi
 }
 
@@ -44,12 +46,15 @@ clippy)
     # shellcheck disable=SC2046
     lint clippy clippy --locked --all-targets -- -D warnings $(old_clippy_options)
     ;;
-doc) lint rustdoc doc --locked --no-deps --document-private-items --config 'build.rustdocflags = ["-D", "warnings"]' ;;
+doc) lint rustdoc doc --locked --no-deps --document-private-items --config \
+    'build.rustdocflags = ["-D", "warnings"]' ;;
 test) dev_cargo test --locked --no-fail-fast -- "${@:2}" ;;
 loom)
     # Each model maps and unmaps stacks all the time. Two at once take twice the processor time for that.
-    CARGO_TARGET_DIR=$QBR_BUILD/cargo-loom cargo test --locked --manifest-path tests/loom/Cargo.toml -- --test-threads=1
+    CARGO_TARGET_DIR=$QBR_BUILD/cargo-loom cargo test --locked --manifest-path tests/loom/Cargo.toml -- \
+        --test-threads=1
     ;;
-search) CARGO_TARGET_DIR=$QBR_BUILD/cargo-search cargo run --locked --manifest-path tests/search/Cargo.toml -- "${@:2}" ;;
+search) CARGO_TARGET_DIR=$QBR_BUILD/cargo-search cargo run --locked --manifest-path tests/search/Cargo.toml \
+    -- "${@:2}" ;;
 *) die "$(sed -n '5s/^# U/u/p' "$QBR_TOP/scripts/test/rust.sh")" ;;
 esac

@@ -14,49 +14,97 @@ ON_REQUEST = "on request"
 SETUP, QUICK, CHECK, ALL, EXTRA = (), TIERS, TIERS[1:], ("check-all",), (ON_REQUEST,)
 
 # The distribution's cells with their tree and their version of QEMU, and the cells that are built here.
-DEBIAN_CELLS = {"debian13": ("trixie", "10.0"), "debian12": ("bookworm", "7.2"),
-                "debian13-backports": ("trixie-backports", "11.1"), "debian13-forky": ("trixie-forky", "10.0")}
-BUILT_CELLS = [f"qemu-{version}{kind}" for kind in ("", "-builtin") for version in ("10.0", "7.2", "11.1", "10.2")]
-# For each driver, the cells in which make check-all runs all tests, and those in which it runs the core tests.
-FULL = {"rbd": ("debian13",), "gluster": ("debian12", "debian13"),
-        **dict.fromkeys(("quorum", "replication"), ("debian12", "qemu-10.0", "debian13-backports"))}
-CORE = {"rbd": ("debian12", "debian13-forky", "debian13-backports", "qemu-10.0-builtin"),
-        "gluster": ("debian13-forky", "debian13-backports", "qemu-10.0", "qemu-11.1", "qemu-10.0-builtin"),
-        **dict.fromkeys(("quorum", "replication"), ("debian13", "qemu-11.1", "qemu-10.0-builtin"))}
+DEBIAN_CELLS = {
+    "debian13": ("trixie", "10.0"),
+    "debian12": ("bookworm", "7.2"),
+    "debian13-backports": ("trixie-backports", "11.1"),
+    "debian13-forky": ("trixie-forky", "10.0"),
+}
+BUILT_CELLS = [
+    f"qemu-{version}{kind}" for kind in ("", "-builtin") for version in ("10.0", "7.2", "11.1", "10.2")
+]
+# For each driver, the cells in which make check-all runs all tests, and those in which it runs the core
+# tests.
+FULL = {
+    "rbd": ("debian13",),
+    "gluster": ("debian12", "debian13"),
+    **dict.fromkeys(("quorum", "replication"), ("debian12", "qemu-10.0", "debian13-backports")),
+}
+CORE = {
+    "rbd": ("debian12", "debian13-forky", "debian13-backports", "qemu-10.0-builtin"),
+    "gluster": ("debian13-forky", "debian13-backports", "qemu-10.0", "qemu-11.1", "qemu-10.0-builtin"),
+    **dict.fromkeys(("quorum", "replication"), ("debian13", "qemu-11.1", "qemu-10.0-builtin")),
+}
 # The versions of QEMU, with the tiers in which the adapters are compiled against them.
 VERSIONS = {"10.0": CHECK, "7.2": ALL, "11.1": ALL, "10.2": ALL}
 # Seeds of the differential test. Most have found a defect of version 0.4.0.
-SEEDS = {"gluster": "42308124 42308134 440755713", "quorum": "944627991 944628002 944628036",
-         "rbd": "317101297 317101302 432228144", "replication": "1 2"}
+SEEDS = {
+    "gluster": "42308124 42308134 440755713",
+    "quorum": "944627991 944628002 944628036",
+    "rbd": "317101297 317101302 432228144",
+    "replication": "1 2",
+}
 
 # The archive is a step of its own. Asking cargo again would wait for its lock.
 ABI = "QBR_ABI_NO_ARCHIVE=1 tests/abi/run.sh"
 
 # processors: how many the step keeps busy on average; steps.txt has the figures of the last run.
-# command: one command for bash, in the checkout. It prints `ok - `, `not ok - ` and `skip - ` lines; exit status 77 skips the step.
+# command: one command for bash, in the checkout. It prints `ok - `, `not ok - ` and `skip - ` lines; exit
+# status 77 skips the step.
 # needs: steps that must have succeeded. wants: steps that must have ended, with any result.
 # drivers: the values of DRIVER that select the step.
-Step = collections.namedtuple("Step", "name tiers processors command needs wants drivers", defaults=((), (), DRIVERS))
+Step = collections.namedtuple(
+    "Step", "name tiers processors command needs wants drivers", defaults=((), (), DRIVERS)
+)
 
 
 def steps(driver, host):
-    """All steps, each behind those that it needs. Earlier ones start first, so the cheap ones report failures early.
+    """All steps, each behind those that it needs. Earlier ones start first, so the cheap ones report failures
+    early.
 
     `driver`: the one driver to test, or None. `host`: the private tree of this host's release.
     """
-    return [*downloads(), *quick(driver), *builds(host), *core(host), *others(driver, host), *packages(), *cells(host)]
+    return [
+        *downloads(),
+        *quick(driver),
+        *builds(host),
+        *core(host),
+        *others(driver, host),
+        *packages(),
+        *cells(host),
+    ]
 
 
 def local_steps(source):
-    """The steps of `make check QEMU=FOLDER`. The commands find the directory `source` in the variable QEMU."""
+    """The steps of `make check QEMU=FOLDER`. The commands find the directory `source` in the variable
+    QEMU."""
     with open(os.path.join(source, "VERSION"), encoding="ascii") as file:
         cell = "qemu-local-" + ".".join(file.read().split(".")[:2])
-    return [Step("adapters-local", CHECK, 1, 'scripts/test/adapters.sh "$QEMU"'),
-            Step("tree-trixie", SETUP, 0.5, "scripts/servers/root.sh create trixie"),
-            Step("archive", SETUP, 1, "scripts/build/archive.sh"),
-            Step(f"build@{cell}", SETUP, 1.5, f"scripts/test/cell.sh --prepare-only {cell}", ("adapters-local", "archive")),
-            *(qemu_tests(f"{driver}-core", CHECK, 1, cell, driver, "trixie", "--core --jobs 3", "QBR_QUORUM_TABLE=quick")
-              for driver in DRIVERS)]
+    return [
+        Step("adapters-local", CHECK, 1, 'scripts/test/adapters.sh "$QEMU"'),
+        Step("tree-trixie", SETUP, 0.5, "scripts/servers/root.sh create trixie"),
+        Step("archive", SETUP, 1, "scripts/build/archive.sh"),
+        Step(
+            f"build@{cell}",
+            SETUP,
+            1.5,
+            f"scripts/test/cell.sh --prepare-only {cell}",
+            ("adapters-local", "archive"),
+        ),
+        *(
+            qemu_tests(
+                f"{driver}-core",
+                CHECK,
+                1,
+                cell,
+                driver,
+                "trixie",
+                "--core --jobs 3",
+                "QBR_QUORUM_TABLE=quick",
+            )
+            for driver in DRIVERS
+        ),
+    ]
 
 
 def downloads():
@@ -73,6 +121,7 @@ def abi(name, tiers, options, driver, archive):
 
 def quick(driver):
     yield Step("format", QUICK, 0.5, "scripts/test/rust.sh format")
+    yield Step("width", QUICK, 0.5, "scripts/test/width.py", drivers=())
     yield Step("archive-dev", SETUP, 1.5, "scripts/build/archive.sh --dev")
     yield abi("abi-dev", QUICK, "--dev -v plain", driver, "archive-dev")
     # Cargo locks its target folder, so these take turns.
@@ -102,13 +151,20 @@ def builds(host):
     for cell in BUILT_CELLS:
         modular = cell.removesuffix("-builtin")
         # A cell without modules is compared with the C drivers of the one with modules.
-        needs = ("archive", f"source-{modular.removeprefix('qemu-')}", *((f"build@{modular}",) if cell != modular else ()))
+        needs = (
+            "archive",
+            f"source-{modular.removeprefix('qemu-')}",
+            *((f"build@{modular}",) if cell != modular else ()),
+        )
         yield Step(f"build@{cell}", SETUP, 1.5, f"scripts/test/cell.sh --prepare-only {cell}", needs)
 
 
 def qemu_tests(name, tiers, processors, cell, driver, suite, options, variables=""):
-    """Tests of tests/qemu, with servers of the tree `suite`. Most tests of quorum and replication need no server."""
-    command = f"{variables} python3 tests/qemu/run.py --cell {cell} --driver {driver} --servers {suite} {options}"
+    """Tests of tests/qemu, with servers of the tree `suite`. Most tests of quorum and replication need no
+    server."""
+    command = (
+        f"{variables} python3 tests/qemu/run.py --cell {cell} --driver {driver} --servers {suite} {options}"
+    )
     build, tree = (f"build@{cell}",), (f"tree-{suite}",)
     needs, wants = (tree + build, ()) if driver in ("gluster", "rbd") else (build, tree)
     return Step(f"{name}@{cell}", tiers, processors, command, needs, wants, (driver,))
@@ -120,28 +176,69 @@ def servers(host):
 
 
 def core(host):
-    """make check has each driver once, all with Debian 13's tree. Debian's emulator has no clock that tests of quorum's events can set."""
+    """make check has each driver once, all with Debian 13's tree. Debian's emulator has no clock that tests
+    of quorum's events can set."""
     in_check = {"rbd": "debian13", "gluster": "debian13", "quorum": "qemu-10.0", "replication": "qemu-10.0"}
     for cell, suite in servers(host).items():
         for driver in DRIVERS:
             tiers = ("check",) if cell == in_check[driver] else ALL if cell in CORE[driver] else EXTRA
-            yield qemu_tests(f"{driver}-core", tiers, 1, cell, driver, "trixie" if "check" in tiers else suite, "--core --jobs 3",
-                             "QBR_QUORUM_TABLE=quick")
+            yield qemu_tests(
+                f"{driver}-core",
+                tiers,
+                1,
+                cell,
+                driver,
+                "trixie" if "check" in tiers else suite,
+                "--core --jobs 3",
+                "QBR_QUORUM_TABLE=quick",
+            )
     # The loader, which puts these two drivers into Debian's programs.
-    yield qemu_tests("quorum-loader", CHECK, 0.5, "debian13", "quorum", "trixie", "--topic quorum_loader --topic quorum_loading")
-    yield qemu_tests("replication-loader", ("check",), 0.5, "debian13", "replication", "trixie", "--core --topic replication_failover")
+    yield qemu_tests(
+        "quorum-loader",
+        CHECK,
+        0.5,
+        "debian13",
+        "quorum",
+        "trixie",
+        "--topic quorum_loader --topic quorum_loading",
+    )
+    yield qemu_tests(
+        "replication-loader",
+        ("check",),
+        0.5,
+        "debian13",
+        "replication",
+        "trixie",
+        "--core --topic replication_failover",
+    )
 
 
 def others(driver, host):
     qemu, tree = ("build@qemu-10.0",), (f"tree-{host}",)
-    yield Step("iotests-quorum@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 quorum", qemu, drivers=("quorum",))
-    yield Step("iotests-rbd@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 rbd", qemu + tree, drivers=("rbd",))
+    yield Step(
+        "iotests-quorum@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 quorum", qemu, drivers=("quorum",)
+    )
+    yield Step(
+        "iotests-rbd@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 rbd", qemu + tree, drivers=("rbd",)
+    )
     yield Step("oracle@qemu-10.0", ALL, 1.5, "scripts/test/oracle.sh --short", qemu + tree, drivers=("rbd",))
     for name, seeds in SEEDS.items():
-        yield Step(f"differential-{name}@debian13", ALL, 0.3,
-                   f"python3 tests/differential/run.py {name} --jobs 2 --effort repeat --seed {seeds}",
-                   ("build@debian13",), drivers=(name,))
-    yield Step("unit-replication@qemu-10.0", ALL, 1, "scripts/test/unit-replication.sh 10.0", qemu, drivers=("replication",))
+        yield Step(
+            f"differential-{name}@debian13",
+            ALL,
+            0.3,
+            f"python3 tests/differential/run.py {name} --jobs 2 --effort repeat --seed {seeds}",
+            ("build@debian13",),
+            drivers=(name,),
+        )
+    yield Step(
+        "unit-replication@qemu-10.0",
+        ALL,
+        1,
+        "scripts/test/unit-replication.sh 10.0",
+        qemu,
+        drivers=("replication",),
+    )
     yield abi("abi-asan", CHECK, "-v asan", driver, "archive")
     yield abi("abi", ALL, "-v plain", driver, "archive")
     yield Step("chaos", ALL, 2, f"{ABI} --chaos 60 {driver or ''}", ("archive",))
@@ -153,13 +250,23 @@ def others(driver, host):
     yield Step("unit-oldest-rust", EXTRA, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
     yield Step("rustdoc-oldest-rust", EXTRA, 1, f"scripts/test/rust.sh --in {host} doc", tree)
     for version, tiers in VERSIONS.items():
-        yield Step(f"adapters-{version}", tiers, 1, f"scripts/test/adapters.sh {version}", (f"source-{version}",))
+        yield Step(
+            f"adapters-{version}", tiers, 1, f"scripts/test/adapters.sh {version}", (f"source-{version}",)
+        )
     for suite, tiers in (("trixie", CHECK), ("bookworm", ALL), ("trixie-forky", ALL)):
-        yield Step(f"fake-rados-{suite}", tiers, 0.5, f"scripts/test/fake-rados.sh {suite}", (f"tree-{suite}",), drivers=("rbd",))
+        yield Step(
+            f"fake-rados-{suite}",
+            tiers,
+            0.5,
+            f"scripts/test/fake-rados.sh {suite}",
+            (f"tree-{suite}",),
+            drivers=("rbd",),
+        )
 
 
 def packages():
-    """The Debian packages: the roll-out to a fleet, attacks of local users, libvirt's domains, and those for arm64 under qemu-user."""
+    """The Debian packages: the roll-out to a fleet, attacks of local users, libvirt's domains, and those for
+    arm64 under qemu-user."""
     # The package's own build would take a quarter of an hour to compile the same archive.
     archive = '$(realpath "$QBR_BUILD/in-trixie/tested.a")'
     yield Step("deb-trixie", SETUP, 1, f'QBR_ARCHIVE="{archive}" scripts/deb.sh trixie', ("build@debian13",))
@@ -168,11 +275,21 @@ def packages():
     yield Step("domains", ALL, 1, "python3 tests/packages/domains.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("build@debian13-arm64", SETUP, 1, "scripts/test/cell.sh --prepare-only debian13-arm64")
     for driver in ("rbd", "quorum"):
-        yield qemu_tests(f"{driver}-core", EXTRA, 1.5, "debian13-arm64", driver, "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")
+        yield qemu_tests(
+            f"{driver}-core",
+            EXTRA,
+            1.5,
+            "debian13-arm64",
+            driver,
+            "trixie",
+            "--core --jobs 2",
+            "QBR_QUORUM_TABLE=quick",
+        )
 
 
 def cells(host):
-    """All of tests/qemu. Tests that are marked `alone` mostly wait, so they are steps of their own, beside busy ones."""
+    """All of tests/qemu. Tests that are marked `alone` mostly wait, so they are steps of their own, beside
+    busy ones."""
     for cell, suite in servers(host).items():
         for driver in DRIVERS:
             tiers = ALL if cell in FULL[driver] else EXTRA
@@ -182,7 +299,15 @@ def cells(host):
             else:
                 yield qemu_tests(driver, tiers, 1, cell, driver, suite, "--jobs 2")
     # What depends on QEMU's version more than on Ceph's.
-    yield qemu_tests("rbd-migration", ALL, 1.2, "debian13-backports", "rbd", "trixie-backports", "--topic rbd_migration --topic rbd_threads --jobs 3")
+    yield qemu_tests(
+        "rbd-migration",
+        ALL,
+        1.2,
+        "debian13-backports",
+        "rbd",
+        "trixie-backports",
+        "--topic rbd_migration --topic rbd_threads --jobs 3",
+    )
     # What needs an emulator that is built here.
     yield qemu_tests("rbd-own", ALL, 0.5, "qemu-10.0", "rbd", host, "--own")
     # It counts at the OSD, so it has a cluster of its own.
@@ -191,4 +316,13 @@ def cells(host):
     for driver in ("rbd", "gluster", "quorum"):
         yield qemu_tests(f"{driver}-software", ALL, 1, "debian13", driver, "trixie", "--part software")
     # The client of Ceph 18 with servers of Ceph 20.
-    yield qemu_tests("rbd-newer-servers", ALL, 1.2, "debian13", "rbd", "trixie-forky", "--core --jobs 3", "QBR_CEPH_OLD_KEYS=1")
+    yield qemu_tests(
+        "rbd-newer-servers",
+        ALL,
+        1.2,
+        "debian13",
+        "rbd",
+        "trixie-forky",
+        "--core --jobs 3",
+        "QBR_CEPH_OLD_KEYS=1",
+    )

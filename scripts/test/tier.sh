@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Get the rights and the packages for a tier of tests, and start runner.py, which describes the variables and the output.
+# Get the rights and the packages for a tier of tests, and start runner.py, which describes the variables and
+# the output.
 #
 # Usage: tier.sh quick|check|check-all
-# Without root, or in a container that may not mount file systems, the steps that need it are skipped, and the end says why.
+# Without root, or in a container that may not mount file systems, the steps that need it are skipped, and the
+# end says why.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -30,7 +32,8 @@ packages() {
     source_packages
     qemu_packages 7.2
     blkio_packages 10.0
-    echo clang-19 librbd-dev python3-rados glusterfs-common libgnutls28-dev libfdt-dev libslirp-dev flex bison debootstrap e2fsprogs iproute2 strace
+    echo clang-19 librbd-dev python3-rados glusterfs-common libgnutls28-dev libfdt-dev libslirp-dev flex \
+        bison debootstrap e2fsprogs iproute2 strace
 }
 
 if ((EUID)) && [[ $tier != quick ]]; then

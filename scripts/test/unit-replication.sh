@@ -3,9 +3,10 @@
 # Run QEMU's own unit test of replication, tests/unit/test-replication, with our driver.
 #
 # Usage: unit-replication.sh VERSION        (after QEMU=VERSION scripts/qemu.sh; BUILTIN=1: that build)
-# With modules the test gets the one line that it lacks: without it QEMU doesn't know where to look for any. QBR_REPLICATION_C=1
-# runs it with QEMU's own driver (scripts/build/c-modules.sh) instead. ASAN=1 builds the test, the block layer and our driver in it
-# under AddressSanitizer first, in build/qemu-VERSION-asan; that takes minutes the first time.
+# With modules the test gets the one line that it lacks: without it QEMU doesn't know where to look for any.
+# QBR_REPLICATION_C=1 runs it with QEMU's own driver (scripts/build/c-modules.sh) instead. ASAN=1 builds the
+# test, the block layer and our driver in it under AddressSanitizer first, in build/qemu-VERSION-asan; that
+# takes minutes the first time.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -21,7 +22,8 @@ tree=$QBR_BUILD/integrated/qemu-$1
 if [[ -n ${ASAN:-} ]]; then
     [[ -f $tree/meson.build ]] || die "$tree is not there; QEMU=$1 scripts/qemu.sh makes it"
     take_lock "$name"
-    options=(--without-default-features --disable-docs --disable-install-blobs --disable-user --disable-system --target-list=
+    options=(--without-default-features --disable-docs --disable-install-blobs --disable-user
+        --disable-system --target-list=
         --enable-tools --enable-replication --enable-glusterfs --enable-rbd)
     case $(< "$tree/VERSION") in
     7.*) options+=(--enable-sanitizers --with-git-submodules=ignore) ;;
@@ -30,7 +32,8 @@ if [[ -n ${ASAN:-} ]]; then
     qemu_configure "$tree" "$folder" "${options[@]}"
     step "building test-replication of QEMU $(< "$tree/VERSION") under AddressSanitizer"
 fi
-[[ -f $folder/build.ninja ]] || die "$folder is not there; QEMU=$1 ${BUILTIN:+BUILTIN=1 }scripts/qemu.sh makes it"
+[[ -f $folder/build.ninja ]] ||
+    die "$folder is not there; QEMU=$1 ${BUILTIN:+BUILTIN=1 }scripts/qemu.sh makes it"
 take_lock "$name"
 
 run_logged "unit-$name" ninja -C "$folder" tests/unit/test-replication || die "the test could not be built"
@@ -41,12 +44,15 @@ if [[ -z ${BUILTIN:-} ]]; then
     [[ -z ${QBR_REPLICATION_C:-} ]] || modules=$folder/c-drivers
     [[ -f $modules/block-replication.so ]] || die "$modules/block-replication.so is not there"
     source=$folder/qbr-test-replication.c
-    sed 's/^    qemu_init_main_loop(/    qemu_init_exec_dir(argv[0]);\n&/; s/^#include "qemu\/osdep.h"/&\n#include "qemu\/cutils.h"/' \
+    sed 's/^    qemu_init_main_loop(/    qemu_init_exec_dir(argv[0]);\n&/;
+        s/^#include "qemu\/osdep.h"/&\n#include "qemu\/cutils.h"/' \
         "$tree/tests/unit/test-replication.c" > "$source"
     grep -q 'qemu_init_exec_dir' "$source" || die "the test has no place for the line that it lacks"
     # The commands with which ninja makes the test, for this source.
-    object=$(ninja -C "$folder" -t query tests/unit/test-replication | sed -n 's/^ *\(.*test-replication\.c\.o\)$/\1/p' | head -1)
-    mapfile -t commands < <(ninja -C "$folder" -t commands tests/unit/test-replication | grep -F -- "$object" | tail -2)
+    object=$(ninja -C "$folder" -t query tests/unit/test-replication |
+        sed -n 's/^ *\(.*test-replication\.c\.o\)$/\1/p' | head -1)
+    mapfile -t commands < <(ninja -C "$folder" -t commands tests/unit/test-replication |
+        grep -F -- "$object" | tail -2)
     ((${#commands[@]} == 2)) && [[ -n $object ]] || die "the commands that make the test were not found"
     compile=${commands[0]//$object/qbr-test-replication.o}
     compile=$(sed "s|-c [^ ]*test-replication\.c|-c $source -iquote $tree/tests/unit|" <<< "$compile")
@@ -60,7 +66,8 @@ fi
 images=$(mktemp -d "${TMPDIR:-/tmp}/qbr-replication-XXXXXX")
 at_exit "rm -rf '$images'"
 status=0
-TMPDIR=$images QEMU_MODULE_DIR=$modules timeout 300 "$program" --tap -k > "$QBR_LOG/unit-$name.out" 2> "$QBR_LOG/unit-$name.err" < /dev/null ||
+TMPDIR=$images QEMU_MODULE_DIR=$modules timeout 300 "$program" --tap -k > "$QBR_LOG/unit-$name.out" \
+    2> "$QBR_LOG/unit-$name.err" < /dev/null ||
     status=$?
 sed -n "s/^\(ok\|not ok\) [0-9]* \(.*\)$/\1 - $name test-replication \2/p" "$QBR_LOG/unit-$name.out"
 passed=$(grep -c '^ok ' "$QBR_LOG/unit-$name.out" || true)

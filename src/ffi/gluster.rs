@@ -48,8 +48,9 @@ fn access(flags: c_int) -> Access {
     }
 }
 
-/// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's options from the
-/// dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
+/// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's
+/// options from the dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp
+/// set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -64,8 +65,8 @@ pub unsafe extern "C" fn qbr_gluster_open(
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let mut map = unsafe { take_from_qdict(dict, &URI_OPTIONS) };
         if !map.contains("filename") {
-            // Volume, path and servers are the alternative to a URI. With a URI they stay in the dictionary, and the block layer
-            // refuses them.
+            // Volume, path and servers are the alternative to a URI. With a URI they stay in the dictionary,
+            // and the block layer refuses them.
             // SAFETY: as above.
             let members = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
             map.extend(members);
@@ -143,7 +144,8 @@ pub unsafe extern "C" fn qbr_gluster_close(bs: *mut BlockDriverState) {
     unsafe { guard::call_with_bs::<Gluster>(c"qbr_gluster_close", bs, body) }
 }
 
-/// `.bdrv_co_create`. Creates an image for blockdev-create. Coroutine; does not block. 0, or -errno with @errp set.
+/// `.bdrv_co_create`. Creates an image for blockdev-create. Coroutine; does not block. 0, or -errno with
+/// @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -161,7 +163,8 @@ pub unsafe extern "C" fn qbr_gluster_co_create(
     unsafe { guard::create_errp::<GlusterError>(c"qbr_gluster_co_create", errp, body) }
 }
 
-/// `.bdrv_co_create_opts`. Creates an image for qemu-img create. Coroutine; does not block. 0, or -errno with @errp set.
+/// `.bdrv_co_create_opts`. Creates an image for qemu-img create. Coroutine; does not block. 0, or -errno with
+/// @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -191,8 +194,9 @@ pub unsafe extern "C" fn qbr_gluster_co_create_opts(
     unsafe { guard::create_errp::<GlusterError>(c"qbr_gluster_co_create_opts", errp, body) }
 }
 
-/// `.bdrv_co_truncate`. Sets the length to @offset bytes; @flags are ignored. With cache.direct=on and sectors larger than
-/// QEMU's, the length is rounded up if necessary; if @exact is set, the call fails with -EINVAL instead. Coroutine. 0, or -errno with @errp set.
+/// `.bdrv_co_truncate`. Sets the length to @offset bytes; @flags are ignored. With cache.direct=on and
+/// sectors larger than QEMU's, the length is rounded up if necessary; if @exact is set, the call fails with
+/// -EINVAL instead. Coroutine. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -220,7 +224,8 @@ pub unsafe extern "C" fn qbr_gluster_co_truncate(
     unsafe { guard::request_errp(c"qbr_gluster_co_truncate", bs, errp, body) }
 }
 
-/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length of the image in bytes, or -errno. In a coroutine or in the main loop.
+/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length of the image in bytes, or -errno. In a coroutine or
+/// in the main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -238,8 +243,8 @@ pub unsafe extern "C" fn qbr_gluster_getlength(bs: *mut BlockDriverState) -> i64
     }
 }
 
-/// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in the
-/// main loop; returns the last known value if the bricks are slow.
+/// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a
+/// coroutine or in the main loop; returns the last known value if the bricks are slow.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -264,7 +269,8 @@ pub unsafe extern "C" fn qbr_gluster_co_preadv(
 ) -> c_int {
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
+        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all
+        // operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         state.read(rq, &iov, range).await.map(|()| 0)
     };
@@ -272,7 +278,8 @@ pub unsafe extern "C" fn qbr_gluster_co_preadv(
     unsafe { guard::io(c"qbr_gluster_co_preadv", bs, (RequestKind::Read, bytes), body) }
 }
 
-/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov at @offset; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov at @offset; durably if @flags has `BDRV_REQ_FUA`.
+/// Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -286,7 +293,8 @@ pub unsafe extern "C" fn qbr_gluster_co_pwritev(
 ) -> c_int {
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
+        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all
+        // operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         state.write(rq, &iov, range, flags & QBR_REQ_FUA != 0).await.map(|()| 0)
     };
@@ -294,7 +302,8 @@ pub unsafe extern "C" fn qbr_gluster_co_pwritev(
     unsafe { guard::io(c"qbr_gluster_co_pwritev", bs, (RequestKind::Write, bytes), body) }
 }
 
-/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes at @offset; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes at @offset; durably if @flags has `BDRV_REQ_FUA`.
+/// Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -329,8 +338,8 @@ pub unsafe extern "C" fn qbr_gluster_co_pdiscard(
     unsafe { guard::io(c"qbr_gluster_co_pdiscard", bs, (RequestKind::Discard, bytes), body) }
 }
 
-/// `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; once an acknowledged write may be lost,
-/// every flush fails.
+/// `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; once an acknowledged
+/// write may be lost, every flush fails.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -367,8 +376,10 @@ unsafe fn name(bs: *mut BlockDriverState) -> String {
     unsafe { arg::bs(bs) }.map(Bs::name).unwrap_or_default()
 }
 
-/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in @file. Coroutine.
-/// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
+/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in
+/// @file. Coroutine.
+/// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*`
+/// or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -392,7 +403,8 @@ pub unsafe extern "C" fn qbr_gluster_co_block_status(
     unsafe { guard::request(c"qbr_gluster_co_block_status", bs, body) }
 }
 
-/// `.bdrv_co_invalidate_cache`. Looks the image up again, as another process may have changed it. Coroutine. On failure @errp is set.
+/// `.bdrv_co_invalidate_cache`. Looks the image up again, as another process may have changed it. Coroutine.
+/// On failure @errp is set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

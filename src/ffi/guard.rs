@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The wrappers around the body of every export. They find the node's state, catch panics, and convert errors.
+//! The wrappers around the body of every export. They find the node's state, catch panics, and convert
+//! errors.
 //!
-//! After a panic the request gets `-EIO`, the node is poisoned, later calls fail at once, and close still works.
+//! After a panic the request gets `-EIO`, the node is poisoned, later calls fail at once, and close still
+//! works.
 
 use std::ffi::{c_int, c_void, CStr};
 use std::ptr::{self, NonNull};
@@ -47,7 +49,8 @@ impl<T> Node<T> {
     /// The node behind a state pointer.
     ///
     /// # Safety
-    /// `slot` is NULL, or points to a pointer that is NULL or came from `into_raw` of the same `T`. This holds for `'a`.
+    /// `slot` is NULL, or points to a pointer that is NULL or came from `into_raw` of the same `T`. This
+    /// holds for `'a`.
     unsafe fn borrow<'a>(slot: *mut *mut c_void) -> Option<&'a Self> {
         // SAFETY: the caller's promise.
         let slot = unsafe { slot.as_ref() }?;
@@ -90,7 +93,8 @@ pub(super) unsafe fn take<T>(slot: *mut *mut c_void) -> Option<Box<Node<T>>> {
     Some(unsafe { Box::from_raw(raw.cast::<Node<T>>().as_ptr()) })
 }
 
-/// As [`take`], for the close of a driver that may continue in the background. The statistics say so from now on.
+/// As [`take`], for the close of a driver that may continue in the background. The statistics say so from now
+/// on.
 ///
 /// # Safety
 /// As for [`take`].
@@ -108,7 +112,8 @@ pub(super) unsafe fn closing<'a, T>(slot: *mut *mut c_void) -> Option<&'a T> {
     unsafe { Node::<T>::borrow(slot) }.map(|node| &node.state)
 }
 
-/// Runs an export that is not a request and returns nothing. `body` also runs if the node is poisoned or not open.
+/// Runs an export that is not a request and returns nothing. `body` also runs if the node is poisoned or not
+/// open.
 ///
 /// # Safety
 /// As for `request`.
@@ -201,7 +206,8 @@ pub(super) unsafe fn io<T, E: ToErrno>(
     })
 }
 
-/// Like [`io`], without a future. The request may only sleep in operations on children, which run in its own coroutine.
+/// Like [`io`], without a future. The request may only sleep in operations on children, which run in its own
+/// coroutine.
 ///
 /// # Safety
 /// As for `request`.
@@ -250,7 +256,8 @@ fn panic_ordered(export: &'static CStr) -> Result<(), Panicked> {
     unwind::catch(|| panic_if_it_is(export))
 }
 
-/// Like [`request`], for an export with an `errp`. Every failure sets `*errp`, as QEMU's callers rely on that.
+/// Like [`request`], for an export with an `errp`. Every failure sets `*errp`, as QEMU's callers rely on
+/// that.
 ///
 /// # Safety
 /// As for `request`, and `errp` is NULL or points to an error that is not set.
@@ -314,7 +321,8 @@ pub(super) unsafe fn call_errp<T, E: ToErrno + Explain>(
     unsafe { explain(export, ret, failure, errp) }
 }
 
-/// Runs `.bdrv_open`. `body` gets the node and its options, and has to [`store`] a `T`. A failure sets `*errp`.
+/// Runs `.bdrv_open`. `body` gets the node and its options, and has to [`store`] a `T`. A failure sets
+/// `*errp`.
 ///
 /// # Safety
 /// As for [`call_errp`].
@@ -389,8 +397,9 @@ unsafe fn explain(export: &'static CStr, ret: c_int, failure: Failure, errp: *mu
     ret
 }
 
-/// Runs a function without a future; it may only sleep in operations on children, which run in its own coroutine. After a panic,
-/// or if the node is missing or poisoned, `fallback` converts the errno to the return value.
+/// Runs a function without a future; it may only sleep in operations on children, which run in its own
+/// coroutine. After a panic, or if the node is missing or poisoned, `fallback` converts the errno to the
+/// return value.
 ///
 /// # Safety
 /// As for `request`.

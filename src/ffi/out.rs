@@ -39,7 +39,8 @@ pub(super) struct BlockStatus {
 }
 
 impl BlockStatus {
-    /// Reports `bytes` bytes of data or zeroes that `bs` itself stores at `offset`. Returns the `BDRV_BLOCK_*` flags.
+    /// Reports `bytes` bytes of data or zeroes that `bs` itself stores at `offset`. Returns the
+    /// `BDRV_BLOCK_*` flags.
     ///
     /// # Safety
     /// Each field is NULL or valid for writes.

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Exports of the quorum driver: the callbacks of `struct BlockDriver`, in their order there, and then those of
-//! `qbr_host_quorum_register()`.
+//! Exports of the quorum driver: the callbacks of `struct BlockDriver`, in their order there, and then those
+//! of `qbr_host_quorum_register()`.
 
 use std::ffi::{c_char, c_int, c_uint, c_void, CStr};
 use std::ptr::NonNull;
@@ -22,7 +22,8 @@ use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{BdrvChild, BlockDriverState, Error, QDict, QEMUIOVector, QBR_REPLICATION_PRIMARY};
 
-/// The options that the driver takes, apart from the children. The block layer refuses any that are left over.
+/// The options that the driver takes, apart from the children. The block layer refuses any that are left
+/// over.
 const RUNTIME_OPTIONS: [&CStr; 7] = [
     c"vote-threshold",
     c"read-pattern",
@@ -42,7 +43,8 @@ impl Explain for QuorumError {
     }
 }
 
-/// `.bdrv_open`. Opens the children that @options describe or name. Main loop, not in a coroutine; children may block.
+/// `.bdrv_open`. Opens the children that @options describe or name. Main loop, not in a coroutine; children
+/// may block.
 /// 0, or -errno with @errp set.
 ///
 /// # Safety
@@ -62,7 +64,8 @@ pub unsafe extern "C" fn qbr_quorum_open(
         let (options, action) = (Options::parse(&mut map, count)?, Action::parse(&mut map)?);
         let stats = Stats::new("quorum", &bs.name());
         let quorum = Quorum::new(bs, options, Settings::from_environment(&bs.name())?, stats.clone());
-        // The block layer calls `child_perm` while it attaches the children, so the state must be stored first.
+        // The block layer calls `child_perm` while it attaches the children, so the state must be stored
+        // first.
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), quorum, stats) };
         // SAFETY: stored just now.
@@ -94,7 +97,8 @@ unsafe fn open_children(
         let name = quorum.children().get().next_name()?;
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         match unsafe { bs.open_child(dict, &name) } {
-            // SAFETY: a node in its open callback has no requests, and no reference to the children is kept here.
+            // SAFETY: a node in its open callback has no requests, and no reference to the children is kept
+            // here.
             Ok(child) => unsafe { quorum.children().update(|children| children.add(child)) },
             Err(error) => {
                 // SAFETY: as above.
@@ -123,8 +127,8 @@ pub unsafe extern "C" fn qbr_quorum_close(bs: *mut BlockDriverState) {
     let body = |bs: Bs| {
         // SAFETY: the block layer passes a valid node. A panic in there doesn't keep the children attached.
         unsafe { guard::query(c"qbr_quorum_close", bs.as_raw(), drop, |_, quorum: &Quorum| quorum.close()) }
-        // SAFETY: open stored a node of this type. The state stays stored, as the block layer calls back while it detaches
-        // children.
+        // SAFETY: open stored a node of this type. The state stays stored, as the block layer calls back
+        // while it detaches children.
         if let Some(quorum) = unsafe { guard::closing::<Quorum>(bs.state()) } {
             // SAFETY: no request uses the children any more.
             unsafe { bs.close_children(quorum.children().get().list()) };
@@ -136,7 +140,8 @@ pub unsafe extern "C" fn qbr_quorum_close(bs: *mut BlockDriverState) {
     unsafe { guard::call_with_bs::<Quorum>(c"qbr_quorum_close", bs, body) }
 }
 
-/// `.bdrv_gather_child_options`. Adds the options of the children to @target, as the list "children". Main loop.
+/// `.bdrv_gather_child_options`. Adds the options of the children to @target, as the list "children". Main
+/// loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -167,7 +172,8 @@ pub unsafe extern "C" fn qbr_quorum_dirname(bs: *mut BlockDriverState, errp: *mu
     std::ptr::null_mut()
 }
 
-/// `.bdrv_co_truncate`. Sets the length of all children to @offset bytes, or of none. Coroutine. 0, or -errno with @errp set.
+/// `.bdrv_co_truncate`. Sets the length of all children to @offset bytes, or of none. Coroutine. 0, or -errno
+/// with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -188,8 +194,9 @@ pub unsafe extern "C" fn qbr_quorum_co_truncate(
     unsafe { guard::request_errp(c"qbr_quorum_co_truncate", bs, errp, body) }
 }
 
-/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). The length in the superblocks, or the greatest length in bytes that at least
-/// vote-threshold plain children reach, or -errno. In a coroutine (7.2: or in the main loop).
+/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). The length in the superblocks, or the greatest length in
+/// bytes that at least vote-threshold plain children reach, or -errno. In a coroutine (7.2: or in the main
+/// loop).
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -214,7 +221,8 @@ pub unsafe extern "C" fn qbr_quorum_co_preadv(
 ) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
+        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all
+        // operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         quorum.read(rq, &iov, range).await.map(|()| 0)
     };
@@ -236,7 +244,8 @@ pub unsafe extern "C" fn qbr_quorum_co_pwritev(
 ) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
+        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all
+        // operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         quorum.write(rq, &iov, range, flags).await.map(|()| 0)
     };
@@ -274,8 +283,9 @@ pub unsafe extern "C" fn qbr_quorum_co_flush(bs: *mut BlockDriverState) -> c_int
     unsafe { guard::io(c"qbr_quorum_co_flush", bs, (RequestKind::Flush, 0), body) }
 }
 
-/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes. Coroutine. @mode is `BDRV_WANT_*` of QEMU 10.1
-/// (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file are not written.
+/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes. Coroutine. @mode is
+/// `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno;
+/// @map and @file are not written.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -299,7 +309,8 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
     unsafe { guard::request(c"qbr_quorum_co_block_status", bs, body) }
 }
 
-/// `.bdrv_co_invalidate_cache`. Reads the superblocks again, which another process may have changed. Coroutine. On failure @errp is set.
+/// `.bdrv_co_invalidate_cache`. Reads the superblocks again, which another process may have changed.
+/// Coroutine. On failure @errp is set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -310,8 +321,8 @@ pub unsafe extern "C" fn qbr_quorum_co_invalidate_cache(bs: *mut BlockDriverStat
     unsafe { guard::request_errp(c"qbr_quorum_co_invalidate_cache", bs, errp, body) };
 }
 
-/// `.bdrv_inactivate`. Waits for the driver's own operations, and updates the superblocks for the process that takes the children
-/// over. Main loop, outside of coroutines. 0 or -errno.
+/// `.bdrv_inactivate`. Waits for the driver's own operations, and updates the superblocks for the process
+/// that takes the children over. Main loop, outside of coroutines. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -323,7 +334,8 @@ pub unsafe extern "C" fn qbr_quorum_inactivate(bs: *mut BlockDriverState) -> c_i
     unsafe { guard::query(c"qbr_quorum_inactivate", bs, Errno::to_ret, body) }
 }
 
-/// `.bdrv_add_child`. Attaches @node as another child. Main loop; no request is in flight. On failure @errp is set.
+/// `.bdrv_add_child`. Attaches @node as another child. Main loop; no request is in flight. On failure @errp
+/// is set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -403,15 +415,16 @@ pub unsafe extern "C" fn qbr_quorum_child_perm(
     // SAFETY: the block layer passes a child of the node, or NULL for one that it is about to attach.
     let child = NonNull::new(child).map(|child| unsafe { Child::from_raw(child) });
     let body = |_: Bs, quorum: &Quorum| quorum.permissions(child, parents);
-    // The fallback, for a node that has panicked: it repairs nothing, so it needs no write permission beyond that of its parents.
+    // The fallback, for a node that has panicked: it repairs nothing, so it needs no write permission beyond
+    // that of its parents.
     // SAFETY: the block layer passes a valid node.
     let own = unsafe { guard::query(c"qbr_quorum_child_perm", bs, |_| permissions(false, parents), body) };
     // SAFETY: the block layer passes valid out-parameters.
     unsafe { out::set_permissions(nperm, nshared, own) }
 }
 
-/// `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a plain child and has no other
-/// parent. Main loop.
+/// `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a plain
+/// child and has no other parent. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -448,8 +461,8 @@ unsafe fn operation(
     unsafe { guard::call_errp::<Quorum, QuorumError>(export, bs, errp, body) };
 }
 
-/// COLO starts in @mode, a `ReplicationMode`. On a primary, all children but the first become secondaries if vote-threshold is 1.
-/// Main loop. On failure @errp is set.
+/// COLO starts in @mode, a `ReplicationMode`. On a primary, all children but the first become secondaries if
+/// vote-threshold is 1. Main loop. On failure @errp is set.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.
@@ -492,7 +505,8 @@ pub unsafe extern "C" fn qbr_quorum_stop_replication(bs: *mut BlockDriverState) 
     unsafe { guard::query(c"qbr_quorum_stop_replication", bs, drop, body) }
 }
 
-/// The timer of `qbr_host_quorum_schedule_watch()` has expired. Main loop, outside of coroutines; also during a drain.
+/// The timer of `qbr_host_quorum_schedule_watch()` has expired. Main loop, outside of coroutines; also during
+/// a drain.
 ///
 /// # Safety
 /// `bs` is NULL or a quorum node.
@@ -509,8 +523,9 @@ pub unsafe extern "C" fn qbr_quorum_watch(bs: *mut BlockDriverState) {
     unsafe { guard::call_with_bs::<Quorum>(c"qbr_quorum_watch", bs, body) }
 }
 
-/// The timer of `qbr_host_quorum_schedule_resync()` has expired, and the node is not drained. In a coroutine of the main loop that
-/// counts as a request of the node. Returns whether `qbr_quorum_co_resync()` has to follow in the same request.
+/// The timer of `qbr_host_quorum_schedule_resync()` has expired, and the node is not drained. In a coroutine
+/// of the main loop that counts as a request of the node. Returns whether `qbr_quorum_co_resync()` has to
+/// follow in the same request.
 ///
 /// # Safety
 /// `bs` is NULL or a quorum node.
@@ -521,7 +536,8 @@ pub unsafe extern "C" fn qbr_quorum_co_prepare_resync(bs: *mut BlockDriverState)
     unsafe { guard::query(c"qbr_quorum_co_prepare_resync", bs, |_| false, body) }
 }
 
-/// Copies data to stale children for a moment, or until a drain begins. In a coroutine of the node's event loop.
+/// Copies data to stale children for a moment, or until a drain begins. In a coroutine of the node's event
+/// loop.
 ///
 /// # Safety
 /// `bs` is NULL or a quorum node.
@@ -536,8 +552,8 @@ pub unsafe extern "C" fn qbr_quorum_co_resync(bs: *mut BlockDriverState) {
 }
 
 /// Checks that the members of a set answer, and identifies those that have failed. `is_periodic` is true for
-/// the call that `qbr_host_quorum_schedule_probe()` has asked for. In a coroutine that counts as a request of the
-/// node; several calls may be in flight.
+/// the call that `qbr_host_quorum_schedule_probe()` has asked for. In a coroutine that counts as a request of
+/// the node; several calls may be in flight.
 ///
 /// # Safety
 /// `bs` is NULL or a quorum node.
@@ -573,11 +589,12 @@ pub unsafe extern "C" fn qbr_quorum_query(
     unsafe { operation(c"qbr_quorum_query", bs, errp, body) }
 }
 
-/// Executes @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE` and
-/// `lost:CHILD` are in the manual. Main loop. On failure @errp is set.
+/// Executes @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE`
+/// and `lost:CHILD` are in the manual. Main loop. On failure @errp is set.
 ///
 /// # Safety
-/// `bs` is NULL or a quorum node, `name` is NULL or a string, and `errp` is NULL or points to an error that is not set.
+/// `bs` is NULL or a quorum node, `name` is NULL or a string, and `errp` is NULL or points to an error that
+/// is not set.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_request_resync(
     bs: *mut BlockDriverState,
@@ -591,7 +608,8 @@ pub unsafe extern "C" fn qbr_quorum_request_resync(
     unsafe { operation(c"qbr_quorum_request_resync", bs, errp, body) }
 }
 
-/// Sets the speed of the resync to @speed bytes per second. With 0 the resync yields to the guest. Main loop. On failure @errp is set.
+/// Sets the speed of the resync to @speed bytes per second. With 0 the resync yields to the guest. Main loop.
+/// On failure @errp is set.
 ///
 /// # Safety
 /// `bs` is NULL or a quorum node, and `errp` is NULL or points to an error that is not set.
@@ -606,10 +624,12 @@ pub unsafe extern "C" fn qbr_quorum_set_resync_speed(
     unsafe { operation(c"qbr_quorum_set_resync_speed", bs, errp, body) }
 }
 
-/// Executes @value, a value of the property `scrub`: `check`, `repair` or `stop`. Main loop. On failure @errp is set.
+/// Executes @value, a value of the property `scrub`: `check`, `repair` or `stop`. Main loop. On failure @errp
+/// is set.
 ///
 /// # Safety
-/// `bs` is NULL or a quorum node, `value` is NULL or a string, and `errp` is NULL or points to an error that is not set.
+/// `bs` is NULL or a quorum node, `value` is NULL or a string, and `errp` is NULL or points to an error that
+/// is not set.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_request_scrub(
     bs: *mut BlockDriverState,

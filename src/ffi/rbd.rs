@@ -54,8 +54,8 @@ const RUNTIME_OPTIONS: [&CStr; 13] = [
 /// The options of `qemu-img create` that correspond to the structure `encrypt` of `blockdev-create`.
 const ENCRYPTION_OPTIONS: [&CStr; 3] = [c"encrypt.format", c"encrypt.cipher-alg", c"encrypt.key-secret"];
 
-/// The request flags that a node supports. Write-zeroes is always durable, and the new part of a grown image always reads as
-/// zeroes.
+/// The request flags that a node supports. Write-zeroes is always durable, and the new part of a grown image
+/// always reads as zeroes.
 fn flags_of(node: &Rbd) -> Flags {
     // An encrypted image writes zeroes as ordinary data.
     let quick = if node.is_decrypted() { 0 } else { QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK };
@@ -86,7 +86,8 @@ fn secret(id: &CStr) -> Result<CString, RbdError> {
     Ok(secret_base64(id)?)
 }
 
-/// `.bdrv_parse_filename`. Parses @filename into @options. On failure @options are unchanged and @errp is set. Main loop.
+/// `.bdrv_parse_filename`. Parses @filename into @options. On failure @options are unchanged and @errp is
+/// set. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -109,8 +110,9 @@ pub unsafe extern "C" fn qbr_rbd_parse_filename(
     unsafe { guard::call_errp::<Rbd, _>(c"qbr_rbd_parse_filename", ptr::null_mut(), errp, body) };
 }
 
-/// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's options from the
-/// dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
+/// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's
+/// options from the dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp
+/// set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -125,8 +127,8 @@ pub unsafe extern "C" fn qbr_rbd_open(
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
         if !map.contains(PAIRS) && !map.contains(SECRET_PAIRS) {
-            // Take a file name that `parse_filename` has not seen. If the options came from a parsed name, "filename" stays in
-            // the dictionary, and the block layer refuses it.
+            // Take a file name that `parse_filename` has not seen. If the options came from a parsed name,
+            // "filename" stays in the dictionary, and the block layer refuses it.
             // SAFETY: as above.
             let name = unsafe { take_from_qdict(dict, &[c"filename"]) };
             map.extend(name);
@@ -148,7 +150,8 @@ pub unsafe extern "C" fn qbr_rbd_open(
     unsafe { guard::open::<Rbd, RbdError>(c"qbr_rbd_open", bs, options, errp, body) }
 }
 
-/// `.bdrv_reopen_prepare`. Opens the node's image again with the flags of the reopen; options can't be changed.
+/// `.bdrv_reopen_prepare`. Opens the node's image again with the flags of the reopen; options can't be
+/// changed.
 /// Main loop; blocks on the network. 0, or -errno with @errp set and nothing to undo.
 ///
 /// # Safety
@@ -164,7 +167,8 @@ pub unsafe extern "C" fn qbr_rbd_reopen_prepare(
     unsafe { reopen::prepare(c"qbr_rbd_reopen_prepare", state, errp, open) }
 }
 
-/// `.bdrv_reopen_commit`. The node switches to the state that prepare has opened. Main loop; the node is drained.
+/// `.bdrv_reopen_commit`. The node switches to the state that prepare has opened. Main loop; the node is
+/// drained.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -200,7 +204,8 @@ pub unsafe extern "C" fn qbr_rbd_close(bs: *mut BlockDriverState) {
     unsafe { guard::call_with_bs::<Rbd>(c"qbr_rbd_close", bs, body) }
 }
 
-/// `.bdrv_co_create`. Creates an image for blockdev-create. Coroutine; does not block. 0, or -errno with @errp set.
+/// `.bdrv_co_create`. Creates an image for blockdev-create. Coroutine; does not block. 0, or -errno with
+/// @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -219,7 +224,8 @@ pub unsafe extern "C" fn qbr_rbd_co_create(
     unsafe { guard::create_errp::<RbdError>(c"qbr_rbd_co_create", errp, body) }
 }
 
-/// `.bdrv_co_create_opts`. Creates an image for qemu-img create. Coroutine; does not block. 0, or -errno with @errp set.
+/// `.bdrv_co_create_opts`. Creates an image for qemu-img create. Coroutine; does not block. 0, or -errno with
+/// @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -254,7 +260,8 @@ pub unsafe extern "C" fn qbr_rbd_co_create_opts(
     unsafe { guard::create_errp::<RbdError>(c"qbr_rbd_co_create_opts", errp, body) }
 }
 
-/// `.bdrv_co_truncate`. Sets the length to @offset bytes; @exact and @flags are ignored. Coroutine. 0, or -errno with @errp set.
+/// `.bdrv_co_truncate`. Sets the length to @offset bytes; @exact and @flags are ignored. Coroutine. 0, or
+/// -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -281,8 +288,8 @@ pub unsafe extern "C" fn qbr_rbd_co_truncate(
     unsafe { guard::request_errp(c"qbr_rbd_co_truncate", bs, errp, body) }
 }
 
-/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length of the image in bytes, or -errno. In a coroutine or in the main loop;
-/// does no I/O.
+/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length of the image in bytes, or -errno. In a coroutine or
+/// in the main loop; does no I/O.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -292,8 +299,8 @@ pub unsafe extern "C" fn qbr_rbd_getlength(bs: *mut BlockDriverState) -> i64 {
     unsafe { guard::query_bytes(c"qbr_rbd_getlength", bs, |_, state: &Rbd| Ok(state.length())) }
 }
 
-/// `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Reports the object size as the cluster size. In a coroutine or in the main loop;
-/// does no I/O. 0 or -errno.
+/// `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Reports the object size as the cluster size. In a coroutine
+/// or in the main loop; does no I/O. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -309,8 +316,8 @@ pub unsafe extern "C" fn qbr_rbd_get_info(bs: *mut BlockDriverState, info: *mut 
     unsafe { guard::query(c"qbr_rbd_get_info", bs, Errno::to_ret, body) }
 }
 
-/// `.bdrv_get_specific_info`. The rbd-specific image information, which the caller frees; or NULL with @errp set. Main loop; does
-/// no I/O.
+/// `.bdrv_get_specific_info`. The rbd-specific image information, which the caller frees; or NULL with @errp
+/// set. Main loop; does no I/O.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -349,7 +356,8 @@ pub unsafe extern "C" fn qbr_rbd_co_preadv(
     let (Ok(range), Ok(qiov)) = (ByteRange::new(offset, bytes), arg::not_null(qiov)) else {
         return Errno::EINVAL.to_ret();
     };
-    // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
+    // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all
+    // operations.
     let iov = unsafe { GuestIov::from_raw(qiov) };
     let body = async |rq: &_, state: &Rbd| {
         // SAFETY: the block layer passes a valid node.
@@ -375,7 +383,8 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     let (Ok(range), Ok(qiov)) = (ByteRange::new(offset, bytes), arg::not_null(qiov)) else {
         return Errno::EINVAL.to_ret();
     };
-    // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
+    // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all
+    // operations.
     let iov = unsafe { GuestIov::from_raw(qiov) };
     let is_durable = flags & QBR_REQ_FUA != 0;
     let body = async |rq: &_, state: &Rbd| {
@@ -390,8 +399,9 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     unsafe { guard::io(c"qbr_rbd_co_pwritev", bs, (RequestKind::Write, bytes), body) }
 }
 
-/// `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes at @offset, and deallocates their space. Coroutine. 0 or -errno; -ENOTSUP
-/// for an encrypted image, and for one that is mirrored by snapshots unless @flags has `QBR_REQ_MAY_UNMAP`.
+/// `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes at @offset, and deallocates their space. Coroutine. 0 or
+/// -errno; -ENOTSUP for an encrypted image, and for one that is mirrored by snapshots unless @flags has
+/// `QBR_REQ_MAY_UNMAP`.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -438,8 +448,10 @@ pub unsafe extern "C" fn qbr_rbd_co_flush_to_disk(bs: *mut BlockDriverState) -> 
     unsafe { guard::io(c"qbr_rbd_co_flush_to_disk", bs, (RequestKind::Flush, 0), body) }
 }
 
-/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in @file. Coroutine.
-/// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
+/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in
+/// @file. Coroutine.
+/// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*`
+/// or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -455,8 +467,8 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
 ) -> c_int {
     let body = async |rq: &_, state: &Rbd| -> Result<c_int, RbdError> {
         let range = ByteRange::new(offset, bytes)?;
-        // A caller that asks only for zeroes will skip them when it copies to this node. In an encrypted image librbd would
-        // decrypt the remaining holes to garbage, so such a caller is not told of zeroes.
+        // A caller that asks only for zeroes will skip them when it copies to this node. In an encrypted
+        // image librbd would decrypt the remaining holes to garbage, so such a caller is not told of zeroes.
         let is_target = mode == QBR_WANT_ZERO && state.is_decrypted();
         let status = state.block_status(rq, mode & QBR_WANT_ZERO != 0, range).await?;
         let zero = status.zero && !is_target;
@@ -467,8 +479,9 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
     unsafe { guard::request(c"qbr_rbd_co_block_status", bs, body) }
 }
 
-/// Drains the node before a callback blocks the main loop, which requests in flight may need in order to complete. QEMU drains
-/// only the node that its command names, and a node below that one can have other parents that write.
+/// Drains the node before a callback blocks the main loop, which requests in flight may need in order to
+/// complete. QEMU drains only the node that its command names, and a node below that one can have other
+/// parents that write.
 ///
 /// # Safety
 /// `bs` is NULL, or a node that is valid until the result is dropped.
@@ -477,8 +490,8 @@ unsafe fn drain(bs: *mut BlockDriverState) -> Option<DrainedSection> {
     unsafe { arg::bs(bs) }.ok().map(Bs::drain)
 }
 
-/// `.bdrv_snapshot_create`. Creates the snapshot that @info names. Main loop, not in a coroutine; blocks on the network. 0 or
-/// -errno; the reason is printed, as the callback has no errp.
+/// `.bdrv_snapshot_create`. Creates the snapshot that @info names. Main loop, not in a coroutine; blocks on
+/// the network. 0 or -errno; the reason is printed, as the callback has no errp.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -498,8 +511,8 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_create(
     unsafe { guard::request(c"qbr_rbd_snapshot_create", bs, body) }
 }
 
-/// `.bdrv_snapshot_goto`. Rolls the image back to the snapshot @id. Main loop, not in a coroutine; blocks on the network. 0 or
-/// -errno; the reason is printed, as the callback has no errp.
+/// `.bdrv_snapshot_goto`. Rolls the image back to the snapshot @id. Main loop, not in a coroutine; blocks on
+/// the network. 0 or -errno; the reason is printed, as the callback has no errp.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -516,8 +529,8 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_goto(bs: *mut BlockDriverState, id: *c
     unsafe { guard::request(c"qbr_rbd_snapshot_goto", bs, body) }
 }
 
-/// `.bdrv_snapshot_delete`. Deletes the snapshot with that @id and @name, either of which may be NULL. Main loop, not in a
-/// coroutine; blocks on the network. 0, or -errno with @errp set.
+/// `.bdrv_snapshot_delete`. Deletes the snapshot with that @id and @name, either of which may be NULL. Main
+/// loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -541,8 +554,8 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_delete(
     unsafe { guard::request_errp(c"qbr_rbd_snapshot_delete", bs, errp, body) }
 }
 
-/// `.bdrv_snapshot_list`. Stores the snapshots in @table, which the caller frees; NULL if there are none. Returns their number, or
-/// -errno. Main loop, not in a coroutine; does not block.
+/// `.bdrv_snapshot_list`. Stores the snapshots in @table, which the caller frees; NULL if there are none.
+/// Returns their number, or -errno. Main loop, not in a coroutine; does not block.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -565,9 +578,9 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_list(
     unsafe { guard::request(c"qbr_rbd_snapshot_list", bs, body) }
 }
 
-/// `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop. Drains the node and waits
-/// for the cluster if acknowledged writes are not durable; waits for the release with a timeout. 0 or -errno; after a failure the node
-/// stays active.
+/// `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop.
+/// Drains the node and waits for the cluster if acknowledged writes are not durable; waits for the release
+/// with a timeout. 0 or -errno; after a failure the node stays active.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -578,8 +591,9 @@ pub unsafe extern "C" fn qbr_rbd_inactivate(bs: *mut BlockDriverState) -> c_int 
     unsafe { guard::query(c"qbr_rbd_inactivate", bs, Errno::to_ret, body) }
 }
 
-/// `.bdrv_co_invalidate_cache`. Refreshes the image, which another process has owned until now. Coroutine, but waits for the
-/// cluster without yielding: for a second, or as long as the length is in doubt. On failure @errp is set.
+/// `.bdrv_co_invalidate_cache`. Refreshes the image, which another process has owned until now. Coroutine,
+/// but waits for the cluster without yielding: for a second, or as long as the length is in doubt. On failure
+/// @errp is set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -590,8 +604,9 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
     unsafe { guard::request_errp(c"qbr_rbd_co_invalidate_cache", bs, errp, body) };
 }
 
-/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the exclusive lock. Main loop;
-/// acquiring the lock blocks for a few seconds at most. 0, or -errno with @errp set.
+/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the
+/// exclusive lock. Main loop; acquiring the lock blocks for a few seconds at most. 0, or -errno with @errp
+/// set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -623,7 +638,8 @@ pub unsafe extern "C" fn qbr_rbd_set_perm(bs: *mut BlockDriverState, perm: u64, 
     unsafe { guard::query(c"qbr_rbd_set_perm", bs, drop, body) }
 }
 
-/// `.bdrv_abort_perm_update`. The node keeps the permissions that it had before the last check. Main loop; does not block.
+/// `.bdrv_abort_perm_update`. The node keeps the permissions that it had before the last check. Main loop;
+/// does not block.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The reopen callbacks of drivers that open a new state and replace the old state with it. Main loop; the node is drained.
+//! The reopen callbacks of drivers that open a new state and replace the old state with it. Main loop; the
+//! node is drained.
 
 use std::ffi::{c_int, CStr};
 use std::ptr::{self, NonNull};
@@ -12,8 +13,8 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::{Bs, Reopen};
 use crate::sys::host::{BDRVReopenState, BlockDriverState, Error};
 
-/// `.bdrv_reopen_prepare`: calls `open` with the old state and the new flags, and stores the new state in the reopen. 0, or
-/// -errno with @errp set and nothing to undo.
+/// `.bdrv_reopen_prepare`: calls `open` with the old state and the new flags, and stores the new state in the
+/// reopen. 0, or -errno with @errp set and nothing to undo.
 ///
 /// # Safety
 /// Pointers as the block layer passes them, for a node whose state is a `T`.
@@ -42,7 +43,8 @@ pub(super) unsafe fn prepare<T, E: ToErrno + Explain + From<Errno>>(
     unsafe { guard::call_errp::<T, _>(export, node, errp, body) }
 }
 
-/// `.bdrv_reopen_commit`: installs the prepared state in the node, and calls `close` with the old and the new state.
+/// `.bdrv_reopen_commit`: installs the prepared state in the node, and calls `close` with the old and the new
+/// state.
 ///
 /// # Safety
 /// As for [`prepare`].

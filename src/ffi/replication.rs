@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Exports of the replication driver: the callbacks of `struct BlockDriver` in their order there, the callbacks of QEMU's
-//! replication core, and the completion callbacks of jobs.
+//! Exports of the replication driver: the callbacks of `struct BlockDriver` in their order there, the
+//! callbacks of QEMU's replication core, and the completion callbacks of jobs.
 
 use std::ffi::{c_int, c_uint, c_void, CStr};
 
@@ -26,8 +26,9 @@ use crate::sys::host::{
 /// The options that the driver takes, apart from the child. The block layer refuses any that are left over.
 const RUNTIME_OPTIONS: [&CStr; 2] = [c"mode", c"top-id"];
 
-/// The request flags that a node supports. The block layer drops a flag that a child lacks. `BDRV_REQ_NO_FALLBACK` is left out:
-/// of a primary and the local disk beside it in the quorum, only one might write the zeroes.
+/// The request flags that a node supports. The block layer drops a flag that a child lacks.
+/// `BDRV_REQ_NO_FALLBACK` is left out: of a primary and the local disk beside it in the quorum, only one
+/// might write the zeroes.
 const FLAGS: Flags =
     Flags { write: QBR_REQ_WRITE_UNCHANGED, zero: QBR_REQ_WRITE_UNCHANGED | QBR_REQ_MAY_UNMAP, truncate: 0 };
 
@@ -40,8 +41,8 @@ impl Explain for ReplicationError {
     }
 }
 
-/// `.bdrv_open`. Opens the child that @options describe or name as "file". Main loop, not in a coroutine. 0, or -errno with
-/// @errp set.
+/// `.bdrv_open`. Opens the child that @options describe or name as "file". Main loop, not in a coroutine. 0,
+/// or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -78,7 +79,8 @@ pub unsafe extern "C" fn qbr_replication_open(
 pub unsafe extern "C" fn qbr_replication_close(bs: *mut BlockDriverState) {
     const EXPORT: &CStr = c"qbr_replication_close";
     let close = |bs: Bs| {
-        // SAFETY: open stored a node of this type. The state stays stored while the completion callbacks of jobs run.
+        // SAFETY: open stored a node of this type. The state stays stored while the completion callbacks of
+        // jobs run.
         if let Some(replication) = unsafe { guard::closing::<Replication>(bs.state()) } {
             replication.close(bs);
         }
@@ -87,8 +89,8 @@ pub unsafe extern "C" fn qbr_replication_close(bs: *mut BlockDriverState) {
         // SAFETY: as above, and no job is left that could call back.
         drop(unsafe { guard::take::<Replication>(bs.state()) });
     };
-    // Jobs and QEMU's replication core point to the node, which QEMU frees after this call. So `close` runs twice, in case the
-    // first run panics. The second run skips what the first has released.
+    // Jobs and QEMU's replication core point to the node, which QEMU frees after this call. So `close` runs
+    // twice, in case the first run panics. The second run skips what the first has released.
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::call_with_bs::<Replication>(EXPORT, bs, close) };
     // SAFETY: as above.
@@ -110,14 +112,15 @@ pub unsafe extern "C" fn qbr_replication_co_truncate(
     _flags: c_uint,
     errp: *mut *mut Error,
 ) -> c_int {
-    // DIVERGES: a resize is refused; the C driver has no such callback, and QEMU aborts as it lacks the permission to resize the
-    // child.
+    // DIVERGES: a resize is refused; the C driver has no such callback, and QEMU aborts as it lacks the
+    // permission to resize the child.
     let body = async |_: &_, _: &Replication| Err(ReplicationError::Resize);
     // SAFETY: the block layer passes a valid node, and its errp.
     unsafe { guard::request_errp(c"qbr_replication_co_truncate", bs, errp, body) }
 }
 
-/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length in bytes, or -errno. In a coroutine (7.2: or in the main loop).
+/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length in bytes, or -errno. In a coroutine (7.2: or in the
+/// main loop).
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -128,8 +131,8 @@ pub unsafe extern "C" fn qbr_replication_getlength(bs: *mut BlockDriverState) ->
     unsafe { guard::query_bytes(c"qbr_replication_getlength", bs, body) }
 }
 
-/// `.bdrv_co_preadv_part` of the node whose state is at @state. Reads @bytes bytes at @offset into @qiov, starting at byte @skip
-/// of the vector. Coroutine. 0 or -errno.
+/// `.bdrv_co_preadv_part` of the node whose state is at @state. Reads @bytes bytes at @offset into @qiov,
+/// starting at byte @skip of the vector. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them to the adapter.
@@ -152,8 +155,8 @@ pub unsafe extern "C" fn qbr_replication_co_preadv_part(
     unsafe { guard::direct_at(c"qbr_replication_co_preadv_part", state, (RequestKind::Read, bytes), body) }
 }
 
-/// `.bdrv_co_pwritev_part` of the node whose state is at @state. Writes @bytes bytes at @offset from @qiov, starting at byte
-/// @skip of the vector. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwritev_part` of the node whose state is at @state. Writes @bytes bytes at @offset from @qiov,
+/// starting at byte @skip of the vector. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them to the adapter.
@@ -224,7 +227,8 @@ pub unsafe extern "C" fn qbr_replication_child_perm(
     nperm: *mut u64,
     nshared: *mut u64,
 ) {
-    // The block layer also calls this while open attaches the child, so the answer must not depend on the state.
+    // The block layer also calls this while open attaches the child, so the answer must not depend on the
+    // state.
     // SAFETY: the block layer passes a valid node.
     let is_writable = unsafe { arg::bs(bs) }.is_ok_and(Bs::is_writable);
     let own = permissions(role & QBR_CHILD_PRIMARY != 0, is_writable);
@@ -256,7 +260,8 @@ unsafe fn operation(
     unsafe { guard::call_errp::<Replication, ReplicationError>(export, bs, errp, work) };
 }
 
-/// Starts the replication of @bs, if @mode (`QBR_REPLICATION_*`) is the node's mode. Main loop. On failure @errp is set, and all resources acquired so far are released.
+/// Starts the replication of @bs, if @mode (`QBR_REPLICATION_*`) is the node's mode. Main loop. On failure
+/// @errp is set, and all resources acquired so far are released.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.
@@ -278,8 +283,8 @@ pub unsafe extern "C" fn qbr_replication_start(
     unsafe { operation(c"qbr_replication_start", bs, errp, body) }
 }
 
-/// Makes a checkpoint: a secondary drops its own guest's writes, and shows the primary's data. Main loop. On failure @errp is
-/// set.
+/// Makes a checkpoint: a secondary drops its own guest's writes, and shows the primary's data. Main loop. On
+/// failure @errp is set.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.
@@ -301,8 +306,8 @@ pub unsafe extern "C" fn qbr_replication_get_error(bs: *mut BlockDriverState, er
     unsafe { operation(c"qbr_replication_get_error", bs, errp, body) }
 }
 
-/// Stops the replication. With @failover a secondary takes over, in a job that may outlast the call. Main loop. On failure @errp
-/// is set.
+/// Stops the replication. With @failover a secondary takes over, in a job that may outlast the call. Main
+/// loop. On failure @errp is set.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.
@@ -317,7 +322,8 @@ pub unsafe extern "C" fn qbr_replication_stop(
     unsafe { operation(c"qbr_replication_stop", bs, errp, body) }
 }
 
-/// The job that `qbr_host_backup_start()` started has ended with @ret. Main loop, possibly nested in another export.
+/// The job that `qbr_host_backup_start()` started has ended with @ret. Main loop, possibly nested in another
+/// export.
 ///
 /// # Safety
 /// Pointers as they were passed to that service.
@@ -327,7 +333,8 @@ pub unsafe extern "C" fn qbr_replication_backup_ended(bs: *mut BlockDriverState,
     unsafe { job_ended(c"qbr_replication_backup_ended", bs, |_, replication| replication.backup_ended()) }
 }
 
-/// The job that `qbr_host_commit_start()` started has ended with @ret. Main loop, possibly nested in another export.
+/// The job that `qbr_host_commit_start()` started has ended with @ret. Main loop, possibly nested in another
+/// export.
 ///
 /// # Safety
 /// Pointers as they were passed to that service.

@@ -3,7 +3,8 @@
 
 //! Bounded memory for copies of guest data that outlive their request.
 //!
-//! The copies lie one after the other in large blocks, so a copy costs no allocation. A block is used again when its last copy is dropped.
+//! The copies lie one after the other in large blocks, so a copy costs no allocation. A block is used again
+//! when its last copy is dropped.
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ use crate::iov::GuestIov;
 /// Blocks of memory, and the place of the next extent.
 ///
 /// # Invariants
-/// No extent reaches beyond `used` in the block `current`. `used` is only lowered, and `current` only changed, for a block without extents.
+/// No extent reaches beyond `used` in the block `current`. `used` is only lowered, and `current` only
+/// changed, for a block without extents.
 #[derive(Debug)]
 pub struct Arena {
     blocks: Vec<Arc<Block>>,
@@ -122,12 +124,14 @@ fn is_free(block: &mut Arc<Block>) -> bool {
 }
 
 impl Vacant {
-    /// Fills the extent with the guest's bytes from byte `at` on. Without a `source` its content is arbitrary.
+    /// Fills the extent with the guest's bytes from byte `at` on. Without a `source` its content is
+    /// arbitrary.
     #[inline]
     #[must_use]
     pub fn fill(self, source: Option<(&GuestIov<'_>, usize)>) -> Extent {
         if let Some((iov, at)) = source {
-            // SAFETY: the extent lies within its block. No other extent overlaps it (invariant of `Arena`), and it has no clone yet.
+            // SAFETY: the extent lies within its block. No other extent overlaps it (invariant of `Arena`),
+            // and it has no clone yet.
             unsafe { iov.copy_out(at, self.0.as_ptr(), self.0.bytes) }
         }
         self.0

@@ -3,8 +3,8 @@
 
 //! A thread pool for blocking library calls, which must not stop the event loop and with it the monitor.
 //!
-//! All nodes share the pool. Each call gets a thread at once, so a server that hangs delays no call to another server. Callers limit their
-//! calls. Threads start on demand, and exit when they are idle.
+//! All nodes share the pool. Each call gets a thread at once, so a server that hangs delays no call to
+//! another server. Callers limit their calls. Threads start on demand, and exit when they are idle.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -36,8 +36,8 @@ static WORK: Condvar = Condvar::new();
 
 /// Starts `call` on a pool thread at once, and returns a future of its value.
 ///
-/// If the system has no thread to spare, the caller runs `call` and blocks its event loop, as QEMU's C drivers do. So `call` may wait for an
-/// event loop only through [`block_on`](super::block_on).
+/// If the system has no thread to spare, the caller runs `call` and blocks its event loop, as QEMU's C
+/// drivers do. So `call` may wait for an event loop only through [`block_on`](super::block_on).
 ///
 /// # Errors
 /// `EIO` if `call` panicked; `ENOMEM`.
@@ -70,12 +70,13 @@ where
     }
 }
 
-/// As [`spawn_blocking`], for a call that may never return, and that the request can do without. The caller never runs `call`. After `timeout`
-/// the request continues, and the value is dropped whenever `call` returns.
+/// As [`spawn_blocking`], for a call that may never return, and that the request can do without. The caller
+/// never runs `call`. After `timeout` the request continues, and the value is dropped whenever `call`
+/// returns.
 ///
 /// # Errors
-/// `ETIMEDOUT`; `EAGAIN` without a thread, or with [`MAX_OPTIONAL`] calls in progress; `EIO` if `call` panicked; those of
-/// [`Request::sleep_with_alarm`].
+/// `ETIMEDOUT`; `EAGAIN` without a thread, or with [`MAX_OPTIONAL`] calls in progress; `EIO` if `call`
+/// panicked; those of [`Request::sleep_with_alarm`].
 pub fn try_blocking<T, F>(
     request: &Request,
     timeout: Duration,

@@ -15,7 +15,8 @@ use crate::iov::{GuestIov, Span};
 /// Private memory for one request.
 ///
 /// # Invariants
-/// While the buffer is lent, only the library accesses its memory. If [`Lent::returned`] is never called, the memory is leaked.
+/// While the buffer is lent, only the library accesses its memory. If [`Lent::returned`] is never called, the
+/// memory is leaked.
 #[derive(Debug, Default)]
 pub struct Buffer {
     memory: Memory,
@@ -81,7 +82,8 @@ impl Buffer {
         let fits = to.checked_add(length).is_some_and(|end| end <= self.memory.bytes());
         if fits && !self.lent.load(Ordering::Relaxed) {
             let target = self.memory.base().as_ptr().wrapping_add(to);
-            // SAFETY: the target is within the buffer, which is borrowed mutably and not lent (type invariant).
+            // SAFETY: the target is within the buffer, which is borrowed mutably and not lent (type
+            // invariant).
             unsafe { iov.copy_out(at, target, length) }
         }
     }
@@ -95,7 +97,8 @@ impl Buffer {
         }
         let start = self.memory.base().as_ptr().wrapping_add(at);
         #[expect(clippy::disallowed_methods, reason = "private memory")]
-        // SAFETY: the range is within the mapping, which the kernel has zeroed. The buffer is borrowed mutably, and not lent.
+        // SAFETY: the range is within the mapping, which the kernel has zeroed. The buffer is borrowed
+        // mutably, and not lent.
         unsafe {
             std::slice::from_raw_parts_mut(start, length)
         }
@@ -110,7 +113,8 @@ impl Buffer {
         }
         let start = self.memory.base().as_ptr().wrapping_add(at);
         #[expect(clippy::disallowed_methods, reason = "private memory")]
-        // SAFETY: the range is within the mapping, which the kernel has zeroed. The buffer is not lent (type invariant).
+        // SAFETY: the range is within the mapping, which the kernel has zeroed. The buffer is not lent (type
+        // invariant).
         unsafe {
             std::slice::from_raw_parts(start, length)
         }
@@ -137,7 +141,8 @@ impl Lent<'_> {
     pub fn span(&self, at: usize, length: usize) -> Option<Span<'_>> {
         let end = at.checked_add(length)?;
         let start = self.0.memory.base().as_ptr().wrapping_add(at);
-        // SAFETY: the range is within the mapping, which stays valid until `returned` finds no operation in flight, or is leaked.
+        // SAFETY: the range is within the mapping, which stays valid until `returned` finds no operation in
+        // flight, or is leaked.
         (end <= self.0.memory.bytes()).then(|| unsafe { Span::from_raw(start, length) })
     }
 

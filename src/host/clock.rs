@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The monotonic clock as a plain number, which fits in an atomic, and which another process can compare with its own.
+//! The monotonic clock as a plain number, which fits in an atomic, and which another process can compare with
+//! its own.
 
 /// `CLOCK_MONOTONIC` in nanoseconds.
 #[inline]

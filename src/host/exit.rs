@@ -15,11 +15,13 @@ pub trait ExitHandler {
     /// The handler's own registration.
     fn registration() -> &'static Registration;
 
-    /// Runs on the thread that called `exit`, while all other threads still run. Its thread-local variables are destroyed by then.
+    /// Runs on the thread that called `exit`, while all other threads still run. Its thread-local variables
+    /// are destroyed by then.
     fn run();
 }
 
-/// The id of the process that has registered a handler; 0 for none. A forked child must not run the handler: it has none of the threads.
+/// The id of the process that has registered a handler; 0 for none. A forked child must not run the handler:
+/// it has none of the threads.
 #[derive(Debug, Default)]
 pub struct Registration(AtomicU32);
 
@@ -31,7 +33,8 @@ impl Registration {
     }
 }
 
-/// Registers a handler, once per process. Handlers run in reverse order, so one that needs a library is registered when the library is up.
+/// Registers a handler, once per process. Handlers run in reverse order, so one that needs a library is
+/// registered when the library is up.
 pub fn at_exit<H: ExitHandler>() {
     extern "C" fn call<H: ExitHandler>() {
         if H::registration().0.load(Ordering::Relaxed) == std::process::id() {
@@ -42,13 +45,14 @@ pub fn at_exit<H: ExitHandler>() {
     }
     let process = std::process::id();
     if H::registration().0.swap(process, Ordering::Relaxed) != process {
-        // SAFETY: the handler can be called at any time, and lives as long as the process. `atexit` fails only if memory is short.
+        // SAFETY: the handler can be called at any time, and lives as long as the process. `atexit` fails
+        // only if memory is short.
         unsafe { libc::atexit(call::<H>) };
     }
 }
 
-/// Makes a library call that uses thread-local variables. `exit` destroys those of its thread first, so from then on the call gets a new
-/// thread. `None` if there is no thread for it.
+/// Makes a library call that uses thread-local variables. `exit` destroys those of its thread first, so from
+/// then on the call gets a new thread. `None` if there is no thread for it.
 pub fn with_thread_locals<T: Send>(call: impl FnOnce() -> T + Send) -> Option<T> {
     if IS_EXITING.load(Ordering::Relaxed) {
         thread::run_on_new("qbr-exit", call)

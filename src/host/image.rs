@@ -68,7 +68,8 @@ pub unsafe fn snapshot_name<'a>(info: NonNull<QEMUSnapshotInfo>) -> &'a CStr {
     unsafe { CStr::from_ptr(name) }
 }
 
-/// Allocates a snapshot table from names and image sizes; NULL if the list is empty. The driver's caller frees the table.
+/// Allocates a snapshot table from names and image sizes; NULL if the list is empty. The driver's caller
+/// frees the table.
 ///
 /// # Errors
 /// `ENOMEM`.

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A table of operations in flight, in which another thread finds the stalled ones. Adding and removing read no clock, and allocate
-//! only while the table grows.
+//! A table of operations in flight, in which another thread finds the stalled ones. Adding and removing read
+//! no clock, and allocate only while the table grows.
 
 use std::ops::Deref;
 use std::time::{Duration, Instant};
@@ -60,8 +60,8 @@ impl<T> InFlight<T> {
         InFlightEntry { table, index }
     }
 
-    /// The oldest item for which `select` returns something, and its age. An age counts from the first call that saw the item. No item leaves
-    /// the table while `select` runs.
+    /// The oldest item for which `select` returns something, and its age. An age counts from the first call
+    /// that saw the item. No item leaves the table while `select` runs.
     pub fn oldest<S>(&self, now: Instant, select: impl Fn(&T) -> Option<S>) -> Option<(S, Duration)> {
         let mut state = self.0.lock();
         let selected = state.slots.iter_mut().filter_map(|slot| {

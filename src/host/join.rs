@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Runs several futures of one request concurrently. A future may use the CPU for a while, as when it copies memory, so the
-//! request yields to the guest's other requests in between.
+//! Runs several futures of one request concurrently. A future may use the CPU for a while, as when it copies
+//! memory, so the request yields to the guest's other requests in between.
 
 use std::future::{poll_fn, Future};
 use std::mem::{self, ManuallyDrop};
@@ -18,15 +18,17 @@ use super::unwind::{self, Panicked};
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
 impl Request {
-    /// Runs `work` for all `items` concurrently, and returns the results in the order of the items. Each item gets a sub-request,
-    /// so it waits only for its own operations. A panic is resumed when no operation is in flight any more.
+    /// Runs `work` for all `items` concurrently, and returns the results in the order of the items. Each item
+    /// gets a sub-request, so it waits only for its own operations. A panic is resumed when no operation is
+    /// in flight any more.
     pub async fn join_all<I, T>(
         &self,
         items: impl Iterator<Item = I>,
         work: impl AsyncFn(&Self, I) -> T,
     ) -> Vec<T> {
         let items: Vec<I> = items.collect();
-        // If this future is dropped early, the sub-requests and their futures are leaked: their operations may be in flight.
+        // If this future is dropped early, the sub-requests and their futures are leaked: their operations
+        // may be in flight.
         let requests = ManuallyDrop::new(items.iter().map(|_| self.sub_request()).collect::<Vec<_>>());
         let started = requests.iter().zip(items).map(|(request, item)| Box::pin(work(request, item)));
         let mut futures = ManuallyDrop::new(started.collect::<Vec<_>>());
@@ -40,7 +42,8 @@ impl Request {
                     if slice_start.elapsed() > TIME_SLICE {
                         self.yield_now().await;
                         slice_start = Instant::now();
-                        // Futures that were polled earlier in this round may have become ready during the yield.
+                        // Futures that were polled earlier in this round may have become ready during the
+                        // yield.
                         may_sleep = false;
                     }
                 }
@@ -60,7 +63,8 @@ impl Request {
         results.unwrap_or_else(|panicked| resume_unwind(Box::new(panicked)))
     }
 
-    /// Returns `Pending` once. The request then sleeps, unless an operation has completed since the current poll began.
+    /// Returns `Pending` once. The request then sleeps, unless an operation has completed since the current
+    /// poll began.
     async fn next_completion(&self) {
         let mut is_woken = false;
         poll_fn(|_| if mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;

@@ -72,7 +72,8 @@ impl Drop for Memory {
     }
 }
 
-/// Makes the C library return free heap pages to the kernel. This can take milliseconds, so don't call it in an event loop.
+/// Makes the C library return free heap pages to the kernel. This can take milliseconds, so don't call it in
+/// an event loop.
 pub fn trim_heap() {
     #[cfg(target_env = "gnu")]
     // SAFETY: no precondition.

@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The services that drivers get from the host program: waiting in coroutines, threads for blocking calls, options, messages, statistics.
+//! The services that drivers get from the host program: waiting in coroutines, threads for blocking calls,
+//! options, messages, statistics.
 //!
-//! A coroutine sleeps in [`block_on`], or in an operation on a child that runs in the request's own coroutine.
+//! A coroutine sleeps in [`block_on`], or in an operation on a child that runs in the request's own
+//! coroutine.
 
 mod arena;
 mod blocking;

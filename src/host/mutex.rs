@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The standard mutex and condition variable, without poisoning: a node has to be closed also after a panic. Both block the thread, so no
-//! request may wait while it holds a guard.
+//! The standard mutex and condition variable, without poisoning: a node has to be closed also after a panic.
+//! Both block the thread, so no request may wait while it holds a guard.
 
 use std::sync::{self, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -15,7 +15,8 @@ use crate::sys::host::{
     qbr_host_qdict_put, qbr_host_qdict_take, BlockdevCreateOptions, QDict, QemuOpts,
 };
 
-/// Removes the options named in `keys` from a dictionary, and returns them. A key that ends in a dot is a prefix.
+/// Removes the options named in `keys` from a dictionary, and returns them. A key that ends in a dot is a
+/// prefix.
 ///
 /// # Safety
 /// `dict` is a valid dictionary that nobody else uses during the call.
@@ -23,7 +24,8 @@ use crate::sys::host::{
 pub unsafe fn take_from_qdict(dict: NonNull<QDict>, keys: &[&CStr]) -> OptionMap {
     let mut map = OptionMap::default();
     for key in keys {
-        // SAFETY: the caller promises a valid dictionary; `collect` is called with a pointer to `map` during the call.
+        // SAFETY: the caller promises a valid dictionary; `collect` is called with a pointer to `map` during
+        // the call.
         unsafe { qbr_host_qdict_take(dict.as_ptr(), key.as_ptr(), Some(collect), (&raw mut map).cast()) }
     }
     map

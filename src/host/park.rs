@@ -3,14 +3,16 @@
 
 //! The park/wake state of one request, in one atomic word; model-checked with loom.
 //!
-//! A request has one owner (the coroutine or thread that polls it) and any number of operations in flight, which complete on
-//! other threads. The word holds the number of operations in flight and three flags. A completion does one compare-and-swap, and
-//! accesses the request afterwards only if it has to wake the owner. Hence:
+//! A request has one owner (the coroutine or thread that polls it) and any number of operations in flight,
+//! which complete on other threads. The word holds the number of operations in flight and three flags. A
+//! completion does one compare-and-swap, and accesses the request afterwards only if it has to wake the
+//! owner. Hence:
 //!
 //! - Exactly one wake-up per park: only the completion that clears `PARKED` wakes the owner.
-//! - No use after return: the owner returns only when no operation is in flight. A parked coroutine sleeps until its wake-up, so
-//!   the waking completion may still read the request. A thread checks the word before it sleeps, and may have returned already.
-//!   So the completion clones the thread's handle before the compare-and-swap.
+//! - No use after return: the owner returns only when no operation is in flight. A parked coroutine sleeps
+//!   until its wake-up, so the waking completion may still read the request. A thread checks the word before
+//!   it sleeps, and may have returned already. So the completion clones the thread's handle before the
+//!   compare-and-swap.
 
 #[cfg(loom)]
 use loom::sync::atomic::{AtomicUsize, Ordering};
@@ -43,8 +45,8 @@ impl Park {
         self.word.fetch_add(IN_FLIGHT, Ordering::Relaxed);
     }
 
-    /// Records a completion, on any thread. Calls `wake` if the owner is parked, unless it waits for all operations and some are
-    /// still in flight. The caller must not access the request afterwards.
+    /// Records a completion, on any thread. Calls `wake` if the owner is parked, unless it waits for all
+    /// operations and some are still in flight. The caller must not access the request afterwards.
     pub(crate) fn complete_operation(&self, wake: impl FnOnce()) {
         let mut word = self.word.load(Ordering::Relaxed);
         let mut stays_parked;
@@ -68,8 +70,8 @@ impl Park {
         self.word.fetch_and(!NOTIFIED, Ordering::Acquire);
     }
 
-    /// Marks the owner as parked. Returns false if an operation has completed since [`Park::begin_poll`]; the owner then polls
-    /// again.
+    /// Marks the owner as parked. Returns false if an operation has completed since [`Park::begin_poll`]; the
+    /// owner then polls again.
     pub(crate) fn try_park(&self) -> bool {
         self.try_set(PARKED, |word| word & NOTIFIED == 0)
     }
@@ -111,7 +113,8 @@ mod models {
     use loom::sync::Arc;
     use loom::thread;
 
-    /// A request whose owner, a thread, parks until every operation has completed, counting the wake-ups it was sent.
+    /// A request whose owner, a thread, parks until every operation has completed, counting the wake-ups it
+    /// was sent.
     struct Model {
         park: Park,
         done: [AtomicBool; 2],

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Wrappers of the host services for nodes, reopens and messages. Other services are wrapped in the modules of their topics.
+//! Wrappers of the host services for nodes, reopens and messages. Other services are wrapped in the modules
+//! of their topics.
 
 use std::ffi::{c_char, c_void, CStr, CString};
 use std::ptr::{self, NonNull};
@@ -121,8 +122,8 @@ impl Bs {
         unsafe { raw::qbr_host_bs_is_draining(self.0.as_ptr()) }
     }
 
-    /// Drains the node: waits for the requests of all its parents, and blocks new requests until the result is dropped. Main
-    /// loop, outside of coroutines.
+    /// Drains the node: waits for the requests of all its parents, and blocks new requests until the result
+    /// is dropped. Main loop, outside of coroutines.
     pub fn drain(self) -> DrainedSection {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_drained_begin(self.as_raw()) }
@@ -141,8 +142,8 @@ impl Bs {
         unsafe { raw::qbr_host_bs_set_encrypted(self.0.as_ptr()) }
     }
 
-    /// Makes the current coroutine's request serialising. Until it ends, no other write of the node touches its range, widened to
-    /// `alignment` bytes. The coroutine may sleep.
+    /// Makes the current coroutine's request serialising. Until it ends, no other write of the node touches
+    /// its range, widened to `alignment` bytes. The coroutine may sleep.
     ///
     /// # Errors
     /// `EINVAL` outside of a request.
@@ -152,8 +153,9 @@ impl Bs {
         Errno::check(ret.into()).map(drop)
     }
 
-    /// Waits for the requests that have called [`Bs::serialise`] and overlap the current coroutine's request, including those
-    /// that are still waiting themselves. Call this before the request does any I/O. The coroutine may sleep.
+    /// Waits for the requests that have called [`Bs::serialise`] and overlap the current coroutine's request,
+    /// including those that are still waiting themselves. Call this before the request does any I/O. The
+    /// coroutine may sleep.
     pub fn wait_for_serialising(self) {
         // SAFETY: the node is valid (type invariant).
         unsafe { raw::qbr_host_co_wait_serialising(self.0.as_ptr()) }
@@ -244,8 +246,8 @@ pub fn exit_with(line: &str) -> ! {
     unsafe { raw::qbr_host_exit_with(line.as_ptr()) }
 }
 
-/// Whether the process has a VM that runs, and that a blocked main loop would hold up. Outside of the main loop
-/// the answer may be out of date.
+/// Whether the process has a VM that runs, and that a blocked main loop would hold up. Outside of the main
+/// loop the answer may be out of date.
 #[must_use]
 pub fn is_vm_running() -> bool {
     // SAFETY: the service has no precondition.
@@ -259,14 +261,16 @@ pub fn is_vm_in_prelaunch() -> bool {
     unsafe { raw::qbr_host_vm_is_in_prelaunch() }
 }
 
-/// Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main loop.
+/// Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes.
+/// Main loop.
 #[must_use]
 pub fn is_migration_ending() -> bool {
     // SAFETY: the service has no precondition.
     unsafe { raw::qbr_host_migration_is_ending() }
 }
 
-/// Closes the nodes that the program would close in an exit handler of its own, after the libraries are destroyed. Only for an exit handler.
+/// Closes the nodes that the program would close in an exit handler of its own, after the libraries are
+/// destroyed. Only for an exit handler.
 pub fn close_nodes_for_exit() {
     // SAFETY: the service does what the program's handler would do later, on the same thread.
     unsafe { raw::qbr_host_close_nodes_for_exit() }

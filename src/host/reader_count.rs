@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The state of a reader-writer lock in one atomic word: how many readers there are, and whether a writer has closed it.
+//! The state of a reader-writer lock in one atomic word: how many readers there are, and whether a writer has
+//! closed it.
 //! Model-checked with loom.
 //!
-//! A reader costs one atomic operation to enter and one to leave. A reader that finds the lock closed is counted until it has left
-//! again. So a writer may wait for a reader that was never admitted.
+//! A reader costs one atomic operation to enter and one to leave. A reader that finds the lock closed is
+//! counted until it has left again. So a writer may wait for a reader that was never admitted.
 
 #[cfg(loom)]
 use loom::sync::atomic::{AtomicUsize, Ordering};
@@ -34,8 +35,9 @@ impl ReaderCount {
         self.word.fetch_add(READER, Ordering::Acquire) & CLOSED == 0
     }
 
-    /// Removes a reader. True if the lock is closed and this was the last reader. The caller then has to wake the writer, but only if
-    /// [`ReaderCount::is_closed_and_empty`] still holds once it has found the writer: other readers may have come and gone since.
+    /// Removes a reader. True if the lock is closed and this was the last reader. The caller then has to wake
+    /// the writer, but only if [`ReaderCount::is_closed_and_empty`] still holds once it has found the writer:
+    /// other readers may have come and gone since.
     pub(crate) fn leave(&self) -> bool {
         self.word.fetch_sub(READER, Ordering::AcqRel) == READER | CLOSED
     }
@@ -45,8 +47,8 @@ impl ReaderCount {
         self.word.fetch_or(CLOSED, Ordering::AcqRel) < READER
     }
 
-    /// Closes the lock if it is open and has no readers. A failure doesn't set the flag even briefly, as a leaving reader would
-    /// then look for a writer to wake.
+    /// Closes the lock if it is open and has no readers. A failure doesn't set the flag even briefly, as a
+    /// leaving reader would then look for a writer to wake.
     pub(crate) fn try_close(&self) -> bool {
         self.word.compare_exchange(0, CLOSED, Ordering::AcqRel, Ordering::Relaxed).is_ok()
     }
@@ -121,7 +123,8 @@ mod models {
     /// Models two readers beside `close`; the lock must be open afterwards.
     fn beside_two_readers(close: fn(&Model)) {
         let mut builder = loom::model::Builder::new();
-        // Four preemptions suffice to find a missing check after `leave`; without a bound the model takes minutes.
+        // Four preemptions suffice to find a missing check after `leave`; without a bound the model takes
+        // minutes.
         builder.preemption_bound = Some(5);
         builder.check(move || {
             let model = Arc::new(Model {

@@ -3,8 +3,8 @@
 
 //! Runs a driver's future: polls it, and lets the coroutine or the thread sleep while it is pending.
 //!
-//! There is no executor and no allocation: the future and its [`Request`] live on the caller's stack. Operations wake
-//! their request directly, so no `Waker` is involved.
+//! There is no executor and no allocation: the future and its [`Request`] live on the caller's stack.
+//! Operations wake their request directly, so no `Waker` is involved.
 
 use std::ffi::c_void;
 use std::future::{poll_fn, Future};
@@ -24,8 +24,8 @@ use crate::sys::host::{
 /// One call from QEMU, to which operations in flight belong.
 ///
 /// # Invariants
-/// A request neither moves nor is dropped while an operation is in flight. Only [`block_on`] creates requests, and only
-/// [`Request::join_all`] creates sub-requests.
+/// A request neither moves nor is dropped while an operation is in flight. Only [`block_on`] creates
+/// requests, and only [`Request::join_all`] creates sub-requests.
 #[derive(Debug)]
 pub struct Request {
     park: Park,
@@ -39,9 +39,11 @@ pub struct Request {
 /// What a completion has to wake.
 #[derive(Debug)]
 enum Owner {
-    /// A coroutine. It writes both fields before it parks; the completion that clears the parked state reads them.
+    /// A coroutine. It writes both fields before it parks; the completion that clears the parked state reads
+    /// them.
     Coroutine { co: AtomicPtr<c_void>, ctx: AtomicPtr<c_void> },
-    /// A thread outside of coroutines, as in open and close. The thread blocks, as in the C drivers' synchronous calls.
+    /// A thread outside of coroutines, as in open and close. The thread blocks, as in the C drivers'
+    /// synchronous calls.
     Thread(Thread),
     /// The parent of this sub-request. An operation of a sub-request counts as in flight for both requests.
     Parent(AtomicPtr<Request>),
@@ -67,13 +69,15 @@ impl Request {
         Self { park: Park::new(), waits_for_all: AtomicBool::new(false), owner: parent, meter }
     }
 
-    /// Counts the time until the result is dropped as a wait in the node's statistics, if this is a guest's request.
+    /// Counts the time until the result is dropped as a wait in the node's statistics, if this is a guest's
+    /// request.
     pub fn wait_for(&self, wait: Wait) -> Waiting<'_> {
         Waiting::begin(self.meter(), wait)
     }
 
     fn meter(&self) -> Option<&Meter<'_>> {
-        // SAFETY: `block_on_measured` borrows the meter for longer than the request and its sub-requests exist.
+        // SAFETY: `block_on_measured` borrows the meter for longer than the request and its sub-requests
+        // exist.
         unsafe { self.meter.load(Ordering::Relaxed).as_ref() }
     }
 
@@ -92,17 +96,20 @@ impl Request {
         self.park.begin_operation();
     }
 
-    /// Records that an operation has completed. Any thread. The request may have been dropped when this returns.
+    /// Records that an operation has completed. Any thread. The request may have been dropped when this
+    /// returns.
     pub(super) fn complete_operation(&self) {
         match &self.owner {
             Owner::Coroutine { co, ctx } => self.park.complete_operation(|| {
                 self.meter().inspect(|meter| meter.wake());
                 let task = QbrTask { co: co.load(Ordering::Relaxed), ctx: ctx.load(Ordering::Relaxed) };
-                // SAFETY: the coroutine wrote both fields before it parked, and stays suspended until this call wakes it.
+                // SAFETY: the coroutine wrote both fields before it parked, and stays suspended until this
+                // call wakes it.
                 unsafe { qbr_host_co_wake(task) }
             }),
             Owner::Thread(thread) => {
-                // Clone the handle first: the owner may see the completion and drop the request before `unpark` is called.
+                // Clone the handle first: the owner may see the completion and drop the request before
+                // `unpark` is called.
                 let thread = thread.clone();
                 self.park.complete_operation(move || thread.unpark());
             }
@@ -148,8 +155,8 @@ impl Request {
         }
     }
 
-    /// Sleeps until an operation has completed since the last `begin_poll`. If the future is in [`Request::wait_all`], sleeps
-    /// until all have completed.
+    /// Sleeps until an operation has completed since the last `begin_poll`. If the future is in
+    /// [`Request::wait_all`], sleeps until all have completed.
     fn wait(&self) {
         match &self.owner {
             Owner::Coroutine { co, ctx } => {
@@ -159,10 +166,11 @@ impl Request {
                 co.store(task.co, Ordering::Relaxed);
                 ctx.store(task.ctx, Ordering::Relaxed);
                 if self.try_park() {
-                    // Yield at least once: the wake-up may be scheduled already, and only a yield consumes it. After a spurious
-                    // entry the coroutine yields again.
+                    // Yield at least once: the wake-up may be scheduled already, and only a yield consumes
+                    // it. After a spurious entry the coroutine yields again.
                     loop {
-                        // SAFETY: this is a coroutine, and the completion that clears the parked state wakes it.
+                        // SAFETY: this is a coroutine, and the completion that clears the parked state wakes
+                        // it.
                         unsafe { qbr_host_co_yield() }
                         if !self.park.is_parked() {
                             break;
@@ -186,8 +194,9 @@ impl Request {
 
 /// Runs `start`'s future to its end and returns its value.
 ///
-/// In a coroutine the coroutine is suspended while the future is pending; elsewhere the thread blocks. Returns only when
-/// every operation that the future submitted has called back, so what a request borrows may be lent to the library.
+/// In a coroutine the coroutine is suspended while the future is pending; elsewhere the thread blocks.
+/// Returns only when every operation that the future submitted has called back, so what a request borrows may
+/// be lent to the library.
 ///
 /// # Errors
 /// [`Panicked`] if the future panicked.
@@ -209,7 +218,8 @@ pub fn block_on_measured<T>(
     let mut context = Context::from_waker(Waker::noop());
     let result = loop {
         request.park.begin_poll();
-        // Catch the panic here and not further out, so that no other coroutine runs while this thread unwinds.
+        // Catch the panic here and not further out, so that no other coroutine runs while this thread
+        // unwinds.
         match unwind::catch(|| future.as_mut().poll(&mut context)) {
             Ok(Poll::Ready(value)) => break Ok(value),
             Ok(Poll::Pending) => request.wait(),

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A reader-writer lock for requests, as QEMU's `CoRwlock` is for coroutines: a request that waits lets its coroutine sleep.
+//! A reader-writer lock for requests, as QEMU's `CoRwlock` is for coroutines: a request that waits lets its
+//! coroutine sleep.
 //!
-//! A guard may be held across an await, so a request keeps its read lock until its operations have completed. An uncontended read
-//! lock costs two atomic operations. A waiting writer has priority over later readers.
+//! A guard may be held across an await, so a request keeps its read lock until its operations have completed.
+//! An uncontended read lock costs two atomic operations. A waiting writer has priority over later readers.
 
 use std::cell::UnsafeCell;
 use std::collections::VecDeque;
@@ -41,7 +42,8 @@ impl RawLock {
     fn leave(&self) {
         if self.readers.leave() {
             let mut waiting = self.waiting.lock();
-            // This was the last reader. But the lock may have been opened since, and closed by another writer that waits for other readers.
+            // This was the last reader. But the lock may have been opened since, and closed by another writer
+            // that waits for other readers.
             let writer = if self.readers.is_closed_and_empty() { waiting.next_writer.take() } else { None };
             drop(waiting);
             drop(writer);
@@ -108,8 +110,8 @@ impl<T> RwLock<T> {
 
     /// Takes the lock for writing.
     ///
-    /// Outside of coroutines the thread blocks. So a caller in the main loop must be sure that no request of that loop holds the
-    /// lock.
+    /// Outside of coroutines the thread blocks. So a caller in the main loop must be sure that no request of
+    /// that loop holds the lock.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -164,7 +166,8 @@ impl<T> Deref for ReadGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        // SAFETY: this reader was admitted, and is counted until the guard is dropped; no writer has the lock meanwhile.
+        // SAFETY: this reader was admitted, and is counted until the guard is dropped; no writer has the lock
+        // meanwhile.
         unsafe { &*self.0.value.get() }
     }
 }
@@ -176,10 +179,12 @@ impl<T> Drop for ReadGuard<'_, T> {
 }
 
 impl<T> ReadGuard<'_, T> {
-    /// Takes another read lock without waiting. The lock stays held until both the guard and the share are dropped.
+    /// Takes another read lock without waiting. The lock stays held until both the guard and the share are
+    /// dropped.
     #[must_use]
     pub fn share(&self) -> ReadShare {
-        // Ignore whether the lock is closed: a writer is still waiting for this guard, so it will wait for the share, too.
+        // Ignore whether the lock is closed: a writer is still waiting for this guard, so it will wait for
+        // the share, too.
         self.0.raw.readers.enter();
         ReadShare(Arc::clone(&self.0.raw))
     }

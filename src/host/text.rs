@@ -13,8 +13,8 @@ pub(super) fn c_text(text: &str) -> CString {
     CString::new(text.replace('\0', "?")).unwrap_or_default()
 }
 
-/// Converts a message to one line of bounded length. Every message passes here, as it may quote names that another client of a server has
-/// chosen: they must not forge a line of the log, or control a terminal.
+/// Converts a message to one line of bounded length. Every message passes here, as it may quote names that
+/// another client of a server has chosen: they must not forge a line of the log, or control a terminal.
 pub(super) fn c_message(text: &str) -> CString {
     let head = text.char_indices().nth(KEPT).map_or(text.len(), |(at, _)| at);
     let tail = text.char_indices().nth_back(KEPT.saturating_sub(1)).map_or(0, |(at, _)| at);

@@ -14,7 +14,8 @@ use crate::errno::Errno;
 /// Bytes, as for a thread of the standard library.
 const STACK_SIZE: usize = 2 << 20;
 
-/// Starts a detached thread with all signals blocked, as QEMU handles the signals. An exit handler may call this.
+/// Starts a detached thread with all signals blocked, as QEMU handles the signals. An exit handler may call
+/// this.
 ///
 /// # Errors
 /// The system's error if the thread can't be created (`EAGAIN`).
@@ -23,8 +24,8 @@ pub fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> Result<(), Err
     unsafe { start(name, libc::PTHREAD_CREATE_DETACHED, Box::new(main)) }.map(drop)
 }
 
-/// Runs `work` on `count` threads in parallel, including the calling thread, and waits for all of them. Uses fewer threads if the
-/// system can't create more.
+/// Runs `work` on `count` threads in parallel, including the calling thread, and waits for all of them. Uses
+/// fewer threads if the system can't create more.
 pub fn run_parallel(name: &str, count: usize, work: impl Fn() + Sync) {
     std::thread::scope(|scope| {
         for _ in 1..count {
@@ -36,7 +37,8 @@ pub fn run_parallel(name: &str, count: usize, work: impl Fn() + Sync) {
     });
 }
 
-/// Runs `work` on a new thread, and waits for it. `None` if the thread can't be created, or has panicked. An exit handler may call this.
+/// Runs `work` on a new thread, and waits for it. `None` if the thread can't be created, or has panicked. An
+/// exit handler may call this.
 pub(super) fn run_on_new<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> Option<T> {
     let mut result = None;
     // SAFETY: the thread is joined below, before its borrows end.
@@ -47,8 +49,8 @@ pub(super) fn run_on_new<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -
     result
 }
 
-/// Creates a thread without the standard library, whose `spawn` panics in Rust 1.85 once `exit` has destroyed the caller's
-/// thread-local variables. Linux keeps the first 15 bytes of `name`.
+/// Creates a thread without the standard library, whose `spawn` panics in Rust 1.85 once `exit` has destroyed
+/// the caller's thread-local variables. Linux keeps the first 15 bytes of `name`.
 ///
 /// # Safety
 /// What `main` borrows must outlive the thread.
@@ -106,8 +108,9 @@ fn without_signals<T>(start: impl FnOnce() -> T) -> T {
     started
 }
 
-/// Runs `work` on a new thread with idle priority, and waits for it. The caller's own priority stays unchanged, as it could not
-/// be raised again. If no thread can be created, the caller runs `work` at its normal priority.
+/// Runs `work` on a new thread with idle priority, and waits for it. The caller's own priority stays
+/// unchanged, as it could not be raised again. If no thread can be created, the caller runs `work` at its
+/// normal priority.
 ///
 /// Call this only on the drivers' own threads: the new thread inherits the signal mask.
 pub fn run_at_idle_priority(name: &str, mut work: impl FnMut() + Send) {
@@ -126,8 +129,8 @@ pub fn run_at_idle_priority(name: &str, mut work: impl FnMut() + Send) {
 /// Moves the calling thread to `SCHED_IDLE`. A failure is ignored.
 fn set_idle_priority() {
     let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: 0 means the calling thread, and `parameters` is a local variable. QEMU's sandbox allows no other way to lower the
-    // priority.
+    // SAFETY: 0 means the calling thread, and `parameters` is a local variable. QEMU's sandbox allows no
+    // other way to lower the priority.
     unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) };
 }
 

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! One thread for the timers of all nodes. It runs as long as a [`Ticker`] exists, and never waits for a server.
+//! One thread for the timers of all nodes. It runs as long as a [`Ticker`] exists, and never waits for a
+//! server.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ const IDLE: Duration = Duration::from_secs(60);
 /// Gets the time, and returns the pause until its next call.
 type Tick = Box<dyn FnMut(Instant) -> Duration + Send>;
 
-/// The tickers: number, time of the next call, function. Locked during the calls. Lock order: first this, then [`STATE`].
+/// The tickers: number, time of the next call, function. Locked during the calls. Lock order: first this,
+/// then [`STATE`].
 static TICKERS: Mutex<Vec<(u64, Instant, Tick)>> = Mutex::new(Vec::new());
 static STATE: Mutex<State> =
     Mutex::new(State { sleepers: Vec::new(), next: None, last_number: 0, is_running: false });
@@ -49,12 +51,14 @@ impl State {
     }
 }
 
-/// A function that the thread calls again and again. Dropping this waits for a call that is running, and drops the function.
+/// A function that the thread calls again and again. Dropping this waits for a call that is running, and
+/// drops the function.
 #[derive(Debug)]
 pub struct Ticker(u64);
 
 impl Ticker {
-    /// Calls `tick` at once, and then after each pause that it returns. `tick` gets the time, and must not block.
+    /// Calls `tick` at once, and then after each pause that it returns. `tick` gets the time, and must not
+    /// block.
     ///
     /// # Errors
     /// The system's if it has no threads.
@@ -113,8 +117,8 @@ impl Request {
         woken.await.map(drop)
     }
 
-    /// Completes after `time` or a little later, or as soon as the alarm is dropped. Fails with `ENOMEM`, or with `ENOMEDIUM` unless a
-    /// [`Ticker`] exists.
+    /// Completes after `time` or a little later, or as soon as the alarm is dropped. Fails with `ENOMEM`, or
+    /// with `ENOMEDIUM` unless a [`Ticker`] exists.
     pub fn sleep_with_alarm(&self, time: Duration) -> (Completion, Alarm) {
         let (mut state, now) = (STATE.lock(), Instant::now());
         let (number, deadline) = (state.new_number(), now.checked_add(time).unwrap_or(now));

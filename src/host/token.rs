@@ -3,9 +3,9 @@
 
 //! Completions: one submitted operation, from submission to its result.
 //!
-//! A library gets a pointer to a [`Slot`] and passes it to the callback, maybe before the submit call returns, maybe on another
-//! thread. Slots are pooled and never freed, and the low bits of the pointer carry the slot's generation. So a duplicate or late
-//! callback finds another generation, and is ignored.
+//! A library gets a pointer to a [`Slot`] and passes it to the callback, maybe before the submit call
+//! returns, maybe on another thread. Slots are pooled and never freed, and the low bits of the pointer carry
+//! the slot's generation. So a duplicate or late callback finds another generation, and is ignored.
 
 use std::collections::VecDeque;
 use std::ffi::c_void;
@@ -78,7 +78,8 @@ impl Slot {
         free.pop_front().ok_or(Errno::ENOMEM)
     }
 
-    /// Returns the slot to the pool with a new generation, so pointers that the library still holds no longer match.
+    /// Returns the slot to the pool with a new generation, so pointers that the library still holds no longer
+    /// match.
     fn release(&'static self) {
         let next =
             (self.state.load(Ordering::Relaxed) & !(GENERATION.wrapping_sub(1))).wrapping_add(GENERATION);
@@ -111,7 +112,8 @@ impl Token {
     /// `raw` came from [`Token::as_raw`].
     pub unsafe fn complete(raw: *mut c_void, result: i64) {
         let tag = raw.addr() % ALIGN;
-        // SAFETY: `as_raw` added the tag to the address of a slot, which is aligned to more than the tag and lives for ever.
+        // SAFETY: `as_raw` added the tag to the address of a slot, which is aligned to more than the tag and
+        // lives for ever.
         let slot: &'static Slot = unsafe { &*raw.wrapping_byte_sub(tag).cast_const().cast::<Slot>() };
         let claim = slot.state.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |state| {
             (state & ARMED != 0 && Slot::tag(state) == tag).then_some((state & !ARMED) | CLAIMED)
@@ -161,7 +163,8 @@ impl Drop for Signal {
     }
 }
 
-/// Lets another request complete an operation, on any thread. Dropping the promise completes the operation with `-EIO`.
+/// Lets another request complete an operation, on any thread. Dropping the promise completes the operation
+/// with `-EIO`.
 #[derive(Debug)]
 pub struct Promise(*mut c_void);
 
@@ -222,7 +225,8 @@ impl Completion {
 impl Request {
     /// Submits an operation: calls `submit` with the token that the library has to complete.
     ///
-    /// If `submit` fails, the library is not expected to call back. A callback that comes nevertheless is ignored.
+    /// If `submit` fails, the library is not expected to call back. A callback that comes nevertheless is
+    /// ignored.
     pub fn submit(&self, submit: impl FnOnce(&Token) -> Result<(), Errno>) -> Completion {
         let slot = match Slot::acquire() {
             Ok(slot) => slot,
@@ -237,7 +241,8 @@ impl Request {
         match submit(&token) {
             Ok(()) => Completion(Stage::Submitted(slot)),
             Err(errno) => {
-                // Complete the operation here, unless the library has called back despite the error. Either result is discarded.
+                // Complete the operation here, unless the library has called back despite the error. Either
+                // result is discarded.
                 // SAFETY: the pointer is the token's own.
                 unsafe { Token::complete(token.as_raw(), 0) }
                 drop(Completion(Stage::Submitted(slot)));

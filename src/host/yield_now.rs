@@ -10,8 +10,8 @@ use super::token::Token;
 use crate::sys::host::qbr_host_next_turn;
 
 impl Request {
-    /// Waits until the event loop has processed its pending work, such as coroutines that were woken. Returns at once outside of
-    /// coroutines, and if the allocation of a slot fails.
+    /// Waits until the event loop has processed its pending work, such as coroutines that were woken. Returns
+    /// at once outside of coroutines, and if the allocation of a slot fails.
     pub async fn yield_now(&self) {
         if !self.is_coroutine() {
             return;

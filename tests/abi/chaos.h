@@ -1,11 +1,13 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Random trials: each runs in a process of its own, as a test does, with a seed that decides everything it does.
+ * Random trials: each runs in a process of its own, as a test does, with a seed that decides everything it
+ * does.
  *
  *     CHAOS(gluster) { ... if (chaos_one_in(10)) { ... } ... CHECK_INT(ret, 0); ... }
  *
- * run.sh --chaos SECONDS [DRIVER [SEED]] runs trials until the time is over or one has failed, and prints its seed.
+ * run.sh --chaos SECONDS [DRIVER [SEED]] runs trials until the time is over or one has failed, and prints its
+ * seed.
  */
 #ifndef QBR_CHAOS_H
 #define QBR_CHAOS_H
@@ -35,7 +37,10 @@ QEMUIOVector *chaos_memory(size_t bytes);
 /* The seed of this trial. */
 uint64_t chaos_seed(void);
 
-/* Usage: abi-test --chaos NAME SECONDS [SEED]; with a seed that trial alone is run, without a name all are listed. The exit status. */
+/*
+ * Usage: abi-test --chaos NAME SECONDS [SEED]; with a seed that trial alone is run, without a name all are
+ *            listed. The exit status.
+ */
 int chaos_main(int argc, char **argv);
 
 #endif

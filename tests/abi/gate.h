@@ -13,7 +13,10 @@ struct gate {
 /* A request begins, as soon as nobody holds it back. In a coroutine. */
 void gate_enter(struct gate *gate);
 void gate_leave(struct gate *gate);
-/* Waits until no request is left, and holds back all others until each caller has let them go. Not in a coroutine. */
+/*
+ * Waits until no request is left, and holds back all others until each caller has let them go. Not in a
+ * coroutine.
+ */
 void gate_hold(struct gate *gate);
 void gate_let_go(struct gate *gate);
 

@@ -1,6 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* An adapter of the same version as the archive. The check is the adapters' own source (run.sh takes it out). */
+/*
+ * An adapter of the same version as the archive. The check is the adapters' own source (run.sh takes it out).
+ */
 
 #include "handshake.h"
 

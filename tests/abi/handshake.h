@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The adapters' check of versions, compiled as three adapters would: with the right numbers and with wrong ones. */
+/*
+ * The adapters' check of versions, compiled as three adapters would: with the right numbers and with wrong
+ * ones.
+ */
 #ifndef QBR_TEST_HANDSHAKE_H
 #define QBR_TEST_HANDSHAKE_H
 

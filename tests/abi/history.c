@@ -85,7 +85,9 @@ static uint32_t value_of(const char *what, const unsigned char *bytes, unsigned 
     memcpy(&value, bytes, sizeof(value));
     fill(expected, sector, value);
     if (memcmp(bytes, expected, SECTOR)) {
-        test_fail(__FILE__, __LINE__, "%s: sector %u is neither zeroes nor any value as a whole; it begins with %u", what, sector, value);
+        test_fail(__FILE__, __LINE__,
+                  "%s: sector %u is neither zeroes nor any value as a whole; it begins with %u", what, sector,
+                  value);
     }
     return value;
 }
@@ -96,7 +98,9 @@ static void add(unsigned sector, uint32_t value, uint64_t now)
     struct version *version = malloc(sizeof(*version));
 
     CHECK(sector < MAX_SECTORS);
-    *version = (struct version) { .next = versions[sector], .value = value, .begun = now, .ended = UINT64_MAX, .gone = UINT64_MAX };
+    *version = (struct version){
+        .next = versions[sector], .value = value, .begun = now, .ended = UINT64_MAX, .gone = UINT64_MAX
+    };
     versions[sector] = version;
 }
 
@@ -150,7 +154,8 @@ static bool may_have_had(unsigned sector, uint32_t value, uint64_t since)
     return version;
 }
 
-void history_check(const char *what, const unsigned char *bytes, unsigned sector, unsigned count, uint64_t since)
+void history_check(const char *what, const unsigned char *bytes, unsigned sector, unsigned count,
+                   uint64_t since)
 {
     unsigned i;
 
@@ -162,8 +167,9 @@ void history_check(const char *what, const unsigned char *bytes, unsigned sector
         is_right = may_have_had(sector + i, value, since);
         pthread_mutex_unlock(&lock);
         if (!is_right) {
-            test_fail(__FILE__, __LINE__, "%s: sector %u has the value %u, which it can't have had since %llu", what, sector + i, value,
-                      (unsigned long long)since);
+            test_fail(__FILE__, __LINE__,
+                      "%s: sector %u has the value %u, which it can't have had since %llu", what, sector + i,
+                      value, (unsigned long long)since);
         }
     }
 }
@@ -174,12 +180,14 @@ void history_check_disk(const char *what, const unsigned char *bytes, unsigned s
     const struct version *version;
 
     pthread_mutex_lock(&lock);
-    for (version = versions[sector]; version && (version->value != value || version->ended < begun); version = version->next) {
+    for (version = versions[sector]; version && (version->value != value || version->ended < begun);
+         version = version->next) {
     }
     pthread_mutex_unlock(&lock);
     if (!version) {
-        test_fail(__FILE__, __LINE__, "%s: sector %u has the value %u, which is older than the change that began at %llu", what, sector, value,
-                  (unsigned long long)begun);
+        test_fail(__FILE__, __LINE__,
+                  "%s: sector %u has the value %u, which is older than the change that began at %llu", what,
+                  sector, value, (unsigned long long)begun);
     }
 }
 
@@ -194,7 +202,8 @@ struct picture *picture_take(unsigned sectors, uint64_t since)
     for (i = 0; i < sectors; i++) {
         for (version = versions[i]; version; version = version->next) {
             if (version->gone >= since) {
-                picture->at[i].values = realloc(picture->at[i].values, (picture->at[i].count + 1) * sizeof(uint32_t));
+                picture->at[i].values =
+                    realloc(picture->at[i].values, (picture->at[i].count + 1) * sizeof(uint32_t));
                 picture->at[i].values[picture->at[i].count++] = version->value;
             }
         }
@@ -208,7 +217,8 @@ unsigned picture_sectors(const struct picture *picture)
     return picture->sectors;
 }
 
-void picture_check(struct picture *picture, const char *what, const unsigned char *bytes, unsigned sector, unsigned count)
+void picture_check(struct picture *picture, const char *what, const unsigned char *bytes, unsigned sector,
+                   unsigned count)
 {
     unsigned i, j;
 
@@ -219,7 +229,8 @@ void picture_check(struct picture *picture, const char *what, const unsigned cha
         for (j = 0; j < picture->at[i].count && picture->at[i].values[j] != value; j++) {
         }
         if (j == picture->at[i].count) {
-            test_fail(__FILE__, __LINE__, "%s: sector %u has the value %u, which it didn't have then", what, i, value);
+            test_fail(__FILE__, __LINE__, "%s: sector %u has the value %u, which it didn't have then", what,
+                      i, value);
         }
         picture->at[i].values[0] = value;
         picture->at[i].count = 1;

@@ -63,10 +63,12 @@ static const struct export *find(const struct export *table, size_t rows, const 
 
 static void fail_without_row(void *name)
 {
-    test_fail(__FILE__, __LINE__, "%s is exported, but panic.c doesn't know how to call it", (const char *)name);
+    test_fail(__FILE__, __LINE__, "%s is exported, but panic.c doesn't know how to call it",
+              (const char *)name);
 }
 
-void panic_add_tests(const char *file, const char *prefix, const struct export *table, size_t rows, test_fn *run)
+void panic_add_tests(const char *file, const char *prefix, const struct export *table, size_t rows,
+                     test_fn *run)
 {
     static char names[COUNT(exports)][128];
     size_t i;

@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * What the panic tests of all drivers (DRIVER/panic.c) share. The list of exports comes from the archive itself, so none can be
- * forgotten: an export that is missing from its driver's table is a failed test.
+ * What the panic tests of all drivers (DRIVER/panic.c) share. The list of exports comes from the archive
+ * itself, so none can be forgotten: an export that is missing from its driver's table is a failed test.
  */
 #ifndef QBR_PANIC_H
 #define QBR_PANIC_H
@@ -37,15 +37,16 @@ struct export {
     }
 
 /*
- * Registers the test panic_in_NAME for each export that begins with @prefix. The test calls @run with the export's row of @table.
- * A @prefix of NULL selects gluster's exports, and any that belong to no driver.
+ * Registers the test panic_in_NAME for each export that begins with @prefix. The test calls @run with the
+ * export's row of @table. A @prefix of NULL selects gluster's exports, and any that belong to no driver.
  */
 #define PANIC_TESTS(prefix, table, run)                                                 \
     __attribute__((constructor)) static void add_panic_tests(void)                      \
     {                                                                                   \
         panic_add_tests(__FILE__, prefix, table, sizeof(table) / sizeof(*table), run);  \
     }
-void panic_add_tests(const char *file, const char *prefix, const struct export *table, size_t rows, test_fn *run);
+void panic_add_tests(const char *file, const char *prefix, const struct export *table, size_t rows,
+                     test_fn *run);
 
 /* Checks that the archive exports every row of @table. */
 #define CHECK_EXPORTED(table) panic_check_exported(table, sizeof(table) / sizeof(*table))

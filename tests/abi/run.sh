@@ -4,7 +4,8 @@
 #
 # Usage: run.sh [--dev] [-v VARIANT] [-d DRIVER] [PART-OF-NAME...]
 #        run.sh [--dev] --chaos SECONDS [DRIVER [SEED]]
-# --dev: the unoptimised archive, which is rebuilt in seconds, and without the tests of long.txt; default: the release archive.
+# --dev: the unoptimised archive, which is rebuilt in seconds, and without the tests of long.txt; default: the
+# release archive.
 # VARIANT is plain, asan or valgrind (which takes longest); default: the first two.
 # -d: the tests in that driver's folder, and those beside this file. --chaos: random trials of
 # all drivers side by side, or of one (chaos.h).
@@ -30,7 +31,8 @@ done
 failed=0
 
 need_packages gcc libc6-dev binutils pkg-config libglusterfs-dev librados-dev libxxhash-dev make valgrind
-# Outside of a tree of its own this builds what is not up to date; with QBR_ABI_NO_ARCHIVE=1 the archive is taken as it is.
+# Outside of a tree of its own this builds what is not up to date; with QBR_ABI_NO_ARCHIVE=1 the archive is
+# taken as it is.
 [[ -n ${QBR_ABI_NO_ARCHIVE:-} ]] || "$QBR_TOP/scripts/build/archive.sh" "${dev[@]}"
 mkdir -p "$out" "$QBR_LOG"
 # Runs share the objects and generated files, so one builds at a time. Their tests run side by side.
@@ -64,9 +66,11 @@ sed 's/^/# /' "$out/imports.diff"
 
 # The example for C programmers does what its first comment says.
 example() {
-    run_logged abi-example gcc -Wall -Werror -I "$QBR_TOP/include" -I "$QBR_TOP/adapter" "$QBR_TOP/examples/rbd-name.c" "$archive" \
+    run_logged abi-example gcc -Wall -Werror -I "$QBR_TOP/include" -I "$QBR_TOP/adapter" \
+        "$QBR_TOP/examples/rbd-name.c" "$archive" \
         -lgfapi -lrados -lpthread -ldl -lm -Wl,--unresolved-symbols=ignore-all -o "$out/rbd-name" || return 1
-    diff <(sed -n 's/^ \*   \([a-z]*=\)/\1/p' "$QBR_TOP/examples/rbd-name.c") <("$out/rbd-name" rbd:vms/disk@monday:id=alice)
+    diff <(sed -n 's/^ \*   \([a-z]*=\)/\1/p' "$QBR_TOP/examples/rbd-name.c") <("$out/rbd-name" \
+        rbd:vms/disk@monday:id=alice)
 }
 example > "$out/example.diff" && status=0 || status=1
 outcome "$status" "example: rbd-name.c compiles against the archive and prints what it says"
@@ -92,7 +96,8 @@ build() {
     shift
     mkdir -p "$folder"
     run_logged "abi-build-$(basename "$folder")" make -j2 -f "$here/abi.mk" TOP="$QBR_TOP" OUT="$folder" \
-        GENERATED="$generated" PROFILE="$profile" ARCHIVE="$archive" FLAGS="$*" || die "the tests do not build"
+        GENERATED="$generated" PROFILE="$profile" ARCHIVE="$archive" FLAGS="$*" ||
+        die "the tests do not build"
 }
 
 plain=$out/plain/abi-test-$profile asan=$out/asan/abi-test-$profile
@@ -106,7 +111,8 @@ release_lock
 run() {
     local variant=$1 status
     shift
-    "$@" 2> "$QBR_LOG/abi-$profile-$variant.log" | sed -E "s/^((ok|not ok|skip) - )/\1$variant: /" && status=0 || status=$?
+    "$@" 2> "$QBR_LOG/abi-$profile-$variant.log" | sed -E "s/^((ok|not ok|skip) - )/\1$variant: /" &&
+        status=0 || status=$?
     if ((status)); then
         failed=1
         say "more is in $QBR_LOG/abi-$profile-$variant.log"

@@ -21,7 +21,8 @@ static bool read_copy(int descriptor)
     char path[32], target[64] = "";
 
     snprintf(path, sizeof(path), "/proc/self/fd/%d", descriptor);
-    return readlink(path, target, sizeof(target) - 1) > 0 && !strcmp(target, "/memfd:qemu-block-rs (deleted)") &&
+    return readlink(path, target, sizeof(target) - 1) > 0 &&
+           !strcmp(target, "/memfd:qemu-block-rs (deleted)") &&
            pread(descriptor, &copy, sizeof(copy), 0) == sizeof(copy);
 }
 
@@ -95,9 +96,11 @@ void stats_print_events(void)
         if (!read_copy(descriptor)) {
             continue;
         }
-        for (number = copy.recorded > PRINTED_EVENTS ? copy.recorded - PRINTED_EVENTS : 0; number < copy.recorded; number++) {
+        for (number = copy.recorded > PRINTED_EVENTS ? copy.recorded - PRINTED_EVENTS : 0;
+             number < copy.recorded; number++) {
             fprintf(stderr, "# %.16s node '%.32s': %.3f s ago: %.240s\n", copy.driver, copy.node,
-                    test_now() - copy.events[number % STATS_EVENTS].time / 1e9, copy.events[number % STATS_EVENTS].text);
+                    test_now() - copy.events[number % STATS_EVENTS].time / 1e9,
+                    copy.events[number % STATS_EVENTS].text);
         }
     }
 }

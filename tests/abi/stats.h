@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The statistics of the open nodes, read as `qemu-block-rs top` reads them. src/host/stats/layout.rs defines the bytes. */
+/*
+ * The statistics of the open nodes, read as `qemu-block-rs top` reads them. src/host/stats/layout.rs defines
+ * the bytes.
+ */
 #ifndef QBR_TEST_STATS_H
 #define QBR_TEST_STATS_H
 
@@ -21,7 +24,10 @@ uint64_t stats_ended(enum stats_request_kind kind);
 bool stats_has_event(const char *part);
 /* Whether a request in flight is in this wait. */
 bool stats_is_waiting(enum stats_wait wait);
-/* Prints the last events of all open nodes to the standard error. Checks nothing, so a failing test may call it. */
+/*
+ * Prints the last events of all open nodes to the standard error. Checks nothing, so a failing test may call
+ * it.
+ */
 void stats_print_events(void);
 
 #endif

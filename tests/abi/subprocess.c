@@ -1,6 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* What the program does when it is run once more: by a test, or by run.sh to see whether a checker is awake. */
+/*
+ * What the program does when it is run once more: by a test, or by run.sh to see whether a checker is awake.
+ */
 
 #include <stdlib.h>
 #include <string.h>

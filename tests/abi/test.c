@@ -27,8 +27,8 @@
 #define MAX_TEXT 1024
 #define SKIPPED 77
 /*
- * A test that takes longer hangs. The longest takes two seconds of the processor under Valgrind, but the servers and
- * emulators of other tests may be many times as busy meanwhile.
+ * A test that takes longer hangs. The longest takes two seconds of the processor under Valgrind, but the
+ * servers and emulators of other tests may be many times as busy meanwhile.
  */
 #define TIMEOUT_S 240
 
@@ -329,7 +329,10 @@ static bool wanted(const char *name, char **patterns)
     return false;
 }
 
-/* Whether a test's source is in tests/abi/DRIVER/, or directly in tests/abi/, where the tests of all drivers are. */
+/*
+ * Whether a test's source is in tests/abi/DRIVER/, or directly in tests/abi/, where the tests of all drivers
+ * are.
+ */
 static bool is_of_driver(const struct test *test, const char *driver)
 {
     const char *below = source_of(test);
@@ -369,7 +372,8 @@ int main(int argc, char **argv)
         return chaos_main(argc - 2, argv + 1);
     }
     for (i = 0; i < count; i++) {
-        if ((*argv && wanted(tests[i].name, argv) == is_except) || (driver && !is_of_driver(&tests[i], driver))) {
+        if ((*argv && wanted(tests[i].name, argv) == is_except) ||
+            (driver && !is_of_driver(&tests[i], driver))) {
             continue;
         }
         if (running == jobs) {

@@ -1,7 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * The runner: each test runs in a process of its own, so that it finds a fresh archive, and may crash or hang.
+ * The runner: each test runs in a process of its own, so that it finds a fresh archive, and may crash or
+ * hang.
  *
  *     TEST(read_past_the_end_gives_zeroes) { ... CHECK_INT(ret, 0); ... }
  */
@@ -34,7 +35,8 @@ bool test_run_one(const char *name, test_fn *run, void *opaque);
     static void test_##name(void)
 
 /* End the test. Any thread. */
-__attribute__((noreturn, format(printf, 3, 4))) void test_fail(const char *file, int line, const char *format, ...);
+__attribute__((noreturn, format(printf, 3, 4))) void test_fail(const char *file, int line, const char *format,
+                                                               ...);
 __attribute__((noreturn, format(printf, 1, 2))) void test_skip(const char *format, ...);
 
 #define CHECK(condition)                                                        \
@@ -50,7 +52,10 @@ __attribute__((noreturn, format(printf, 1, 2))) void test_skip(const char *forma
 /* The text contains a part. */
 #define CHECK_CONTAINS(actual, part) test_check_contains(__FILE__, __LINE__, #actual, actual, part)
 
-/* Waits for a condition that another thread makes true. Fails the test, with this line, if that takes half as long as a test may. */
+/*
+ * Waits for a condition that another thread makes true. Fails the test, with this line, if that takes half as
+ * long as a test may.
+ */
 #define WAIT_UNTIL(condition)                                                   \
     for (double wait_began = test_now(); !(condition);)                         \
         test_yield(__FILE__, __LINE__, #condition, wait_began)

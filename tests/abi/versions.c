@@ -72,7 +72,7 @@ void sector_check(const unsigned char *content, const struct versions *allowed, 
     uint32_t version = sector_version(content);
 
     if (!versions_have(allowed, version)) {
-        test_fail(__FILE__, __LINE__, "sector %u is %u, and not %u or one of %u others", sector, version, allowed->value[0],
-                  allowed->count - 1);
+        test_fail(__FILE__, __LINE__, "sector %u is %u, and not %u or one of %u others", sector, version,
+                  allowed->value[0], allowed->count - 1);
     }
 }

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* What sectors may hold in random trials: each is filled with one number, the version of the write that it comes from. */
+/*
+ * What sectors may hold in random trials: each is filled with one number, the version of the write that it
+ * comes from.
+ */
 #ifndef QBR_VERSIONS_H
 #define QBR_VERSIONS_H
 

@@ -58,7 +58,8 @@ stutter() {
 reset_connections() {
     local sockets address
     # `ss -p` would read the descriptors of all processes.
-    sockets=$(readlink "/proc/$(pid_of "$1")"/fd/* | sed -n 's/^socket:.\([0-9]*\).$/ino:\1/p' | grep .) || return
+    sockets=$(readlink "/proc/$(pid_of "$1")"/fd/* | sed -n 's/^socket:.\([0-9]*\).$/ino:\1/p' | grep .) ||
+        return
     for address in $(ss -Htlne | grep -wF "$sockets" | awk '{ print $4 }'); do
         ss -Kt state established src "$address" > /dev/null
     done
@@ -98,7 +99,8 @@ fill() {
     local bricks=$QBR_BUILD/servers/gluster/${QBR_GLUSTER:-}/bricks
     case $1 in
     osd) set_osd_full full ;;
-    brick*) mountpoint -q "$bricks" && { fallocate -l 2G "$bricks/filler" || cat /dev/zero >> "$bricks/filler" || true; } ;;
+    brick*) mountpoint -q "$bricks" && { fallocate -l 2G "$bricks/filler" ||
+        cat /dev/zero >> "$bricks/filler" || true; } ;;
     nbd*) prlimit --pid "$(pid_of "$1")" --fsize=0: ;;
     esac
 }
@@ -113,7 +115,8 @@ free_space() {
 
 # Waits at most 20 s for the self-heal of a replicated volume.
 heal() {
-    local pending="$QBR_BUILD/servers/gluster/$QBR_GLUSTER/bricks/$VOLUME/*/.glusterfs/indices/xattrop/[0-9a-f]*" _
+    local bricks=$QBR_BUILD/servers/gluster/$QBR_GLUSTER/bricks
+    local pending="$bricks/$VOLUME/*/.glusterfs/indices/xattrop/[0-9a-f]*" _
     for _ in {1..10}; do
         compgen -G "$pending" > /dev/null || break
         gluster_server cli volume heal "$VOLUME" || true
@@ -124,7 +127,8 @@ heal() {
 # set_osd_full full|none: returns when the monitor has marked the pool.
 set_osd_full() {
     c ceph tell osd.0 injectfull "$1" -- -1 || return
-    until [[ $(c ceph osd pool ls detail | grep -q ',full' && echo full || echo none) == "$1" ]]; do sleep 2; done
+    until [[ $(c ceph osd pool ls detail | grep -q ',full' && echo full ||
+        echo none) == "$1" ]]; do sleep 2; done
 }
 
 # rbd_unlock IMAGE COOKIE [OPTION...]: removes the image's lock if its cookie begins with COOKIE.
@@ -170,6 +174,7 @@ await() { until qmp "$1" "$2" | grep -E "\"status\": \"($3)\""; do sleep 0.1; do
 guest() {
     local request
     for request in "${@:2}"; do
-        qmp "$1" human-monitor-command "{\"command-line\": \"qemu-io -d disk0/virtio-backend \\\"$request\\\"\"}"
+        qmp "$1" human-monitor-command \
+            "{\"command-line\": \"qemu-io -d disk0/virtio-backend \\\"$request\\\"\"}"
     done
 }

@@ -27,16 +27,21 @@ class Content(tuple):
         return self[-1].end if self else 0
 
     def between(self, start, end):
-        return [one._replace(start=max(one.start, start), end=min(one.end, end))
-                for one in self if max(one.start, start) < min(one.end, end)]
+        return [
+            one._replace(start=max(one.start, start), end=min(one.end, end))
+            for one in self
+            if max(one.start, start) < min(one.end, end)
+        ]
 
     def resized(self, size):
         return Content(self.between(0, size) + [Extent(self.size, size, ZERO, ZERO)] * (size > self.size))
 
     def written(self, start, end, values, is_certain=True):
         """After a write of one of `values`. A write that is in flight or has failed is not certain."""
-        new = [one._replace(cached=values if is_certain else one.cached | values, stored=one.stored | values)
-               for one in self.between(start, end)]
+        new = [
+            one._replace(cached=values if is_certain else one.cached | values, stored=one.stored | values)
+            for one in self.between(start, end)
+        ]
         return Content(self.between(0, start) + new + self.between(end, self.size))
 
     def flushed(self):
@@ -59,13 +64,16 @@ class Content(tuple):
 
     def keeps(self, old):
         """Whether all data of `old` may still be here."""
-        return self.size >= old.size and all(part.cached & one.cached
-                                             for one in old for part in self.between(one.start, one.end))
+        return self.size >= old.size and all(
+            part.cached & one.cached for one in old for part in self.between(one.start, one.end)
+        )
 
     def violation(self, offset, data):
         """Describes the first byte of a read that is not allowed; None if there is none."""
         for one in self.between(offset, offset + len(data)):
-            part = data[one.start - offset:one.end - offset]
-            if part != _filled(min(one.cached), len(part)) and (bad := part.translate(None, bytes(one.cached))):
+            part = data[one.start - offset : one.end - offset]
+            if part != _filled(min(one.cached), len(part)) and (
+                bad := part.translate(None, bytes(one.cached))
+            ):
                 return f"byte {one.start + part.index(bad[0])} is {bad[0]}, not one of {sorted(one.cached)}"
         return None

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The findings that "Where we are worse, and why" in docs/divergences.md admits, by the name of the row.
 
-Each function gets the Evidence of a finding. No row admits a crash. Wrong data is admitted only in a qcow2 image
-that two processes have written at the same time.
+Each function gets the Evidence of a finding. No row admits a crash. Wrong data is admitted only in a qcow2
+image that two processes have written at the same time.
 """
 
 from verdict import SECONDS, excess_operations
@@ -18,7 +18,9 @@ class Evidence:
     def __init__(self, scenario, c, ours, finding):
         self.layout, self.c, self.ours, self.rule = scenario.disk["layout"], c, ours, finding.rule
         self.format = scenario.disk["format"]
-        self.past = [one for one in ours.outcomes.values() if one.step.number <= (finding.step or one.step).number]
+        self.past = [
+            one for one in ours.outcomes.values() if one.step.number <= (finding.step or one.step).number
+        ]
         self.now = self.past[-1]
         self.theirs = c.outcomes.get(self.now.step.number)
         self.fault_seconds = sum(one.step.fault.seconds for one in self.past if one.step.fault)
@@ -43,10 +45,12 @@ def is_price_of_lock(e, holders):
     if e.layout == "layering":
         return False
     if e.rule in ERRORS:
-        return ((e.now in holders and e.now.step.arguments.get("action") == "apply")
-                or any(has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in holders))
-    return e.is_later_by_at_most(30) and any(one.step.arguments.get("how") == "SIGKILL" or has_fault(one, "frozen")
-                                             for one in holders)
+        return (e.now in holders and e.now.step.arguments.get("action") == "apply") or any(
+            has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in holders
+        )
+    return e.is_later_by_at_most(30) and any(
+        one.step.arguments.get("how") == "SIGKILL" or has_fault(one, "frozen") for one in holders
+    )
 
 
 def lock_for_reads(e):
@@ -72,15 +76,19 @@ def handover(e):
 def other_clients(e):
     """A blocklisted VM asks once for each request. A second writer of a qcow2 image grows it."""
     if e.rule == "operations":
-        return (e.has_logged("blocklisted")
-                and excess_operations(e.c, e.ours) <= sum(one.failed_requests for one in e.past))
+        return e.has_logged("blocklisted") and excess_operations(e.c, e.ours) <= sum(
+            one.failed_requests for one in e.past
+        )
     if e.format != "qcow2":
         return False
-    second_writers = [one for one in e.past if one.vm and one.step.kind.startswith("img_") and one.changes_data]
+    second_writers = [
+        one for one in e.past if one.vm and one.step.kind.startswith("img_") and one.changes_data
+    ]
     if e.rule == "space":
         return bool(second_writers) and any(one.wrong or one.status for one in e.c.outcomes.values())
-    return (e.rule in ("changes data where C refuses", "wrong data", "failed")
-            and any("Invalid argument" in e.c.outcomes[one.step.number].message for one in second_writers))
+    return e.rule in ("changes data where C refuses", "wrong data", "failed") and any(
+        "Invalid argument" in e.c.outcomes[one.step.number].message for one in second_writers
+    )
 
 
 def extra_work_of_gluster(e):
@@ -90,10 +98,12 @@ def extra_work_of_gluster(e):
         return False
     ours, theirs = e.ours.cost.operations, e.c.cost.operations
     extra = ours - theirs
-    return excess_operations(e.c, e.ours) <= (5 * min(extra["open"], ours["zerofill"])
-                                              + min(extra["seek"], 2 * theirs["seek"])
-                                              + extra["read"] * e.has_logged("takes no more requests")
-                                              + min(extra["fstat"], 3 * e.fault_seconds))
+    return excess_operations(e.c, e.ours) <= (
+        5 * min(extra["open"], ours["zerofill"])
+        + min(extra["seek"], 2 * theirs["seek"])
+        + extra["read"] * e.has_logged("takes no more requests")
+        + min(extra["fstat"], 3 * e.fault_seconds)
+    )
 
 
 def resync(e):
@@ -109,8 +119,12 @@ def resync(e):
 
 def error_instead_of_old_data(e):
     """QEMU's driver returns wrong data. Or it acknowledges a write that only a broken secondary has got."""
-    failed = {server for one in e.past if has_fault(one, *FAILURES) for server in one.step.fault.servers.split()}
-    return e.rule in ERRORS and bool(e.theirs.wrong or (e.layout[0] == "primary" and failed == {"nbd0", "nbd1"}))
+    failed = {
+        server for one in e.past if has_fault(one, *FAILURES) for server in one.step.fault.servers.split()
+    }
+    return e.rule in ERRORS and bool(
+        e.theirs.wrong or (e.layout[0] == "primary" and failed == {"nbd0", "nbd1"})
+    )
 
 
 ROWS = {

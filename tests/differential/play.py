@@ -28,8 +28,10 @@ def fault_of(w, step):
         finally:
             w.is_healthy.set()
 
-    before, meanwhile = (line.format(**step.fault._asdict(), vm=w.vm.name if w.vm else "none")
-                         for line in FAULTS[step.fault.kind])
+    before, meanwhile = (
+        line.format(**step.fault._asdict(), vm=w.vm.name if w.vm else "none")
+        for line in FAULTS[step.fault.kind]
+    )
     meanwhile += f"; {w.storage.recovery(step.fault)}"
     w.arrange(before)
     w.is_healthy.clear()
@@ -94,7 +96,11 @@ def play_step(w, step):
             outcome.status, outcome.message = crash.status, str(crash)
         for line in vm.new_messages():
             w.log(f"#   {vm.name}: {line[:400]}")
-    w.log(f"#   {outcome.status.name} after {outcome.seconds:.1f} s {' '.join(outcome.message.split())}".rstrip())
+    w.log(
+        (
+            f"#   {outcome.status.name} after {outcome.seconds:.1f} s {' '.join(outcome.message.split())}"
+        ).rstrip()
+    )
     for image, violation in outcome.wrong.items():
         w.log(f"#   wrong data in {image}: {violation}")
     return outcome
@@ -126,19 +132,25 @@ def play(w, scenario, judge=None):
         had_fault |= bool(step.fault or "restart" in trouble)
         has_outage = step.fault and step.fault.kind not in ("locked", "frozen")
         is_explained = has_outage if steps.KINDS[step.kind].is_tool else had_fault
-        outcome.is_refusal = (outcome.status == Status.FAILED and not is_explained
-                              and not re.search("not support|Unsupported", outcome.message))
+        outcome.is_refusal = (
+            outcome.status == Status.FAILED
+            and not is_explained
+            and not re.search("not support|Unsupported", outcome.message)
+        )
         outcome.is_corrupt = is_corrupt
-        is_corrupt |= bool(outcome.vm and outcome.changes_data and step.kind.startswith("img_")
-                           and w.top.format == "qcow2")
+        is_corrupt |= bool(
+            outcome.vm and outcome.changes_data and step.kind.startswith("img_") and w.top.format == "qcow2"
+        )
         theirs = judge.outcomes[step.number] if judge else outcome
         worst, best = max(outcome.status, theirs.status), min(outcome.status, theirs.status)
         if worst > Status.FAILED or worst == Status.FAILED > best:
             break
     else:
         outcomes[scenario.ENDING[0].number] = play_step(w, scenario.ENDING[0])
-        cost = Cost(operations + (w.storage.operations() - counter),
-                    w.storage.space() + space_of(w.path("").glob("image*")))
+        cost = Cost(
+            operations + (w.storage.operations() - counter),
+            w.storage.space() + space_of(w.path("").glob("image*")),
+        )
         w.log(f"# {cost}")
     for step in scenario.ENDING:
         if step.number not in outcomes and all(one.status != Status.VOID for one in outcomes.values()):

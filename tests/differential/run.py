@@ -3,7 +3,8 @@
 """The differential test: random scenarios on real servers, with QEMU's drivers as the judge.
 
 Each scenario runs with QEMU's drivers, with ours, and with a random driver for each process. A finding is
-repeated, shrunk, and printed as shell commands. Needs root, and `scripts/test/cell.sh --prepare-only debian13`.
+repeated, shrunk, and printed as shell commands. Needs root, and
+`scripts/test/cell.sh --prepare-only debian13`.
 See docs/testing.md.
 """
 
@@ -60,8 +61,10 @@ class Lab:
 
     def __init__(self, driver, args):
         self._args, self._idle, self._runs = args, queue.LifoQueue(), collections.Counter()
-        self._storages = [STORAGES[driver](f"differential-{os.getpid()}-{number}", Cell(CELL).suite)
-                          for number in range(args.jobs)]
+        self._storages = [
+            STORAGES[driver](f"differential-{os.getpid()}-{number}", Cell(CELL).suite)
+            for number in range(args.jobs)
+        ]
         for storage in self._storages:
             self._idle.put(storage)
         self._directory = os.path.join(BUILD, "tests", "differential")
@@ -91,8 +94,13 @@ class Lab:
         self._runs[storage] += 1
         is_reusable = False
         with tempfile.TemporaryDirectory(dir=self._directory) as directory:
-            world = World(scenario, "c" if self._args.control else sides, {"c": ours.stock(), "ours": ours},
-                          storage, directory)
+            world = World(
+                scenario,
+                "c" if self._args.control else sides,
+                {"c": ours.stock(), "ours": ours},
+                storage,
+                directory,
+            )
             try:
                 run = play(world, scenario, judge)
                 storage.release()
@@ -103,7 +111,9 @@ class Lab:
                 if not is_reusable:
                     storage.destroy()
         if self._args.logs:
-            with open(f"{self._args.logs}/{scenario.driver}-{scenario.seed}-{sides}", "a", encoding="utf-8") as log:
+            with open(
+                f"{self._args.logs}/{scenario.driver}-{scenario.seed}-{sides}", "a", encoding="utf-8"
+            ) as log:
                 log.write("\n".join(script(scenario, run)) + "\n\n")
         return run
 
@@ -121,9 +131,16 @@ def describe(sides, finding):
 
 def repeat(lab, case, scenario, rounds):
     """The Case in new runs of a scenario; None if its finding is rare, or if QEMU's drivers have it too."""
+
     def again(c, run):
-        return next((one for one in verdict(c, run)
-                     if one.key() == case.finding.key() and not row_of(scenario, c, run, one)), None)
+        return next(
+            (
+                one
+                for one in verdict(c, run)
+                if one.key() == case.finding.key() and not row_of(scenario, c, run, one)
+            ),
+            None,
+        )
 
     judges, runs = [], []
     for judge_count, run_count, needed in rounds:
@@ -137,6 +154,7 @@ def repeat(lab, case, scenario, rounds):
 
 def shrink(lab, case):
     """Removes parts until the finding needs each part that is left."""
+
     def without(*parts):
         return repeat(lab, case, case.scenario.only(set(case.scenario.parts()) - set(parts)), SHRINKING)
 
@@ -148,7 +166,7 @@ def shrink(lab, case):
         # Of two parts that can replace each other, one has to stay.
         parts = list(spare)
         while len(parts) > 1 and not (smaller := without(*parts)):
-            parts = parts[len(parts) // 2:]
+            parts = parts[len(parts) // 2 :]
         case = smaller if len(parts) > 1 else spare[parts[0]]
 
 
@@ -161,8 +179,13 @@ def examine(lab, scenario, args):
             if row := row_of(scenario, c, run, finding):
                 say(f'# {name}: admitted by "{row}": {describe(sides, finding)}')
                 continue
-            short = scenario._replace(steps=[step for step in scenario.steps if step.number in run.outcomes
-                                             and step.number <= (finding.step or step).number])
+            short = scenario._replace(
+                steps=[
+                    step
+                    for step in scenario.steps
+                    if step.number in run.outcomes and step.number <= (finding.step or step).number
+                ]
+            )
             case = Case(short, sides, run, finding)
             # One crash is proof enough.
             if args.effort != "once" and finding.rule != "crashed":
@@ -173,10 +196,12 @@ def examine(lab, scenario, args):
             if args.effort == "shrink":
                 say(f"# {name}: shrinking: {describe(sides, finding)}")
                 case = shrink(lab, case)
-            say(f"not ok - differential {name}: {describe(sides, case.finding)}",
+            say(
+                f"not ok - differential {name}: {describe(sides, case.finding)}",
                 f"# tests/differential/run.py {scenario.driver} --seed {scenario.seed} --sides {sides} "
                 f"--only {' '.join(case.scenario.parts())}",
-                *(f"#     {line}" for line in script(scenario, case.run)))
+                *(f"#     {line}" for line in script(scenario, case.run)),
+            )
             return False
     say(f"ok - differential {name}" + " (until QEMU's driver crashed)" * c.is_void())
     return True
@@ -189,14 +214,29 @@ def arguments():
     seeds.add_argument("--seed", type=int, nargs="+", help="run the scenarios of these seeds")
     seeds.add_argument("--minutes", type=float, help="start scenarios with fresh seeds for this long")
     parser.add_argument("--jobs", type=int, default=8, help="runs at the same time, for each driver")
-    parser.add_argument("--only", nargs="*", metavar="PART", help="the parts of the scenario, as a finding names them")
-    parser.add_argument("--sides", nargs="+", choices=("ours", "mixed"), default=("ours", "mixed"),
-                        help="the runs that are compared with QEMU's drivers")
-    parser.add_argument("--effort", choices=("once", "repeat", "shrink"), default="shrink",
-                        help="what to do with a finding before it is reported")
-    parser.add_argument("--modules", metavar="DIRECTORY", help="other modules of ours, below the build directory")
+    parser.add_argument(
+        "--only", nargs="*", metavar="PART", help="the parts of the scenario, as a finding names them"
+    )
+    parser.add_argument(
+        "--sides",
+        nargs="+",
+        choices=("ours", "mixed"),
+        default=("ours", "mixed"),
+        help="the runs that are compared with QEMU's drivers",
+    )
+    parser.add_argument(
+        "--effort",
+        choices=("once", "repeat", "shrink"),
+        default="shrink",
+        help="what to do with a finding before it is reported",
+    )
+    parser.add_argument(
+        "--modules", metavar="DIRECTORY", help="other modules of ours, below the build directory"
+    )
     parser.add_argument("--control", action="store_true", help="compare QEMU's drivers with themselves")
-    parser.add_argument("--logs", metavar="DIRECTORY", help="write the commands and results of every run there")
+    parser.add_argument(
+        "--logs", metavar="DIRECTORY", help="write the commands and results of every run there"
+    )
     args = parser.parse_args()
     if os.geteuid():
         parser.error("this needs root")
@@ -205,7 +245,9 @@ def arguments():
     for driver in args.drivers:
         module = f"{args.modules}/block-{driver}.so"
         if not os.path.exists(module) or Cell(CELL).run("test", "-f", module).status:
-            parser.error(f"{module} is missing, or is outside the build directory; `make differential` builds it")
+            parser.error(
+                f"{module} is missing, or is outside the build directory; `make differential` builds it"
+            )
     return args
 
 
@@ -223,11 +265,15 @@ def main():
                 return
             scenario = generate(driver, seed)
             try:
-                results.append(examine(labs[driver], scenario if args.only is None else scenario.only(args.only), args))
+                results.append(
+                    examine(labs[driver], scenario if args.only is None else scenario.only(args.only), args)
+                )
             except Exception:  # The other scenarios still run.
                 if not STOPPED.is_set():
-                    say(f"not ok - differential {driver} {seed}: the test itself has failed",
-                        *(f"# {line}" for line in traceback.format_exc().splitlines()))
+                    say(
+                        f"not ok - differential {driver} {seed}: the test itself has failed",
+                        *(f"# {line}" for line in traceback.format_exc().splitlines()),
+                    )
                     results.append(False)
 
     def stop(*_):

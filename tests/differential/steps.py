@@ -20,16 +20,23 @@ from world import Image, beside
 BOTH, FORMATS, MOSTLY = (False, True), ("raw", "qcow2"), (True,) * 5 + (False,)
 BLOCK = 4 * KIB
 
-Kind = collections.namedtuple("Kind", "name function weight feature needs_vm is_tool allows_busy has_middle choices")
+Kind = collections.namedtuple(
+    "Kind", "name function weight feature needs_vm is_tool allows_busy has_middle choices"
+)
 KINDS = {}
 
 
-def step(weight, feature="management", needs_vm=True, is_tool=False, allows_busy=False, has_middle=False, **choices):
+def step(
+    weight, feature="management", needs_vm=True, is_tool=False, allows_busy=False, has_middle=False, **choices
+):
     """Registers a kind of step. The disk needs `feature`; the generator picks each argument from `choices`.
     A step that `has_middle` calls World.midway()."""
+
     def register(function):
         name = function.__name__.rstrip("_")
-        KINDS[name] = Kind(name, function, weight, feature, needs_vm, is_tool, allows_busy, has_middle, choices)
+        KINDS[name] = Kind(
+            name, function, weight, feature, needs_vm, is_tool, allows_busy, has_middle, choices
+        )
         return function
 
     return register
@@ -42,16 +49,21 @@ def tool(weight, feature="management", **more):
 
 # --- The guest ---
 
+
 def places(w, shape):
     """Offsets and lengths that don't overlap. They gather near a few points, so that steps meet."""
     size, chance = w.content.size, w.chance
-    points = [min(max(0, number * w.disk["size"] // 6 - 4 * BUFFER), size - 8 * BUFFER) for number in range(7)]
+    points = [
+        min(max(0, number * w.disk["size"] // 6 - 4 * BUFFER), size - 8 * BUFFER) for number in range(7)
+    ]
     slots = sorted({point + number * BUFFER for point in points for number in range(8)})
     if shape == "few":
         return [(slot, BLOCK) for slot in chance.sample(slots, 4)]
     if shape == "scattered":
-        bounds = ((slot, *sorted(chance.sample(range(0, BUFFER + 1, 512), 2)))
-                  for slot in chance.sample(slots, min(32, len(slots))))
+        bounds = (
+            (slot, *sorted(chance.sample(range(0, BUFFER + 1, 512), 2)))
+            for slot in chance.sample(slots, min(32, len(slots)))
+        )
         return [(slot + start, end - start) for slot, start, end in bounds]
     length, first = BLOCK if shape == "sequential" else BUFFER, chance.choice(points)
     return [(offset, length) for offset in range(first, min(size, first + 32 * length), length)]
@@ -60,18 +72,31 @@ def places(w, shape):
 def make_requests(w, kind, ranges):
     kinds = {"read": READ, "write": WRITE, "zero": ZEROES, "unmap": ZEROES, "discard": DISCARD}
     names = [w.chance.choice(list(kinds)) if kind == "mixed" else kind for _ in ranges]
-    return [Request(kinds[name], offset, length, bytes([w.chance.randrange(1, 256)]) * (length * (name == "write")),
-                    name == "unmap")
-            for name, (offset, length) in zip(names, ranges)]
+    return [
+        Request(
+            kinds[name],
+            offset,
+            length,
+            bytes([w.chance.randrange(1, 256)]) * (length * (name == "write")),
+            name == "unmap",
+        )
+        for name, (offset, length) in zip(names, ranges)
+    ]
 
 
 def write_some(w):
     w.vm.requests(make_requests(w, "write", places(w, "few")))
 
 
-@step(16, "guest", has_middle=True,
-      kind=("write", "write", "write", "read", "read", "zero", "unmap", "discard", "mixed"),
-      shape=("few", "scattered", "sequential", "large"), depth=(1, DEPTH), then=("", "", "flush", "flush", "quit"))
+@step(
+    16,
+    "guest",
+    has_middle=True,
+    kind=("write", "write", "write", "read", "read", "zero", "unmap", "discard", "mixed"),
+    shape=("few", "scattered", "sequential", "large"),
+    depth=(1, DEPTH),
+    then=("", "", "flush", "flush", "quit"),
+)
 def requests(w, kind, shape, depth, then):
     batch = make_requests(w, kind, places(w, shape))
     middle = w.chance.choice((len(batch) // 2, len(batch)))
@@ -107,6 +132,7 @@ def idle(w, seconds):
 
 
 # --- The life of a VM ---
+
 
 def open_chain(w, vm):
     """Returns the name of the node for the device."""
@@ -215,25 +241,37 @@ def resume(w):
 
 # --- The monitor ---
 
+
 def create(w, image_format, is_local, backing=None):
     """Creates and opens an image as libvirt does."""
     image = w.new_image(image_format, is_local)
     protocol, top = w.nodes(image)
     location = w.location(image)
     driver = location.pop("driver")
-    w.vm.job("blockdev-create", {"options": {"driver": driver, "size": w.content.size * (image_format == "raw"),
-                                             **(location if image.is_local else {"location": location})}})
+    w.vm.job(
+        "blockdev-create",
+        {
+            "options": {
+                "driver": driver,
+                "size": w.content.size * (image_format == "raw"),
+                **(location if image.is_local else {"location": location}),
+            }
+        },
+    )
     w.vm.add(protocol)
     if image_format == "qcow2":
         names = {"backing-file": w.url(backing), "backing-fmt": backing.format} if backing else {}
-        w.vm.job("blockdev-create", {"options": {"driver": "qcow2", "file": top["file"], "size": w.content.size,
-                                                 **names}})
+        w.vm.job(
+            "blockdev-create",
+            {"options": {"driver": "qcow2", "file": top["file"], "size": w.content.size, **names}},
+        )
     w.vm.add(top)
     return image
 
 
 def block_job(w, command, writes, end="job-complete", **arguments):
     """The job is throttled until a late fault has started, and the guest has done its `writes`."""
+
     def meanwhile():
         try:
             w.midway()
@@ -244,7 +282,9 @@ def block_job(w, command, writes, end="job-complete", **arguments):
             with contextlib.suppress(QmpError):
                 w.vm.qmp("block-job-set-speed", {"device": "job", "speed": 0})
 
-    w.vm.job(command, {"device": w.top.name, "auto-dismiss": False, "speed": MIB, **arguments}, meanwhile, end)
+    w.vm.job(
+        command, {"device": w.top.name, "auto-dismiss": False, "speed": MIB, **arguments}, meanwhile, end
+    )
 
 
 @step(3, allows_busy=True, is_local=(False, False, True))
@@ -259,7 +299,9 @@ def shorten_chain(w, job, writes, is_local):
     if len(w.chain) == 1:
         external_snapshot(w, is_local)
     if job == "commit" and len(w.chain) > 2:
-        block_job(w, "block-commit", writes, **{"top-node": w.chain[-2].name, "backing-file": w.url(w.chain[0])})
+        block_job(
+            w, "block-commit", writes, **{"top-node": w.chain[-2].name, "backing-file": w.url(w.chain[0])}
+        )
         w.chain = [w.chain[0], w.top]
     else:
         block_job(w, f"block-{job}", writes)
@@ -267,14 +309,28 @@ def shorten_chain(w, job, writes, is_local):
     w.vm.close_unused(w.chain)
 
 
-@step(3, has_middle=True, image_format=FORMATS, is_local=BOTH, writes=BOTH, mode=("background", "write-blocking"),
-      pivots=BOTH)
+@step(
+    3,
+    has_middle=True,
+    image_format=FORMATS,
+    is_local=BOTH,
+    writes=BOTH,
+    mode=("background", "write-blocking"),
+    pivots=BOTH,
+)
 def mirror(w, image_format, is_local, writes, mode, pivots):
     target = create(w, image_format, is_local)
     # On a local image, the remaining steps would not test a driver.
     pivots = pivots and not target.is_local
-    block_job(w, "blockdev-mirror", writes, "job-complete" if pivots else "block-job-cancel", target=target.name,
-              sync="full", **{"copy-mode": mode})
+    block_job(
+        w,
+        "blockdev-mirror",
+        writes,
+        "job-complete" if pivots else "block-job-cancel",
+        target=target.name,
+        sync="full",
+        **{"copy-mode": mode},
+    )
     if pivots:
         w.chain = [target]
     w.vm.close_unused(w.chain)
@@ -287,8 +343,10 @@ def backup(w, image_format, is_local, writes, is_incremental):
     """A full backup. An incremental backup then updates the same image. The bitmap stays."""
     target, content = create(w, image_format, is_local), w.content
     if is_incremental:
-        w.vm.qmp("block-dirty-bitmap-add", {"node": w.top.name, "name": target.name,
-                                            "persistent": w.top.format == "qcow2"})
+        w.vm.qmp(
+            "block-dirty-bitmap-add",
+            {"node": w.top.name, "name": target.name, "persistent": w.top.format == "qcow2"},
+        )
     block_job(w, "blockdev-backup", writes, target=target.name, sync="full")
     if is_incremental:
         write_some(w)
@@ -301,7 +359,9 @@ def backup(w, image_format, is_local, writes, is_incremental):
 def snapshot_name(w, action, is_valid):
     """A name that suits the action, or else one that doesn't."""
     names = [name.lstrip("@") for image, name in w.snapshots if image == w.top.name]
-    return w.chance.choice(names) if names and is_valid != (action == "create") else f"snapshot{w.step.number}"
+    return (
+        w.chance.choice(names) if names and is_valid != (action == "create") else f"snapshot{w.step.number}"
+    )
 
 
 @contextlib.contextmanager
@@ -325,13 +385,18 @@ def snapshotting(w, action, name, content):
 def internal_snapshot(w, action, is_valid):
     name = snapshot_name(w, action, is_valid)
     with snapshotting(w, action, name, w.content.uncached() if w.step.is_busy else w.content):
-        w.vm.qmp(f"blockdev-snapshot-{'delete-' * (action == 'delete')}internal-sync",
-                 {"device": w.top.name, "name": name})
+        w.vm.qmp(
+            f"blockdev-snapshot-{'delete-' * (action == 'delete')}internal-sync",
+            {"device": w.top.name, "name": name},
+        )
 
 
 @step(2, "qcow2")
 def save_and_load(w):
-    arguments, content = {"tag": f"vm{w.step.number}", "vmstate": w.top.name, "devices": [w.top.name]}, w.content
+    arguments, content = (
+        {"tag": f"vm{w.step.number}", "vmstate": w.top.name, "devices": [w.top.name]},
+        w.content,
+    )
     w.vm.job("snapshot-save", arguments)
     write_some(w)
     try:
@@ -362,14 +427,18 @@ def reopen(w):
 
 # --- qemu-img and qemu-io ---
 
+
 def cache(w):
     return "none" if w.is_direct and not w.top.is_local else "writeback"
 
 
 def write_file(w, name, image_format, size, data):
     """Creates a local image. Returns its Content."""
-    ranges = {"empty": [], "thin": [(0, MIB), (size // 2 - BUFFER, 2 * BUFFER)],
-              "full": [(offset, MIB) for offset in range(0, min(size, 12 * MIB), MIB)]}[data]
+    ranges = {
+        "empty": [],
+        "thin": [(0, MIB), (size // 2 - BUFFER, 2 * BUFFER)],
+        "full": [(offset, MIB) for offset in range(0, min(size, 12 * MIB), MIB)],
+    }[data]
     content, commands = Content().resized(size), ""
     for offset, length in ranges:
         value = w.chance.randrange(1, 256)
@@ -381,8 +450,19 @@ def write_file(w, name, image_format, size, data):
     return content.flushed()
 
 
-@tool(4, allows_busy=True, command=("info -U --backing-chain", "map -U --output=json", "measure -U -O qcow2",
-                                    "check -U", "snapshot -U -l", "bench -U -c 64 -d 4", "compare -U"))
+@tool(
+    4,
+    allows_busy=True,
+    command=(
+        "info -U --backing-chain",
+        "map -U --output=json",
+        "measure -U -O qcow2",
+        "check -U",
+        "snapshot -U -l",
+        "bench -U -c 64 -d 4",
+        "compare -U",
+    ),
+)
 def img_inspect(w, command):
     words = w.words(w.top)
     if command.startswith("snapshot"):
@@ -399,8 +479,13 @@ def img_inspect(w, command):
                 w.note_wrong("map", content.violation(extent["start"], bytes(extent["length"])))
 
 
-@tool(3, allows_busy=True, command=("convert", "convert", "convert -W", "convert -c", "dd"), image_format=FORMATS,
-      is_local=BOTH)
+@tool(
+    3,
+    allows_busy=True,
+    command=("convert", "convert", "convert -W", "convert -c", "dd"),
+    image_format=FORMATS,
+    is_local=BOTH,
+)
 def img_copy(w, command, image_format, is_local):
     target = w.new_image("qcow2" if command == "convert -c" else image_format, is_local)
     content, source, copy = w.content.uncached(), w.url(w.top), w.url(target)
@@ -409,8 +494,12 @@ def img_copy(w, command, image_format, is_local):
     w.copies.append((target, content))
 
 
-@tool(4, has_middle=True, command=("convert -n", "convert -n", "convert -n", "convert", "create"),
-      data=("thin", "full"))
+@tool(
+    4,
+    has_middle=True,
+    command=("convert -n", "convert -n", "convert -n", "convert", "create"),
+    data=("thin", "full"),
+)
 def img_overwrite(w, command, data):
     def start_fault():
         if w.late_fault:
@@ -419,8 +508,11 @@ def img_overwrite(w, command, data):
 
     command = command if w.storage.CREATES else "convert -n"
     content = write_file(w, "source", "raw", w.content.size, "empty" if command == "create" else data)
-    words = (f"{w.words(w.top)} {content.size}" if command == "create" else
-             f"{'-r 3M ' * bool(w.late_fault)}-t {cache(w)} -f raw -O {w.top.format} source '{w.url(w.top)}'")
+    words = (
+        f"{w.words(w.top)} {content.size}"
+        if command == "create"
+        else f"{'-r 3M ' * bool(w.late_fault)}-t {cache(w)} -f raw -O {w.top.format} source '{w.url(w.top)}'"
+    )
     with w.changing(content), beside(start_fault):
         w.tool(f"qemu-img {command} {words}")
     if command != "convert -n" and not w.vm:
@@ -431,8 +523,11 @@ def img_overwrite(w, command, data):
 def img_write(w, command):
     (offset, _), *_ = places(w, "few")
     value = w.chance.randrange(1, 256)
-    options = (f"-c 'write -q -P {value} {offset} {BUFFER}' -c flush" if command == "qemu-io" else
-               f"-w --pattern={value} -o {offset} -c 16 -d 4 --flush-interval=16")
+    options = (
+        f"-c 'write -q -P {value} {offset} {BUFFER}' -c flush"
+        if command == "qemu-io"
+        else f"-w --pattern={value} -o {offset} -c 16 -d 4 --flush-interval=16"
+    )
     content = w.content.written(offset, offset + BUFFER, frozenset({value}))
     with w.changing(content if w.vm else content.flushed()):
         w.tool(f"{command} -t {cache(w)} {options} {w.words(w.top)}")
@@ -460,8 +555,17 @@ def img_resize(w, mib, preallocation):
         w.tool(f"qemu-img resize {option} {w.words(w.top)} {content.size}")
 
 
-@tool(3, "qcow2", command=("amend -o lazy_refcounts=on", "amend -o refcount_bits=64", "bitmap --add",
-                           "bitmap --remove", "check -r all"))
+@tool(
+    3,
+    "qcow2",
+    command=(
+        "amend -o lazy_refcounts=on",
+        "amend -o refcount_bits=64",
+        "bitmap --add",
+        "bitmap --remove",
+        "check -r all",
+    ),
+)
 def img_metadata(w, command):
     w.tool(f"qemu-img {command} {w.words(w.top)}{' bitmap' * command.startswith('bitmap')}")
     note_new_tables(w)
@@ -483,6 +587,7 @@ def img_chain(w, command, is_local):
 
 # --- The commands of the storage ---
 
+
 @tool(4, "rbd", action=("create", "create", "apply", "delete"), is_valid=MOSTLY)
 def rbd_snapshot(w, action, is_valid):
     name = snapshot_name(w, action, is_valid)
@@ -492,11 +597,27 @@ def rbd_snapshot(w, action, is_valid):
         w.tool(f"rbd snap {verb} --no-progress {w.top.name}@{name}", "c")
 
 
-@tool(5, "rbd", allows_busy=True,
-      command=("flatten disk", "sparsify disk", "object-map rebuild disk", "object-map check disk", "du disk",
-               "snap create disk@nightly", "feature disable disk object-map", "rm disk", "trash mv disk",
-               "feature enable disk exclusive-lock object-map", "feature disable disk object-map exclusive-lock",
-               "image-meta set disk owner nobody", "resize -s 128M disk", "cp disk copy"))
+@tool(
+    5,
+    "rbd",
+    allows_busy=True,
+    command=(
+        "flatten disk",
+        "sparsify disk",
+        "object-map rebuild disk",
+        "object-map check disk",
+        "du disk",
+        "snap create disk@nightly",
+        "feature disable disk object-map",
+        "rm disk",
+        "trash mv disk",
+        "feature enable disk exclusive-lock object-map",
+        "feature disable disk object-map exclusive-lock",
+        "image-meta set disk owner nobody",
+        "resize -s 128M disk",
+        "cp disk copy",
+    ),
+)
 def rbd_maintenance(w, command):
     is_removal = command in ("rm disk", "trash mv disk")
     if is_removal:
@@ -523,10 +644,17 @@ def gluster_maintenance(w, command):
     if w.step.fault:
         # These commands would fail halfway, and leave the volume unusable for later runs.
         command = "heal"
-    w.tool({"rename": "gfapi rename disk moved; sleep 1; gfapi rename moved disk",
+    w.tool(
+        {
+            "rename": "gfapi rename disk moved; sleep 1; gfapi rename moved disk",
             "heal": f"{volume} heal $VOLUME full || true",
-            "graph": f"{volume} set $VOLUME open-behind off; sleep 1; {volume} set $VOLUME open-behind on; sleep 1",
-            "restart": f"{volume} stop $VOLUME; start brick0; sleep 4"}[command], "")
+            "graph": (
+                f"{volume} set $VOLUME open-behind off; sleep 1; {volume} set $VOLUME open-behind on; sleep 1"
+            ),
+            "restart": f"{volume} stop $VOLUME; start brick0; sleep 4",
+        }[command],
+        "",
+    )
 
 
 @step(2, "quorum", writes=BOTH)
@@ -556,6 +684,7 @@ def wrong_child(w, mib, index, request):
 
 # --- Replication ---
 
+
 def start_replication(w, vm):
     """Adds the nodes of COLO above the disk. Returns the name of the top node."""
     side = w.disk["layout"][0]
@@ -565,13 +694,27 @@ def start_replication(w, vm):
     else:
         for name, backing in (("disk-hidden", "disk"), ("disk-active", "disk-hidden")):
             write_file(w, name, "qcow2", w.content.size, "empty")
-            vm.add({"driver": "qcow2", "node-name": name, "file": {"driver": "file", "filename": name},
-                    "backing": backing})
+            vm.add(
+                {
+                    "driver": "qcow2",
+                    "node-name": name,
+                    "file": {"driver": "file", "filename": name},
+                    "backing": backing,
+                }
+            )
         vm.add({**node, "top-id": "disk-top", "file": "disk-active"})
         vm.qmp("nbd-server-start", {"addr": {"type": "unix", "data": {"path": f"{vm.name}.nbd"}}})
         vm.qmp("block-export-add", {"type": "nbd", "id": "disk", "node-name": "disk", "writable": True})
-    vm.add({"driver": "quorum", "node-name": "disk-top", "read-pattern": "fifo", "vote-threshold": 1,
-            "discard": "unmap", "children": ["disk"] * (side == "primary") + ["disk-replication"]})
+    vm.add(
+        {
+            "driver": "quorum",
+            "node-name": "disk-top",
+            "read-pattern": "fifo",
+            "vote-threshold": 1,
+            "discard": "unmap",
+            "children": ["disk"] * (side == "primary") + ["disk-replication"],
+        }
+    )
     vm.qmp("xen-set-replication", {"enable": True, "primary": side == "primary"})
     w.replica = w.content if side == "secondary" else None
     return "disk-top"
@@ -584,7 +727,10 @@ def primary_writes(w):
         value = w.chance.randrange(1, 256)
         write = offset, offset + length, frozenset({value})
         w.replica = w.replica.written(*write, is_certain=False)
-        w.tool(f"qemu-io -f raw -c 'write -P {value} {offset} {length}' 'nbd+unix:///disk?socket={w.vm.name}.nbd'")
+        w.tool(
+            f"qemu-io -f raw -c 'write -P {value} {offset} {length}' "
+            f"'nbd+unix:///disk?socket={w.vm.name}.nbd'"
+        )
         w.replica = w.replica.written(*write).flushed()
 
 
@@ -617,6 +763,7 @@ def failover(w):
 
 
 # --- The end of each run ---
+
 
 @tool(0)
 def read_with_c(w):

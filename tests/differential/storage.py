@@ -16,18 +16,24 @@ from lib.costs import operations
 from lib.gluster import Gluster
 from lib.replication import free_port
 
-# The commands of commands.sh before a step, and beside the step. Requests are in flight at a reset or a crash.
+# The commands of commands.sh before a step, and beside the step. Requests are in flight at a reset or a
+# crash.
 FAULTS = {
     "slow": ("each freeze {servers}", "stutter 0.35 {seconds} {servers}; each thaw {servers}"),
     "very slow": ("each freeze {servers}", "stutter 2.5 {seconds} {servers}; each thaw {servers}"),
     "silent": ("each freeze {servers}", "sleep {seconds}; each thaw {servers}"),
-    "reset": ("each freeze {servers}", "sleep {seconds}; each reset_connections {servers}; each thaw {servers}"),
+    "reset": (
+        "each freeze {servers}",
+        "sleep {seconds}; each reset_connections {servers}; each thaw {servers}",
+    ),
     "crashed": ("each freeze {servers}", "sleep {seconds}; each crash {servers}; each start {servers}"),
     "down": ("each crash {servers}", "sleep {seconds}; each start {servers}"),
     "full": ("each fill {servers}", "sleep {seconds}; each free_space {servers}"),
     "frozen": ("freeze {vm} || true", "sleep {seconds}; thaw {vm} || true"),
-    "locked": ("c rbd lock add disk script || true",
-               "sleep {seconds}; rbd_unlock disk script --rbd-blocklist-on-break-lock=false"),
+    "locked": (
+        "c rbd lock add disk script || true",
+        "sleep {seconds}; rbd_unlock disk script --rbd-blocklist-on-break-lock=false",
+    ),
 }
 OUTAGES = ("slow", "very slow", "silent", "silent", "silent", "reset", "crashed", "down", "down")
 
@@ -60,7 +66,8 @@ class Storage:
         self.name, self.suite, self.variables = name, suite, {}
 
     def recovery(self, fault):
-        """A command that gives the clients time to reconnect. Their pauses grow up to 16 s, and no event ends them."""
+        """A command that gives the clients time to reconnect. Their pauses grow up to 16 s, and no event ends
+        them."""
         return f"sleep {5 + min(fault.seconds, 13) * (fault.kind == 'down')}"
 
     def replicas(self):
@@ -81,15 +88,22 @@ class Storage:
 class RbdStorage(Storage):
     """A monitor and an OSD, with a new pool for each run."""
 
-    LAYOUTS = {"default": "", "clone": "", "layering": "--image-feature layering",
-               "striped": "--stripe-unit 64K --stripe-count 3"}
+    LAYOUTS = {
+        "default": "",
+        "clone": "",
+        "layering": "--image-feature layering",
+        "striped": "--stripe-unit 64K --stripe-count 3",
+    }
     CHOICES = {"layout": ("default", "default", "default", "clone", "clone", "layering", "striped")}
     _ceph = None
 
     @staticmethod
     def faults(_):
-        return [*itertools.product(OUTAGES, ("osd", "mon")), ("silent", "mon osd"),
-                *[("full", "osd"), ("locked", "disk")] * 3]
+        return [
+            *itertools.product(OUTAGES, ("osd", "mon")),
+            ("silent", "mon osd"),
+            *[("full", "osd"), ("locked", "disk")] * 3,
+        ]
 
     def prepare(self, world):
         if not self._ceph:
@@ -101,7 +115,9 @@ class RbdStorage(Storage):
         self._ceph.command("osd pool create", pool="rbd", pg_num=1)
         world.log('ceph_server start --store bluestore; ceph_server pool rbd; eval "$(ceph_server env)"')
         layout = world.disk["layout"]
-        lines = [f"import {self.LAYOUTS[layout]} {world.path('initial')} {'base' if layout == 'clone' else 'disk'}"]
+        lines = [
+            f"import {self.LAYOUTS[layout]} {world.path('initial')} {'base' if layout == 'clone' else 'disk'}"
+        ]
         if layout == "clone":
             lines += ["snap create base@base", "clone --rbd-default-clone-format 2 base@base disk"]
         if world.disk["snapshot"] and world.disk["format"] == "raw":
@@ -120,7 +136,7 @@ class RbdStorage(Storage):
         return collections.Counter(op=operations(self._ceph))
 
     def space(self):
-        pool, = self._ceph.command("osd dump")["pools"]
+        (pool,) = self._ceph.command("osd dump")["pools"]
         return self._ceph.command("dump_pool_statfs", 0, poolid=pool["pool"])["allocated"]
 
     def destroy(self):
@@ -135,8 +151,10 @@ class GlusterStorage(Storage):
     CHOICES = {"layout": ("plain", "plain", "replica3", "shard")}
     SMALL_STORE = {"QBR_BRICK_STORE": "file", "QBR_BRICK_SIZE": "2G"}
     # The brick's own periodic checks would prolong a lack of space by a random time.
-    OPTIONS = ("storage.reserve 0 storage.health-check-interval 0 "
-               "diagnostics.latency-measurement on diagnostics.count-fop-hits on")
+    OPTIONS = (
+        "storage.reserve 0 storage.health-check-interval 0 "
+        "diagnostics.latency-measurement on diagnostics.count-fop-hits on"
+    )
     _gluster = None
 
     @staticmethod
@@ -152,14 +170,18 @@ class GlusterStorage(Storage):
         self.variables = {"QBR_GLUSTER": self.name, "VOLUME": self._volume, "PORT": str(self._gluster.port)}
         world.log(" ".join(map("=".join, self.SMALL_STORE.items())) + " gluster_server start")
         world.log(f"VOLUME={self._volume} PORT=$(gluster_server host-port | cut -d : -f 2)")
-        create = f"gluster_server volume $VOLUME $VOLUME && gluster_server cli volume set $VOLUME {self.OPTIONS}"
+        create = (
+            f"gluster_server volume $VOLUME $VOLUME && gluster_server cli volume set $VOLUME {self.OPTIONS}"
+        )
         (world.log if self._volume in self._volumes else world.arrange)(create)
         self._volumes.add(self._volume)
         self._old_files = self._files(".shard/*")
         world.arrange("gfapi upload disk initial")
 
     def _files(self, pattern):
-        return {path for brick in self._gluster.bricks(self._volume) for path in glob.glob(f"{brick}/{pattern}")}
+        return {
+            path for brick in self._gluster.bricks(self._volume) for path in glob.glob(f"{brick}/{pattern}")
+        }
 
     def url(self, name):
         return self._gluster.url(self._volume, name)
@@ -200,9 +222,20 @@ class QuorumStorage(Storage):
     """A qemu-nbd for each plain child of the one image."""
 
     # The read pattern, the threshold and the number of children.
-    CHOICES = {"layout": (("fifo", 1, 1), ("fifo", 1, 2), ("fifo", 1, 2), ("quorum", 1, 2), ("quorum", 2, 2),
-                          ("quorum", 2, 3), ("quorum", 2, 3)),
-               "rewrite": (False, True), "reconnect": (0, 0, 10), "discard": ("ignore", "unmap")}
+    CHOICES = {
+        "layout": (
+            ("fifo", 1, 1),
+            ("fifo", 1, 2),
+            ("fifo", 1, 2),
+            ("quorum", 1, 2),
+            ("quorum", 2, 2),
+            ("quorum", 2, 3),
+            ("quorum", 2, 3),
+        ),
+        "rewrite": (False, True),
+        "reconnect": (0, 0, 10),
+        "discard": ("ignore", "unmap"),
+    }
     CREATES = False
 
     def __init__(self, name, suite):
@@ -220,9 +253,11 @@ class QuorumStorage(Storage):
         if world.disk["format"] == "qcow2":
             # An NBD export can't grow.
             world.arrange(f"truncate -s {world.disk['size'] + 96 * MIB} initial")
-        for number, port in enumerate(self._ports[:world.disk["layout"][2]]):
-            world.arrange(f"cp initial nbd{number}.img; "
-                          f"echo -p {port} --discard={world.disk['discard']} > nbd{number}.options; start nbd{number}")
+        for number, port in enumerate(self._ports[: world.disk["layout"][2]]):
+            world.arrange(
+                f"cp initial nbd{number}.img; "
+                f"echo -p {port} --discard={world.disk['discard']} > nbd{number}.options; start nbd{number}"
+            )
 
     def url(self, name):
         # With rewrite-corrupted, QEMU's driver can't open a quorum read-only.
@@ -230,20 +265,31 @@ class QuorumStorage(Storage):
         return "json:" + json.dumps({"file": node})
 
     def child(self, number):
-        return {"driver": "nbd", "reconnect-delay": self._disk["reconnect"],
-                "server": {"type": "inet", "host": "127.0.0.1", "port": str(self._ports[number])}}
+        return {
+            "driver": "nbd",
+            "reconnect-delay": self._disk["reconnect"],
+            "server": {"type": "inet", "host": "127.0.0.1", "port": str(self._ports[number])},
+        }
 
     def node(self, _):
         pattern, threshold, count = self._disk["layout"]
-        return {"driver": "quorum", "read-pattern": pattern, "vote-threshold": threshold,
-                "rewrite-corrupted": self._disk["rewrite"], "children": list(map(self.child, range(count)))}
+        return {
+            "driver": "quorum",
+            "read-pattern": pattern,
+            "vote-threshold": threshold,
+            "rewrite-corrupted": self._disk["rewrite"],
+            "children": list(map(self.child, range(count))),
+        }
 
     def replicas(self):
         return [f"nbd{number}.img" for number in range(self._disk["layout"][2])]
 
     def operations(self):
-        return collections.Counter(name for log in self._world.path("").glob("nbd*.log")
-                                   for name in re.findall(r"decode_type.*\((.*)\)", log.read_text()))
+        return collections.Counter(
+            name
+            for log in self._world.path("").glob("nbd*.log")
+            for name in re.findall(r"decode_type.*\((.*)\)", log.read_text())
+        )
 
     def space(self):
         return space_of(map(self._world.path, self.replicas()))
@@ -265,14 +311,22 @@ class QuorumStorage(Storage):
 
 
 class ReplicationStorage(QuorumStorage):
-    """The VM has its disk on the first server. It is a primary if a second server has the secondary's disk."""
+    """The VM has its disk on the first server. It is a primary if a second server has the secondary's
+    disk."""
 
-    CHOICES = QuorumStorage.CHOICES | {"layout": (("primary", 1, 2), ("secondary", 1, 1), ("secondary", 1, 1)),
-                                       "rewrite": (False,), "iothread": (False,)}
+    CHOICES = QuorumStorage.CHOICES | {
+        "layout": (("primary", 1, 2), ("secondary", 1, 1), ("secondary", 1, 1)),
+        "rewrite": (False,),
+        "iothread": (False,),
+    }
 
     def node(self, _):
         return self.child(0)
 
 
-STORAGES = {"rbd": RbdStorage, "gluster": GlusterStorage, "quorum": QuorumStorage,
-            "replication": ReplicationStorage}
+STORAGES = {
+    "rbd": RbdStorage,
+    "gluster": GlusterStorage,
+    "quorum": QuorumStorage,
+    "replication": ReplicationStorage,
+}

@@ -38,8 +38,8 @@ class Outcome:
     # The step has failed, although no fault and no missing feature explains that.
     is_refusal: bool = False
     changes_data: bool = False
-    # A second writer has changed the qcow2 image of a running VM in an earlier step. With any driver, data and
-    # errors then depend on what the VM has cached, and so on timing.
+    # A second writer has changed the qcow2 image of a running VM in an earlier step. With any driver, data
+    # and errors then depend on what the VM has cached, and so on timing.
     is_corrupt: bool = False
     # The name of the VM at the start of the step.
     vm: str = None
@@ -81,7 +81,9 @@ def verdict(c, ours):
             for image in sorted(our.wrong.keys() - their.wrong.keys()):
                 yield Finding("wrong data", our.step, f"{image}: {our.wrong[image]}")
         if our.status > their.status:
-            yield Finding(our.status.name.lower(), our.step, f"{our.message} (C: {their.status.name.lower()})")
+            yield Finding(
+                our.status.name.lower(), our.step, f"{our.message} (C: {their.status.name.lower()})"
+            )
         elif our.status == their.status and our.seconds > FACTOR * their.seconds + SECONDS:
             yield Finding("slow", our.step, f"{our.seconds:.0f} s, C: {their.seconds:.0f} s")
         if their.is_refusal and our.changes_data and not their.changes_data:

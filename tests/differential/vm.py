@@ -23,8 +23,15 @@ class Vm:
         self.side = side = world.next_side()
         self._world, self.name, self.nodes, self.disk, self._logged = world, name, [], None, 0
         world.log(" ".join(("boot", side, name, "-object iothread,id=io0", *options)))
-        self.machine = QueueGuest(world.cells[side], str(world.path("")), 1, "-pidfile", f"{name}.pid", *options,
-                                  variables=world.storage.variables)
+        self.machine = QueueGuest(
+            world.cells[side],
+            str(world.path("")),
+            1,
+            "-pidfile",
+            f"{name}.pid",
+            *options,
+            variables=world.storage.variables,
+        )
 
     def qmp(self, command, arguments=None):
         self._world.log(f"qmp {self.name} {command}" + (f" '{json.dumps(arguments)}'" if arguments else ""))
@@ -70,8 +77,12 @@ class Vm:
 
     def plug(self, node, source=None):
         """Attaches the disk. The target of a migration gets the state of the device from its `source`."""
-        options = {"write-cache": "on", "werror": "report", "rerror": "report",
-                   **({"iothread": "io0"} if self._world.disk["iothread"] else {})}
+        options = {
+            "write-cache": "on",
+            "werror": "report",
+            "rerror": "report",
+            **({"iothread": "io0"} if self._world.disk["iothread"] else {}),
+        }
         device = {"driver": "virtio-blk-pci", "id": "disk0", "drive": node, **options}
         self._world.log(f"qmp {self.name} device_add '{json.dumps(device)}'")
         self.machine.set_timeout(self._world.time_left())
@@ -85,8 +96,11 @@ class Vm:
     def requests(self, requests, depth=1, pause=0):
         """Sends requests that don't overlap, and checks the data of reads."""
         for delay in (*RETRIES, None):
-            requests = [failed for start in range(0, len(requests), depth)
-                        for failed in self._batch(requests[start:start + depth], pause)]
+            requests = [
+                failed
+                for start in range(0, len(requests), depth)
+                for failed in self._batch(requests[start : start + depth], pause)
+            ]
             if not requests:
                 return
             message = f"the guest's {self._as_command(requests[0], '')} fails"
@@ -98,11 +112,18 @@ class Vm:
     def _as_command(self, request, prefix):
         place = f"{request.offset} {request.length}"
         if request.kind == READ:
-            allowed = {value for one in self._world.content.between(request.offset, request.offset + request.length)
-                       for value in one.cached}
+            allowed = {
+                value
+                for one in self._world.content.between(request.offset, request.offset + request.length)
+                for value in one.cached
+            }
             return f"{prefix}read -q {f'-P {min(allowed)} ' if len(allowed) == 1 else ''}{place}"
-        return {WRITE: f"{prefix}write -q -P {sum(request.data[:1])} {place}", DISCARD: f"discard -q {place}",
-                ZEROES: f"{prefix}write -q -z {'-u ' * request.unmap}{place}", FLUSH: "flush"}[request.kind]
+        return {
+            WRITE: f"{prefix}write -q -P {sum(request.data[:1])} {place}",
+            DISCARD: f"discard -q {place}",
+            ZEROES: f"{prefix}write -q -z {'-u ' * request.unmap}{place}",
+            FLUSH: "flush",
+        }[request.kind]
 
     def _batch(self, requests, pause):
         """Returns the requests that have failed."""
@@ -124,8 +145,9 @@ class Vm:
                     world.note_wrong("guest", world.content.violation(request.offset, data))
                 elif request.kind in (WRITE, ZEROES):
                     self._has_written |= request.kind == WRITE
-                    world.content = world.content.written(request.offset, request.offset + request.length,
-                                                          world.values_of(request))
+                    world.content = world.content.written(
+                        request.offset, request.offset + request.length, world.values_of(request)
+                    )
             if not self.disk.in_flight():
                 time.sleep(pause)
                 return failed
@@ -144,7 +166,7 @@ class Vm:
     def new_messages(self):
         """The first lines that QEMU has logged since the last call, without those of libgfapi."""
         lines = [line for line in self.machine.output().splitlines() if line.startswith(("qemu", "qcow2"))]
-        new, self._logged = lines[self._logged:], len(lines)
+        new, self._logged = lines[self._logged :], len(lines)
         return new[:8]
 
     def kill(self):

@@ -138,8 +138,9 @@ class World:
     def values_of(self, request):
         """The bytes that a request may leave; None if it changes nothing. A discard may uncover a parent."""
         has_parent = len(self.chain) > 1 or self.disk["layout"] == "clone"
-        return {WRITE: frozenset(request.data[:1]), ZEROES: ZERO,
-                DISCARD: ANY if has_parent else ZERO}.get(request.kind)
+        return {WRITE: frozenset(request.data[:1]), ZEROES: ZERO, DISCARD: ANY if has_parent else ZERO}.get(
+            request.kind
+        )
 
     def path(self, name):
         return self._directory / name
@@ -154,11 +155,23 @@ class World:
     def shell(self, line, timeout):
         """Runs a line with the functions of commands.sh. Returns its exit status and its output."""
         ours = self.cells["ours"]
-        variables = {**os.environ, **self.storage.variables, "SUITE": ours.suite, "MODULES": ours.folder,
-                     "QBR_TOP": TOP, "TREE_PID": str(Tree.get(ours.suite).holder.pid)}
+        variables = {
+            **os.environ,
+            **self.storage.variables,
+            "SUITE": ours.suite,
+            "MODULES": ours.folder,
+            "QBR_TOP": TOP,
+            "TREE_PID": str(Tree.get(ours.suite).holder.pid),
+        }
         with tempfile.TemporaryFile() as output:
-            child = spawn(["bash", "-ec", f'source "$0"; {line}', COMMANDS], cwd=self._directory, env=variables,
-                          stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            child = spawn(
+                ["bash", "-ec", f'source "$0"; {line}', COMMANDS],
+                cwd=self._directory,
+                env=variables,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
             try:
                 child.wait(timeout)
             except subprocess.TimeoutExpired:
@@ -207,10 +220,17 @@ class World:
     def nodes(self, image, backing=None):
         """The protocol node and the format node of an image, as libvirt names them."""
         common = {"discard": "unmap", "cache": {"direct": self.is_direct and not image.is_local}}
-        return [{**self.location(image), "node-name": f"{image.name}-file", "auto-read-only": True, **common},
-                {"driver": image.format, "node-name": image.name, "file": f"{image.name}-file", **common,
-                 "read-only": image in self.chain[:-1],
-                 **({"backing": backing and backing.name} if image.format == "qcow2" else {})}]
+        return [
+            {**self.location(image), "node-name": f"{image.name}-file", "auto-read-only": True, **common},
+            {
+                "driver": image.format,
+                "node-name": image.name,
+                "file": f"{image.name}-file",
+                **common,
+                "read-only": image in self.chain[:-1],
+                **({"backing": backing and backing.name} if image.format == "qcow2" else {}),
+            },
+        ]
 
     def boot(self, *options):
         self.vms.append(Vm(self, f"vm{len(self.vms) + 1}", *options))

@@ -48,8 +48,11 @@ class Cloned:
         self.model = model.copy()
 
     def _make_parent(self, level, below):
-        """One more image of the chain, with changes of its own, and the snapshot for the next one. Returns what that has."""
-        combo = self.random.choice([one for one in combos() if one.form == 2 and one.order <= self.combo.order])
+        """One more image of the chain, with changes of its own, and the snapshot for the next one. Returns
+        what that has."""
+        combo = self.random.choice(
+            [one for one in combos() if one.form == 2 and one.order <= self.combo.order]
+        )
         layout = Layout(combo.order, *(self.random.choice(UNITS[combo.order]) if combo.striped else ()))
         generator = Generator(self.random, combo, layout)
         name = f"{self.setup.run}-{self.combo.name}-{self.kind}-parent{level}"
@@ -72,7 +75,9 @@ class Cloned:
             self._done(worker, name, f"truncate to {size}", worker.call(protocol.TRUNCATE, size))
             model.truncate(size)
         for _ in range(self.random.randrange(4, 20)):
-            part = generator.request(self.random.choices(("write", "zeroes", "discard"), (8, 2, 2))[0], model.size, False)
+            part = generator.request(
+                self.random.choices(("write", "zeroes", "discard"), (8, 2, 2))[0], model.size, False
+            )
             self._done(worker, name, part, worker.call(*part.order()))
             self._apply(model, part, layout)
         worker.close()
@@ -82,28 +87,42 @@ class Cloned:
             self.setup.tool("snap", "protect", snapshot)
         # Nobody may see what the parent becomes later.
         if self.random.random() < 0.5 and model.size != 1 << 20:
-            self.setup.tool("resize", self.setup.spec(combo, name), "-s", "1M", "--allow-shrink", "--no-progress")
+            self.setup.tool(
+                "resize", self.setup.spec(combo, name), "-s", "1M", "--allow-shrink", "--no-progress"
+            )
         return model
 
     @staticmethod
     def _done(worker, name, what, answer):
         ret, _, text = answer
         if ret < 0:
-            raise Difference(f"{worker.name}: {what} of {name} gives {protocol.name_of(ret)}: {text.decode(errors='replace')}")
+            raise Difference(
+                f"{worker.name}: {what} of {name} gives {protocol.name_of(ret)}: "
+                f"{text.decode(errors='replace')}"
+            )
 
     def _clone(self, combo, name, layout):
         parent = self.parents[-1]
         if combo.namespace != parent.combo.namespace and parent.clone_format == 1:
             self.setup.tool("snap", "unprotect", f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}")
             parent.clone_format = 2
-        self.setup.create(combo, name, None, layout, f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}", parent.clone_format,
-                          self.setup.journal_options(self.random))
+        self.setup.create(
+            combo,
+            name,
+            None,
+            layout,
+            f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}",
+            parent.clone_format,
+            self.setup.journal_options(self.random),
+        )
 
     def _hide_parent(self):
         """Removes the parent's snapshot now and then: it stays in the trash for its clones."""
         parent = self.parents[-1]
         if parent.clone_format == 2 and self.random.random() < 0.4:
-            self.setup.tool("snap", "rm", f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}", "--no-progress")
+            self.setup.tool(
+                "snap", "rm", f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}", "--no-progress"
+            )
             parent.in_trash = True
 
     def _librbd_fails_to_flatten(self):
@@ -111,7 +130,9 @@ class Cloned:
         can't be opened if the parent goes from the trash."""
         if self.kind != "twins" and not (self.snapshots and self.parents[-1].in_trash):
             return False
-        info = json.loads(self.setup.tool("info", self.setup.spec(self.combo, self.images[0].name), "--format", "json"))
+        info = json.loads(
+            self.setup.tool("info", self.setup.spec(self.combo, self.images[0].name), "--format", "json")
+        )
         return not info.get("parent", {}).get("overlap")
 
     def _flatten(self):
@@ -131,7 +152,8 @@ class Cloned:
         self.dirty |= set(range(self.layout.object_count(self.model.size)))
 
     def _differ_in_size(self, ours, c, model):
-        """Whether objects of twins differ by more than zeroes that librbd has copied up from a parent's parent."""
+        """Whether objects of twins differ by more than zeroes that librbd has copied up from a parent's
+        parent."""
         if self.encryption:
             ours, c = self._without_cut(ours, c, model)
         if ours.keys() != c.keys():
@@ -151,12 +173,18 @@ class Cloned:
         if not self.cloned or self.flattened:
             return
         parent = self.parents[-1]
-        found = json.loads(self.setup.tool("children", "--all", self.setup.spec(parent.combo, parent.name), "--format", "json"))
+        found = json.loads(
+            self.setup.tool(
+                "children", "--all", self.setup.spec(parent.combo, parent.name), "--format", "json"
+            )
+        )
         if sorted(one["image"] for one in found) != sorted(image.name for image in self.images):
             raise Difference(f"{parent.name}: its clones are {found}")
 
     def _remove_parents(self):
         for parent in reversed(self.parents):
             if parent.clone_format == 1:
-                self.setup.tool("snap", "unprotect", f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}")
+                self.setup.tool(
+                    "snap", "unprotect", f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}"
+                )
             self.setup.remove(parent.combo, parent.name)

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What is done to an image: combinations of formats and layouts, and random steps that depend on nothing but the seed."""
+"""What is done to an image: combinations of formats and layouts, and random steps that depend on nothing but
+the seed."""
 
 import itertools
 from dataclasses import dataclass, field
@@ -10,11 +11,31 @@ KIB, MIB = 1 << 10, 1 << 20
 ORDERS = {16: "64K", 22: "4M", 25: "32M"}
 # First and largest size of an image.
 SIZES = {16: (2 * MIB, 8 * MIB), 22: (16 * MIB, 48 * MIB), 25: (80 * MIB, 200 * MIB)}
-UNITS = {16: ((4 * KIB, 3), (16 * KIB, 4), (32 * KIB, 2)), 22: ((64 * KIB, 3), (1 * MIB, 4), (4 * MIB, 2)),
-         25: ((512 * KIB, 2), (4 * MIB, 3), (16 * MIB, 2))}
-WEIGHTS = {"read": 27, "write": 32, "zeroes": 12, "discard": 8, "flush": 2, "batch": 7, "truncate": 3, "status": 2, "again": 1.2,
-           "reopen": 0.8, "invalidate": 0.5, "create": 0.9, "delete": 0.6, "goto": 0.5, "snapshot": 1.5, "wrong": 0.5, "info": 0.5,
-           "scan": 2}
+UNITS = {
+    16: ((4 * KIB, 3), (16 * KIB, 4), (32 * KIB, 2)),
+    22: ((64 * KIB, 3), (1 * MIB, 4), (4 * MIB, 2)),
+    25: ((512 * KIB, 2), (4 * MIB, 3), (16 * MIB, 2)),
+}
+WEIGHTS = {
+    "read": 27,
+    "write": 32,
+    "zeroes": 12,
+    "discard": 8,
+    "flush": 2,
+    "batch": 7,
+    "truncate": 3,
+    "status": 2,
+    "again": 1.2,
+    "reopen": 0.8,
+    "invalidate": 0.5,
+    "create": 0.9,
+    "delete": 0.6,
+    "goto": 0.5,
+    "snapshot": 1.5,
+    "wrong": 0.5,
+    "info": 0.5,
+    "scan": 2,
+}
 
 
 @dataclass(frozen=True)
@@ -28,13 +49,16 @@ class Combo:
     @property
     def name(self):
         words = [f"format{self.form}", ORDERS[self.order], "striped" if self.striped else "plain"]
-        return "-".join(words + (["datapool"] if self.data_pool else []) + (["namespace"] if self.namespace else []))
+        return "-".join(
+            words + (["datapool"] if self.data_pool else []) + (["namespace"] if self.namespace else [])
+        )
 
 
 def combos():
     """All there are; format 1 knows neither striping nor data pools nor namespaces."""
     return [Combo(1, order, False, False, False) for order in ORDERS] + [
-        Combo(2, order, *more) for order in ORDERS for more in itertools.product((False, True), repeat=3)]
+        Combo(2, order, *more) for order in ORDERS for more in itertools.product((False, True), repeat=3)
+    ]
 
 
 @dataclass
@@ -69,7 +93,13 @@ class Step:
 
     def order(self):
         """As the worker wants it: op, a, b, data, flags."""
-        op = {"read": protocol.READ, "write": protocol.WRITE, "zeroes": protocol.ZEROES, "discard": protocol.DISCARD, "flush": protocol.FLUSH}
+        op = {
+            "read": protocol.READ,
+            "write": protocol.WRITE,
+            "zeroes": protocol.ZEROES,
+            "discard": protocol.DISCARD,
+            "flush": protocol.FLUSH,
+        }
         return op[self.kind], self.offset, self.length, self.data, self.flags
 
 
@@ -81,7 +111,8 @@ class Generator:
         self.names = 0
         # The bytes of an encrypted sector.
         self.sector = 1
-        # librbd hangs now and then if an image grows with other requests in flight: twice in 350,000 operations.
+        # librbd hangs now and then if an image grows with other requests in flight: twice in 350,000
+        # operations.
         self.grow_in_batches = True
         # Where most requests go, so that they meet.
         self.places = [self._edge() for _ in range(8)]
@@ -124,7 +155,9 @@ class Generator:
         elif random.random() < 0.08:
             offset = size - length + random.choice((0, 0, 0, -1, 1, 511))
         elif random.random() < 0.7:
-            offset = random.choice(self.places) + random.choice((0, 0, 512, -512, 4096, -length, -length // 2, random.randrange(-9000, 9000)))
+            offset = random.choice(self.places) + random.choice(
+                (0, 0, 512, -512, 4096, -length, -length // 2, random.randrange(-9000, 9000))
+            )
         else:
             offset = random.randrange(0, limit + 1) // random.choice((1, 512, 4096)) * 512
         if random.random() < 0.3:
@@ -162,15 +195,24 @@ class Generator:
             step.offset = min(end, -(-step.offset // self.sector) * self.sector)
             step.length = end - step.offset
         if kind == "zeroes":
-            step.flags = self.random.choice((0, protocol.MAY_UNMAP, protocol.MAY_UNMAP | protocol.NO_FALLBACK, protocol.NO_FALLBACK, protocol.FUA,
-                                             protocol.MAY_UNMAP | protocol.FUA))
+            step.flags = self.random.choice(
+                (
+                    0,
+                    protocol.MAY_UNMAP,
+                    protocol.MAY_UNMAP | protocol.NO_FALLBACK,
+                    protocol.NO_FALLBACK,
+                    protocol.FUA,
+                    protocol.MAY_UNMAP | protocol.FUA,
+                )
+            )
             if self.sector > 1:
                 # Only the block layer writes zeroes to encrypted images with ours.
                 step.flags &= ~protocol.NO_FALLBACK
         return step
 
     def scan(self, size):
-        """Sequential reads, which a driver may read ahead, and between them changes just behind and just ahead of the reader."""
+        """Sequential reads, which a driver may read ahead, and between them changes just behind and just
+        ahead of the reader."""
         random, parts = self.random, []
         offset = random.choice(self.places) % size // 4096 * 4096
         length = random.choice((4, 16, 128)) * KIB
@@ -179,7 +221,9 @@ class Generator:
             offset = offset + length if offset + length < size else 0
             if random.random() < 0.4:
                 part = self.request(random.choices(("write", "zeroes", "discard"), (3, 1, 1))[0], size, False)
-                start = max(0, offset + random.randrange(-2 * length, 4 * length)) // self.sector * self.sector
+                start = (
+                    max(0, offset + random.randrange(-2 * length, 4 * length)) // self.sector * self.sector
+                )
                 part.offset = min(start, (size - part.length) // self.sector * self.sector)
                 parts += [part, Step("read", part.offset, min(length, part.length), flags=protocol.pieces(1))]
         return Step("scan", parts=parts)
@@ -188,7 +232,21 @@ class Generator:
         random, big = self.random, self.layout.object_size
         near = size + random.choice((-1, 1)) * random.randrange(1, 2 * big)
         edge = self._edge() + random.choice((0, 0, 1, -1, 511, 512, random.randrange(1, 4096)))
-        new = min(self.most, max(0, random.choice((near, near, edge, edge, random.randrange(0, self.most) if random.random() < 0.3 else edge))))
+        new = min(
+            self.most,
+            max(
+                0,
+                random.choice(
+                    (
+                        near,
+                        near,
+                        edge,
+                        edge,
+                        random.randrange(0, self.most) if random.random() < 0.3 else edge,
+                    )
+                ),
+            ),
+        )
         # An encrypted sector can't be cut.
         return new // self.sector * self.sector if new < size else new
 
@@ -198,7 +256,9 @@ class Generator:
 
     def snapshot_name(self):
         self.names += 1
-        return self.random.choice(("s{}", "s {}", "s:\u00fc{}", "snapshot-with-a-long-name-{}", "{}")).format(self.names)
+        return self.random.choice(("s{}", "s {}", "s:\u00fc{}", "snapshot-with-a-long-name-{}", "{}")).format(
+            self.names
+        )
 
     def next(self, size, snapshots):
         """The next step for an image of this size with these snapshots."""
@@ -213,7 +273,8 @@ class Generator:
                 part = self.request(kind, size, None if self.grow_in_batches else False)
                 start, end = part.offset, part.offset + part.length
                 if part.kind in ("zeroes", "discard"):
-                    # How long an object is afterwards depends on whether they come before or after a write to the same one.
+                    # How long an object is afterwards depends on whether they come before or after a write to
+                    # the same one.
                     unit = self.layout.object_size * self.layout.count
                     start, end = start // unit * unit, -(-end // unit) * unit
                 if all(end <= low or high <= start for low, high in taken):

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What is different with images that have the exclusive lock and the object map: the maps, clients that are killed, and the rbd tool."""
+"""What is different with images that have the exclusive lock and the object map: the maps, clients that are
+killed, and the rbd tool."""
 
 import json
 import os
@@ -25,16 +26,20 @@ class Locked:
         self.locked = self.combo.form == 2 and "object-map" in self.setup.features
         # A client was killed: the map may call objects there that are not, also when librbd has made it anew.
         self.vague = False
-        # Objects that were zeroed or discarded beside a rebuild. An invalid map can't show that an object is missing, so they were marked.
+        # Objects that were zeroed or discarded beside a rebuild. An invalid map can't show that an object is
+        # missing, so they were marked.
         self.marked_in_rebuild = set()
-        # And librbd has not made it anew since. Until then it may be marked as invalid: whoever takes the lock from one that was killed in
-        # a resize may not know the new size yet, and takes the map for too short.
+        # And librbd has not made it anew since. Until then it may be marked as invalid: whoever takes the
+        # lock from one that was killed in a resize may not know the new size yet, and takes the map for too
+        # short.
         self.broken = False
-        # Maps of twins (None: of the image as it is) in which ours may say "exists" where librbd's says "exists unchanged".
+        # Maps of twins (None: of the image as it is) in which ours may say "exists" where librbd's says
+        # "exists unchanged".
         self.overstated = set()
         # Maps of twins in which librbd's may say "exists" where ours says "exists unchanged".
         self.overstated_by_librbd = set()
-        # Maps that librbd has copied for a rollback, or that come from such a one: those may call unchanged what has changed.
+        # Maps that librbd has copied for a rollback, or that come from such a one: those may call unchanged
+        # what has changed.
         self.copied = set()
         self.kills = self.tools = self.boots = 0
         # Operations of the tool beside writes, and how many of them a kill has ended in the middle.
@@ -55,7 +60,9 @@ class Locked:
             self._tool()
         elif chance < kill + TOOL + self.setup.maintenance and self.turn == 0 and self.model.size:
             self._maintain()
-        elif chance > 1 - BOOT and self.model.size and not self._must_stay_ours() and not self._needs_source():
+        elif (
+            chance > 1 - BOOT and self.model.size and not self._must_stay_ours() and not self._needs_source()
+        ):
             self._boot()
         else:
             return False
@@ -84,10 +91,14 @@ class Locked:
                 if invalid and not self.broken:
                     raise Difference(f"{what}: marked as invalid, and nobody was killed")
                 states = image.object_map(numbers[name] if name is not None else None)
-                objects = image.sizes_at(numbers[name], count) if name is not None else image.sizes(range(count))
+                objects = (
+                    image.sizes_at(numbers[name], count) if name is not None else image.sizes(range(count))
+                )
                 if not invalid & MAP_INVALID:
                     self._check_map(what, states, objects, count)
-                if not invalid & DIFF_INVALID and (name not in self.copied or self.kind == "twins" and side is self.sides[0]):
+                if not invalid & DIFF_INVALID and (
+                    name not in self.copied or self.kind == "twins" and side is self.sides[0]
+                ):
                     self._check_unchanged(what, states, older, model, count)
                 found.append(states)
             if len(found) > 1 and found[0] != found[1]:
@@ -101,29 +112,53 @@ class Locked:
         for number in range(count):
             state, there = states[number], number in objects
             may_overstate = self.vague or number in self.marked_in_rebuild
-            if there and state not in ((EXISTS, CLEAN, PENDING) if self.vague else (EXISTS, CLEAN)) or not there and state != ABSENT and not may_overstate:
-                raise Difference(f"{what}: state {state} for object {number}, which is {'there' if there else 'not there'} (object {number})")
+            if (
+                there
+                and state not in ((EXISTS, CLEAN, PENDING) if self.vague else (EXISTS, CLEAN))
+                or not there
+                and state != ABSENT
+                and not may_overstate
+            ):
+                raise Difference(
+                    f"{what}: state {state} for object {number}, which is "
+                    f"{'there' if there else 'not there'} (object {number})"
+                )
 
     def _check_unchanged(self, what, states, older, model, count):
         """What has not changed since the snapshot before must be what that one has."""
         for number in range(count):
-            if states[number] == CLEAN and (older is None or any(
-                    older.read(at, length) != model.read(at, length) for at, length in self.layout.pieces(number, model.size))):
-                raise Difference(f"{what}: object {number} has changed since the snapshot before, but is marked as unchanged (object {number})")
+            if states[number] == CLEAN and (
+                older is None
+                or any(
+                    older.read(at, length) != model.read(at, length)
+                    for at, length in self.layout.pieces(number, model.size)
+                )
+            ):
+                raise Difference(
+                    f"{what}: object {number} has changed since the snapshot before, but is marked as "
+                    f"unchanged (object {number})"
+                )
 
     def _compare_twins(self, name, ours, c):
         different = [(number, a, b) for number, (a, b) in enumerate(zip(ours, c)) if a != b]
         model = self.model if name is None else self.snapshots[name]
-        different = [one for one in different if not self._is_cut(one[0], model) or one[0] in model.cut and one[1] != ABSENT]
+        different = [
+            one
+            for one in different
+            if not self._is_cut(one[0], model) or one[0] in model.cut and one[1] != ABSENT
+        ]
         if name in self.overstated:
             different = [one for one in different if one[1:] != (EXISTS, CLEAN)]
         if name in self.overstated_by_librbd:
             different = [one for one in different if one[1:] != (CLEAN, EXISTS)]
         if different:
-            raise Difference(f"map of {name or 'the image'}: states differ (object, ours, C driver): {different[:12]}")
+            raise Difference(
+                f"map of {name or 'the image'}: states differ (object, ours, C driver): {different[:12]}"
+            )
 
     def _maps_after(self, kind, name, by=None):
-        """What becomes of the known differences: `kind` of step on the snapshot `name`; `by` which side, None for the tool."""
+        """What becomes of the known differences: `kind` of step on the snapshot `name`; `by` which side, None
+        for the tool."""
         self.is_thinned |= kind in ("goto", "delete")
         if kind == "goto":
             self.overstated.add(None)
@@ -137,34 +172,48 @@ class Locked:
             elif kind == "delete" and name in known:
                 # What the next newer one says depends on it.
                 names = list(self.snapshots)
-                after = names[names.index(name) + 1:]
+                after = names[names.index(name) + 1 :]
                 known.discard(name)
                 known.add(after[0] if after else None)
 
     def _check_by_tool(self, image, after_kill=False):
-        """librbd's own look at the maps marks those that are wrong. `after_kill`: a map may be flagged as invalid already. Returns whether
-        a map is flagged now, for a harmless reason."""
+        """librbd's own look at the maps marks those that are wrong. `after_kill`: a map may be flagged as
+        invalid already. Returns whether a map is flagged now, for a harmless reason."""
         if not self.locked or self.broken and not after_kill:
             return False
         spec, is_flagged = self.setup.spec(self.combo, image.name), False
         for name in [None, *self.snapshots]:
-            self.setup.tool("object-map", "check", spec if name is None else f"{spec}@{name}", "--no-progress")
-            info = json.loads(self.setup.tool("info", spec if name is None else f"{spec}@{name}", "--format", "json"))
+            self.setup.tool(
+                "object-map", "check", spec if name is None else f"{spec}@{name}", "--no-progress"
+            )
+            info = json.loads(
+                self.setup.tool("info", spec if name is None else f"{spec}@{name}", "--format", "json")
+            )
             wrong = self._map_errors(image) if info["flags"] else []
             harmless = ("marked as 1, but should be 3",)
             if after_kill:
-                harmless += tuple(f"marked as {PENDING}, but should be {state}" for state in (ABSENT, EXISTS, CLEAN))
+                harmless += tuple(
+                    f"marked as {PENDING}, but should be {state}" for state in (ABSENT, EXISTS, CLEAN)
+                )
             if self.copied and (self.kind == "turns" or image is not self.images[0]):
                 harmless += ("marked as 3, but should be 1",)
-            if info["flags"] and (not wrong and not after_kill or any(not line.endswith(harmless) for line in wrong)):
+            if info["flags"] and (
+                not wrong and not after_kill or any(not line.endswith(harmless) for line in wrong)
+            ):
                 raise Difference(f"rbd object-map check of {spec} at {name}: {info['flags']} {wrong[:5]}")
             is_flagged |= bool(info["flags"])
         return is_flagged
 
     def _map_errors(self, image):
         """What librbd has written down of an image's maps since the last call."""
-        with open(os.path.join(os.path.dirname(self.setup.conf), "log", "clients.log"), encoding="utf-8", errors="replace") as file:
-            lines = [line.strip() for line in file if f"{image.prefix}." in line and "object map error" in line]
+        with open(
+            os.path.join(os.path.dirname(self.setup.conf), "log", "clients.log"),
+            encoding="utf-8",
+            errors="replace",
+        ) as file:
+            lines = [
+                line.strip() for line in file if f"{image.prefix}." in line and "object map error" in line
+            ]
         known, self.known_errors[image.prefix] = self.known_errors.get(image.prefix, 0), len(lines)
         return lines[known:]
 
@@ -172,7 +221,9 @@ class Locked:
         """The tool makes all maps anew."""
         spec = self._spec()
         for name in [None, *self.snapshots]:
-            self.setup.tool("object-map", "rebuild", spec if name is None else f"{spec}@{name}", "--no-progress")
+            self.setup.tool(
+                "object-map", "rebuild", spec if name is None else f"{spec}@{name}", "--no-progress"
+            )
         self.broken = False
 
     def _spec(self):
@@ -181,7 +232,8 @@ class Locked:
     # --- the lock ---
 
     def _boot(self):
-        """Our driver acquires the free lock by reads. The next steps meet that owner: of the other client, of the tool, or a kill."""
+        """Our driver acquires the free lock by reads. The next steps meet that owner: of the other client, of
+        the tool, or a kill."""
         self.log.append((self.steps, self.sides[0].worker.name, self.generator.step("boot")))
         for side in self.sides:
             self._close(side)
@@ -211,13 +263,26 @@ class Locked:
             self.dirty.add(0)
 
     def probe_lock(self):
-        """Lines that say who has the lock and who watches the image, and whether librbd gets the lock. That tells an owner who keeps the lock
-        from a client that has stopped asking. Writes to the image."""
+        """Lines that say who has the lock and who watches the image, and whether librbd gets the lock. That
+        tells an owner who keeps the lock from a client that has stopped asking. Writes to the image."""
         lines = []
-        for words in (("lock", "ls"), ("status",), ("bench", "--io-type", "write", "--io-size", "512", "--io-total", "512")):
+        for words in (
+            ("lock", "ls"),
+            ("status",),
+            ("bench", "--io-type", "write", "--io-size", "512", "--io-total", "512"),
+        ):
             try:
-                done = subprocess.run([*self.setup.rbd, *words, self._spec()], capture_output=True, text=True, timeout=60, check=False)
-                lines.append(f"rbd {words[0]}: exit status {done.returncode}: {' '.join((done.stdout + done.stderr).split())[:400]}")
+                done = subprocess.run(
+                    [*self.setup.rbd, *words, self._spec()],
+                    capture_output=True,
+                    text=True,
+                    timeout=60,
+                    check=False,
+                )
+                lines.append(
+                    f"rbd {words[0]}: exit status {done.returncode}: "
+                    f"{' '.join((done.stdout + done.stderr).split())[:400]}"
+                )
             except subprocess.TimeoutExpired:
                 lines.append(f"rbd {words[0]}: no answer either")
         return lines
@@ -251,9 +316,13 @@ class Locked:
         if step.parts:
             side.worker.start_batch([part.order() for part in step.parts])
         else:
-            op = {"truncate": protocol.TRUNCATE, "create": protocol.SNAP_CREATE, "goto": protocol.SNAP_GOTO}[step.kind]
+            op = {"truncate": protocol.TRUNCATE, "create": protocol.SNAP_CREATE, "goto": protocol.SNAP_GOTO}[
+                step.kind
+            ]
             extra = self._prepare_resize(side) if step.kind == "truncate" else 0
-            side.worker.start(op, a=step.length + extra, data=step.name.encode(), flags=protocol.DIRECT if extra else 0)
+            side.worker.start(
+                op, a=step.length + extra, data=step.name.encode(), flags=protocol.DIRECT if extra else 0
+            )
         # Anywhere between nothing and all of it.
         time.sleep(self.random.choice((0, self.random.random() * 0.004, self.random.random() * 0.03)))
         side.worker.kill()
@@ -276,8 +345,9 @@ class Locked:
             self._migration_tool("execute")
             self._executed()
         if step.kind == "goto" and side.worker.has_librbd:
-            # librbd puts the snapshot's map in its place before it brings the objects back: in between the map calls objects absent
-            # that are there, and what a reader sees of them depends on whether it has looked at the map.
+            # librbd puts the snapshot's map in its place before it brings the objects back: in between the
+            # map calls objects absent that are there, and what a reader sees of them depends on whether it
+            # has looked at the map.
             self._rebuild()
         self._learn(other, step, self._discards_lost_in_replay(side))
         self.vague = self.broken = True
@@ -289,8 +359,11 @@ class Locked:
     def _last_step(self):
         """Something to be killed in; within the image, so that its size stays known."""
         size = self.model.size
-        kind = self.random.choice(("batch", "batch", "batch", "create") if self._needs_source() else
-                                  ("batch", "batch", "batch", "truncate", "create", "goto"))
+        kind = self.random.choice(
+            ("batch", "batch", "batch", "create")
+            if self._needs_source()
+            else ("batch", "batch", "batch", "truncate", "create", "goto")
+        )
         if kind == "create" and len(self.snapshots) < 6:
             return self.generator.step("create", name=self.generator.snapshot_name())
         if kind == "goto" and self.snapshots:
@@ -302,7 +375,9 @@ class Locked:
     def _some(self, kinds, weights):
         parts, taken = [], []
         for _ in range(12):
-            part = self._whole_sectors(self.generator.request(self.random.choices(kinds, weights)[0], self.model.size, False))
+            part = self._whole_sectors(
+                self.generator.request(self.random.choices(kinds, weights)[0], self.model.size, False)
+            )
             end = part.offset + part.length
             if part.length and all(end <= low or high <= part.offset for low, high in taken):
                 parts.append(part)
@@ -311,7 +386,10 @@ class Locked:
 
     def _owners(self):
         """The addresses of whoever has the lock."""
-        return {one["address"] for one in json.loads(self.setup.tool("lock", "ls", self._spec(), "--format", "json"))}
+        return {
+            one["address"]
+            for one in json.loads(self.setup.tool("lock", "ls", self._spec(), "--format", "json"))
+        }
 
     def _open_unknown(self, side):
         ret, text = side.worker.open(self.address(side.name), protocol.WRITABLE | self.flags)
@@ -319,20 +397,24 @@ class Locked:
         side.is_open = True
 
     def _discards_lost_in_replay(self, killed):
-        """The ranges that librbd has discarded in a striped image since the kill before this one. A replay may repeat older writes there,
-        but not the discard."""
+        """The ranges that librbd has discarded in a striped image since the kill before this one. A replay
+        may repeat older writes there, but not the discard."""
         ranges = []
         if self.setup.journal and self.combo.striped and killed.worker.has_librbd:
             for _, who, step in list(self.log)[:-1]:
                 if "killed" in who:
                     ranges = []
                 elif who == killed.worker.name:
-                    ranges += [range(part.offset, part.offset + part.length) for part in step.parts or [step] if part.kind == "discard"]
+                    ranges += [
+                        range(part.offset, part.offset + part.length)
+                        for part in step.parts or [step]
+                        if part.kind == "discard"
+                    ]
         return ranges
 
     def _learn(self, side, step, discarded):
-        """Each byte must be what it was, or what it was to become; which of both it is becomes the model's. A zero in one of the ranges
-        `discarded` may become anything."""
+        """Each byte must be what it was, or what it was to become; which of both it is becomes the model's. A
+        zero in one of the ranges `discarded` may become anything."""
         old, new = self.model, self.model.copy()
         for part in step.parts:
             self._apply(new, part)
@@ -348,7 +430,9 @@ class Locked:
             self._maps_after("create", step.name)
             self.snapshots[step.name] = old.copy()
         if sorted(ids) != sorted(self.snapshots):
-            raise Difference(f"after the kill there are the snapshots {sorted(ids)}, not {sorted(self.snapshots)}")
+            raise Difference(
+                f"after the kill there are the snapshots {sorted(ids)}, not {sorted(self.snapshots)}"
+            )
         model = old.copy()
         model.truncate(size)
         new = new.copy()
@@ -356,7 +440,8 @@ class Locked:
         self.model = model
         written = self._written_in_both(model, new)
         if side.worker.call(protocol.LENGTH)[0] != size:
-            # The other one has not got round to telling of it: who takes the lock finds out, and QEMU when it is asked again.
+            # The other one has not got round to telling of it: who takes the lock finds out, and QEMU when it
+            # is asked again.
             ret, _, text = self._set_size(side, size)
             self._expect(side, "a truncate that changes nothing", ret, 0, text)
             self._length(side)
@@ -369,14 +454,23 @@ class Locked:
             if data == was:
                 continue
             if data != will:
-                wrong = next((i for i, (found, a, b) in enumerate(zip(data, was, will))
-                              if found not in (a, b) and (a or not any(at + i in one for one in discarded))), None)
+                wrong = next(
+                    (
+                        i
+                        for i, (found, a, b) in enumerate(zip(data, was, will))
+                        if found not in (a, b) and (a or not any(at + i in one for one in discarded))
+                    ),
+                    None,
+                )
                 if wrong is not None and not (step.kind in ("goto", "truncate") and data[wrong] == 0):
-                    raise Difference(f"{side.worker.name}: after the kill byte {at + wrong} (object {self.layout.place(at + wrong)[0]}) is "
-                                     f"{data[wrong]:#x}, neither {was[wrong]:#x} nor {will[wrong]:#x}")
+                    raise Difference(
+                        f"{side.worker.name}: after the kill byte {at + wrong} (object "
+                        f"{self.layout.place(at + wrong)[0]}) is {data[wrong]:#x}, neither {was[wrong]:#x} "
+                        f"nor {will[wrong]:#x}"
+                    )
             for begin in range(0, length, 4096):
-                if data[begin:begin + 4096] != was[begin:begin + 4096]:
-                    model.write(at + begin, data[begin:begin + 4096])
+                if data[begin : begin + 4096] != was[begin : begin + 4096]:
+                    model.write(at + begin, data[begin : begin + 4096])
         if self.encryption:
             model.written = written
             self._mend(set(), old.size)
@@ -395,7 +489,8 @@ class Locked:
     # --- the rbd tool ---
 
     def _tool(self):
-        """Snapshots and resizes by the tool, while writes are in flight; and rollbacks, which it only does when nobody writes."""
+        """Snapshots and resizes by the tool, while writes are in flight; and rollbacks, which it only does
+        when nobody writes."""
         self.tools += 1
         side, spec = self.sides[self.turn], self._spec()
         kinds = ["resize", "create"] if len(self.snapshots) < 6 else ["resize"]
@@ -438,7 +533,8 @@ class Locked:
                 self._close(one)
             batch.parts = [] if side in closed else batch.parts
             if self.sides[0].is_open:
-                # As the owner of the lock our driver adds the length of the header; the tool has no key, and would not.
+                # As the owner of the lock our driver adds the length of the header; the tool has no key, and
+                # would not.
                 self._take_lock(self.sides[0])
                 self._take_lock_of_nothing(self.sides[0])
                 start = 0
@@ -455,7 +551,9 @@ class Locked:
             elif kind == "delete":
                 self.setup.tool("snap", "rm", f"{spec}@{name}", "--no-progress")
             else:
-                self.setup.tool("resize", spec, "-s", f"{step.length + start}B", "--allow-shrink", "--no-progress")
+                self.setup.tool(
+                    "resize", spec, "-s", f"{step.length + start}B", "--allow-shrink", "--no-progress"
+                )
         finally:
             answers = side.worker.take_batch(len(batch.parts))
         for part, (ret, _, data) in zip(batch.parts, answers):
@@ -492,11 +590,13 @@ class Locked:
             data = self._seen(side, at, data, before, after)
             was, will = before.read(at, length), after.read(at, length)
             if data != was and any(found not in (a, b) for found, a, b in zip(data, was, will)):
-                raise Difference(f"{side.worker.name}: the snapshot {name!r} of the tool is neither what was there before {at}+{length} was written "
-                                 "nor what was there afterwards")
+                raise Difference(
+                    f"{side.worker.name}: the snapshot {name!r} of the tool is neither what was there "
+                    f"before {at}+{length} was written nor what was there afterwards"
+                )
             for begin in range(0, length, 4096):
-                if data[begin:begin + 4096] != was[begin:begin + 4096]:
-                    model.write(at + begin, data[begin:begin + 4096])
+                if data[begin : begin + 4096] != was[begin : begin + 4096]:
+                    model.write(at + begin, data[begin : begin + 4096])
         side.worker.close(slot=2)
         if self.encryption:
             model.written = self._written_in_both(before, after)

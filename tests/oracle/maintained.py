@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Maintenance that the rbd tool leaves to our driver as the owner of the lock, while that writes, and is killed in the middle."""
+"""Maintenance that the rbd tool leaves to our driver as the owner of the lock, while that writes, and is
+killed in the middle."""
 
 import errno
 import json
@@ -45,7 +46,9 @@ class Maintained:
             # The tool has done the work itself, and gives up when it loses the lock to the successor.
             self.setup.tool(*words, "--no-progress")
         elif tool.returncode and not (is_killed and tool.returncode == IS_DONE.get(step.kind)):
-            raise Difference(f"rbd {' '.join(words)}: exit status {tool.returncode}: {said[:600]} ... {said[-400:]}")
+            raise Difference(
+                f"rbd {' '.join(words)}: exit status {tool.returncode}: {said[:600]} ... {said[-400:]}"
+            )
         self.outside = True
         self._note_maintenance(side, step, moment, size)
         self._compare_maps(True)
@@ -59,25 +62,48 @@ class Maintained:
     def _choose_maintenance(self):
         """The step, and the tool's words for it."""
         spec, size = self._spec(), self.model.size
-        kinds = ["rebuild", "sparsify"] + (["create"] if len(self.snapshots) < 6 else []) + (["delete"] if self.snapshots else [])
+        kinds = (
+            ["rebuild", "sparsify"]
+            + (["create"] if len(self.snapshots) < 6 else [])
+            + (["delete"] if self.snapshots else [])
+        )
         # The size in a request counts the LUKS header or not, as a kill leaves the work to the tool or not.
         kinds += [] if self.encryption else ["truncate", "truncate"]
-        kinds += ["flatten"] * 4 if self.cloned and not self.flattened and not self._librbd_fails_to_flatten() else []
+        kinds += (
+            ["flatten"] * 4
+            if self.cloned and not self.flattened and not self._librbd_fails_to_flatten()
+            else []
+        )
         kinds = ["execute"] if self._needs_source() else kinds
         step = self.generator.step(self.random.choice(kinds), length=size)
         if step.kind == "truncate":
             step.length = self.generator.new_size(size)
             step.length += step.length == size
         elif step.kind in ("create", "delete"):
-            step.name = self.generator.snapshot_name() if step.kind == "create" else self.random.choice(list(self.snapshots))
-        return step, {"rebuild": ("object-map", "rebuild", spec), "sparsify": ("sparsify", spec), "flatten": ("flatten", spec),
-                      "execute": ("migration", "execute", spec),
-                      "create": ("snap", "create", f"{spec}@{step.name}"), "delete": ("snap", "rm", f"{spec}@{step.name}"),
-                      "truncate": ("resize", spec, "-s", f"{step.length}B", "--allow-shrink")}[step.kind]
+            step.name = (
+                self.generator.snapshot_name()
+                if step.kind == "create"
+                else self.random.choice(list(self.snapshots))
+            )
+        return step, {
+            "rebuild": ("object-map", "rebuild", spec),
+            "sparsify": ("sparsify", spec),
+            "flatten": ("flatten", spec),
+            "execute": ("migration", "execute", spec),
+            "create": ("snap", "create", f"{spec}@{step.name}"),
+            "delete": ("snap", "rm", f"{spec}@{step.name}"),
+            "truncate": ("resize", spec, "-s", f"{step.length}B", "--allow-shrink"),
+        }[step.kind]
 
     def _write_beside(self, tool, side, step, address):
-        """Batches of requests until the tool has ended. Returns the models between which a new snapshot lies, and whether there was a kill."""
-        logged, wants_kill, is_killed, moment = os.path.getsize(side.worker.log), self.random.random() < KILLED, False, None
+        """Batches of requests until the tool has ended. Returns the models between which a new snapshot lies,
+        and whether there was a kill."""
+        logged, wants_kill, is_killed, moment = (
+            os.path.getsize(side.worker.log),
+            self.random.random() < KILLED,
+            False,
+            None,
+        )
         wants_kill &= not self._must_stay_ours()
         while tool.poll() is None:
             parts = self._some(("read", "write", "zeroes", "discard"), (4, 8, 2, 2)).parts
@@ -105,14 +131,21 @@ class Maintained:
         return moment or (self.model, self.model), is_killed
 
     def _replace_killed(self, tool, side, logged, address):
-        """Kill the owner. Its successor either gets the tool's repeated request, or begins when the tool has done the work itself."""
+        """Kill the owner. Its successor either gets the tool's repeated request, or begins when the tool has
+        done the work itself."""
         side.worker.kill()
         self.kills += 1
         self._share_migration()
         self.interrupted += not side.worker.wait_for_log(logged, b" is done", 0)
         self.vague = self.broken = True
         is_late = self.random.random() < 0.5
-        self.log.append((self.steps, side.worker.name, self.generator.step(f"killed; goes on {'after' if is_late else 'beside'} the tool")))
+        self.log.append(
+            (
+                self.steps,
+                side.worker.name,
+                self.generator.step(f"killed; goes on {'after' if is_late else 'beside'} the tool"),
+            )
+        )
         # What the cluster does by itself after half a minute: the watch of the killed one ends.
         self.setup.cluster.blocklist(address)
         if is_late:
@@ -132,7 +165,11 @@ class Maintained:
             self._maps_after("delete", step.name)
             del self.snapshots[step.name]
             # As with librbd, a client that is killed may leave the snapshot in the trash.
-            for one in json.loads(self.setup.tool("snap", "ls", "--all", self._spec(), "--format", "json")) if self.broken else ():
+            for one in (
+                json.loads(self.setup.tool("snap", "ls", "--all", self._spec(), "--format", "json"))
+                if self.broken
+                else ()
+            ):
                 if one["namespace"]["type"] == "trash":
                     self.setup.tool("snap", "rm", self._spec(), "--snap-id", str(one["id"]), "--no-progress")
         elif step.kind == "execute":
@@ -150,10 +187,23 @@ class Maintained:
             restored, older = Disk(0), ()
             for name, model in [*self.snapshots.items(), (None, self.model)]:
                 # librbd 16 aborts in a fast diff of an image of size 0 (Ceph's bug 66418).
-                words = ("export-diff", *(options if model.size else ()), *older, self._spec() + (f"@{name}" if name else ""), "-", "--no-progress")
+                words = (
+                    "export-diff",
+                    *(options if model.size else ()),
+                    *older,
+                    self._spec() + (f"@{name}" if name else ""),
+                    "-",
+                    "--no-progress",
+                )
                 apply_diff(restored, b"".join(self.setup.tool_output(*words)))
                 wrong = restored.size != model.size or next(
-                    (f"at {at}+{ROOM}" for at in range(0, model.size, ROOM) if restored.read(at, ROOM) != model.read(at, ROOM)), None)
+                    (
+                        f"at {at}+{ROOM}"
+                        for at in range(0, model.size, ROOM)
+                        if restored.read(at, ROOM) != model.read(at, ROOM)
+                    ),
+                    None,
+                )
                 if wrong and not (options and name in self.copied):
                     raise Difference(f"rbd {' '.join(words)} restores wrong data ({wrong})")
                 restored, older = model.copy(), ("--from-snap", name)
@@ -162,7 +212,7 @@ class Maintained:
 def apply_diff(disk, diff):
     """Change a disk as `rbd import-diff` would."""
     at = len(b"rbd diff v1\n")
-    while (tag := diff[at:at + 1]) != b"e":
+    while (tag := diff[at : at + 1]) != b"e":
         at += 1
         if tag in (b"f", b"t"):
             at += 4 + struct.unpack_from("<I", diff, at)[0]
@@ -173,7 +223,7 @@ def apply_diff(disk, diff):
             offset, length = struct.unpack_from("<QQ", diff, at)
             at += 16
             if tag == b"w":
-                disk.write(offset, diff[at:at + length])
+                disk.write(offset, diff[at : at + length])
                 at += length
             else:
                 disk.zero(offset, length)

@@ -16,7 +16,8 @@ ABORTED, OURS = 0.2, 0.2
 
 @dataclass
 class Migration:
-    """The image's migration. `layout`, `size`, the names of the `snapshots` and the `copied` maps are the source's."""
+    """The image's migration. `layout`, `size`, the names of the `snapshots` and the `copied` maps are the
+    source's."""
 
     layout: Layout
     size: int
@@ -34,7 +35,8 @@ class Migrated:
 
     def _prepare_migrations(self):
         self.migration, self.migrations = None, 0
-        # The image has lost a snapshot or was rolled back. librbd's deep copies of such a source may lose data.
+        # The image has lost a snapshot or was rolled back. librbd's deep copies of such a source may lose
+        # data.
         self.is_thinned = False
 
     def _needs_source(self):
@@ -47,13 +49,21 @@ class Migrated:
         return self._needs_source() and self.migration.is_ours
 
     def _must_stay_ours(self):
-        """Whether librbd must copy nothing. It aborts if a snapshot of the source was removed from the target."""
-        return self._needs_source() and (self.migration.is_thinned or not self.migration.snapshots <= set(self.snapshots))
+        """Whether librbd must copy nothing. It aborts if a snapshot of the source was removed from the
+        target."""
+        return self._needs_source() and (
+            self.migration.is_thinned or not self.migration.snapshots <= set(self.snapshots)
+        )
 
     def _misreads(self, side, name):
-        """Whether librbd fails to read this snapshot: one made since prepare that is larger than the source."""
-        return (side.worker.has_librbd and self._needs_source() and name not in self.migration.snapshots
-                and (self.snapshots[name] if name in self.snapshots else self.model).size > self.migration.size)
+        """Whether librbd fails to read this snapshot: one made since prepare that is larger than the
+        source."""
+        return (
+            side.worker.has_librbd
+            and self._needs_source()
+            and name not in self.migration.snapshots
+            and (self.snapshots[name] if name in self.snapshots else self.model).size > self.migration.size
+        )
 
     def _keep_migration(self):
         """Before the tool does something: as the owner of the lock our driver does the work."""
@@ -63,7 +73,8 @@ class Migrated:
             self._share_migration()
 
     def _share_migration(self):
-        """librbd may copy objects from now on, and then calls some unchanged that have changed since prepare."""
+        """librbd may copy objects from now on, and then calls some unchanged that have changed since
+        prepare."""
         if self._needs_source():
             self.migration.is_ours = False
             self.copied |= {None, *self.snapshots} - self.migration.snapshots
@@ -72,7 +83,11 @@ class Migrated:
         """Instead of a usual step, now and then; whether it was done."""
         if not self._is_our_migration():
             self._share_migration()
-        if not self.setup.migration or not self.model.size or self.random.random() >= (ADVANCE if self.migration else PREPARE):
+        if (
+            not self.setup.migration
+            or not self.model.size
+            or self.random.random() >= (ADVANCE if self.migration else PREPARE)
+        ):
             return False
         if not self.migration:
             self._prepare_migration()
@@ -87,7 +102,9 @@ class Migrated:
 
     def _migration_tool(self, stage, *options):
         self.log.append((self.steps, "rbd", self.generator.step(" ".join(("migration", stage, *options)))))
-        self.setup.tool("migration", stage, self._spec(), *options, *(() if stage == "prepare" else ("--no-progress",)))
+        self.setup.tool(
+            "migration", stage, self._spec(), *options, *(() if stage == "prepare" else ("--no-progress",))
+        )
 
     def _replace_image(self, layout, stage, *options):
         """A stage that gives the name to another image, and that nobody may watch."""
@@ -95,7 +112,15 @@ class Migrated:
             self._close(side)
         self._migration_tool(stage, *options)
         self.layout = self.generator.layout = layout
-        self.images = [Image(self.setup.cluster, self.setup.pool, self.setup.namespace if self.combo.namespace else "", self.images[0].name, 2)]
+        self.images = [
+            Image(
+                self.setup.cluster,
+                self.setup.pool,
+                self.setup.namespace if self.combo.namespace else "",
+                self.images[0].name,
+                2,
+            )
+        ]
         self.dirty.clear()
         self.turn = 0 if self._is_our_migration() else self.turn
         for side in self.sides if self.together else [self.sides[self.turn]]:
@@ -105,14 +130,36 @@ class Migrated:
         if self.broken:
             self._rebuild()
         order = self.combo.order + self.random.choice((-1, 0, 0, 1, 2))
-        unit, count = self.random.choice(((1 << order, 1), (1 << order, 1), (1 << order - 2, 3), (1 << order - 1, 2)))
-        options = ["--object-size", f"{1 << order}B", "--stripe-unit", f"{unit}B", "--stripe-count", str(count)]
+        unit, count = self.random.choice(
+            ((1 << order, 1), (1 << order, 1), (1 << order - 2, 3), (1 << order - 1, 2))
+        )
+        options = [
+            "--object-size",
+            f"{1 << order}B",
+            "--stripe-unit",
+            f"{unit}B",
+            "--stripe-count",
+            str(count),
+        ]
         options += ["--data-pool", self.setup.data_pool] if self.random.random() < 0.3 else []
-        self.migration = Migration(self.layout, self.model.size, set(self.snapshots), self.copied, self.random.random() < ABORTED,
-                                   self.is_thinned or self.random.random() < OURS, self.is_thinned)
+        self.migration = Migration(
+            self.layout,
+            self.model.size,
+            set(self.snapshots),
+            self.copied,
+            self.random.random() < ABORTED,
+            self.is_thinned or self.random.random() < OURS,
+            self.is_thinned,
+        )
         self.copied, self.is_thinned = set(), False
         self.migrations += 1
-        self._replace_image(Layout(order, unit, count), "prepare", self._spec(), *options, *self.setup.journal_options(self.random))
+        self._replace_image(
+            Layout(order, unit, count),
+            "prepare",
+            self._spec(),
+            *options,
+            *self.setup.journal_options(self.random),
+        )
 
     def _execute_migration(self):
         """By the owner of the lock, or else by the tool."""
@@ -137,7 +184,11 @@ class Migrated:
     def _abort_migration(self):
         # No driver takes part in an abort. So a difference that appears only afterwards is the tool's.
         self.check(True)
-        layout, self.copied, self.is_thinned = self.migration.layout, self.migration.copied, self.migration.is_thinned
+        layout, self.copied, self.is_thinned = (
+            self.migration.layout,
+            self.migration.copied,
+            self.migration.is_thinned,
+        )
         self.migration = None
         self._replace_image(layout, "abort")
         # librbd marks objects in the source's map that it does not create.
@@ -151,7 +202,8 @@ class Migrated:
             self._commit_migration()
 
     def _is_left_out(self, step, by_ours=False):
-        """Whether a step is not done at this stage of a migration. `by_ours`: no other client than our driver does its work."""
+        """Whether a step is not done at this stage of a migration. `by_ours`: no other client than our driver
+        does its work."""
         if step.parts:
             return any(self._is_left_out(part, by_ours) for part in step.parts)
         kind = step.kind.removeprefix("tool ")
@@ -159,12 +211,23 @@ class Migrated:
             return self._needs_source() and not by_ours
         if kind == "snapshot":
             return self._misreads(self.sides[self.turn], step.name)
-        end = step.length if kind in ("truncate", "resize") else step.offset + step.length if kind in ("write", "zeroes") else 0
-        if self._will_abort() and (end > self.model.size or kind in ("zeroes", "discard", "truncate", "resize", "create", "delete", "goto", "rollback")):
+        end = (
+            step.length
+            if kind in ("truncate", "resize")
+            else step.offset + step.length
+            if kind in ("write", "zeroes")
+            else 0
+        )
+        if self._will_abort() and (
+            end > self.model.size
+            or kind in ("zeroes", "discard", "truncate", "resize", "create", "delete", "goto", "rollback")
+        ):
             return True
         if self._needs_source() and kind == "delete" and step.name in self.migration.snapshots:
             return not (by_ours and self.migration.is_ours and self.model.size)
         if self._must_stay_ours() and kind in ("truncate", "resize") and not step.length:
             # Without a byte to write our driver would not get the lock for the execute.
             return True
-        return self._needs_source() and (kind in ("goto", "rollback") or self.model.size < min(end, self.migration.size) and not by_ours)
+        return self._needs_source() and (
+            kind in ("goto", "rollback") or self.model.size < min(end, self.migration.size) and not by_ours
+        )

@@ -22,7 +22,7 @@ class Disk:
             inside = offset % PAGE
             count = min(length, PAGE - inside)
             page = self.pages.get(offset // PAGE, ZEROES)
-            out.append(page[inside:inside + count] if count < PAGE else page)
+            out.append(page[inside : inside + count] if count < PAGE else page)
             offset, length = offset + count, length - count
         return b"".join(out)
 
@@ -33,7 +33,7 @@ class Disk:
             number, inside = divmod(offset + at, PAGE)
             count = min(left - at, PAGE - inside)
             page = self.pages.get(number, ZEROES)
-            self.pages[number] = page[:inside] + data[at:at + count] + page[inside + count:]
+            self.pages[number] = page[:inside] + data[at : at + count] + page[inside + count :]
             at += count
 
     def zero(self, offset, length):
@@ -45,7 +45,7 @@ class Disk:
                 self.pages.pop(number, None)
             elif number in self.pages:
                 page = self.pages[number]
-                self.pages[number] = page[:inside] + bytes(count) + page[inside + count:]
+                self.pages[number] = page[:inside] + bytes(count) + page[inside + count :]
             offset += count
 
     def write_zeroes(self, offset, length):
@@ -96,7 +96,11 @@ class EncryptedDisk(Disk):
 
     def zero(self, offset, length):
         end = offset + length
-        self._mark(-(-offset // self.sector), -(-end // self.sector) if end >= self.size else end // self.sector, False)
+        self._mark(
+            -(-offset // self.sector),
+            -(-end // self.sector) if end >= self.size else end // self.sector,
+            False,
+        )
         super().zero(offset, length)
 
     def write_zeroes(self, offset, length):
@@ -109,14 +113,14 @@ class EncryptedDisk(Disk):
         while at < end:
             next_one = min(end, (at // self.sector + 1) * self.sector)
             source = data if self.is_written(at // self.sector) else expected
-            pieces.append(source[at - offset:next_one - offset])
+            pieces.append(source[at - offset : next_one - offset])
             at = next_one
         return b"".join(pieces)
 
 
 class Layout:
-    """Where the bytes of an image are: objects of `1 << order` bytes; `unit` and `count` of the striping. `start` is the length of a header
-    of encryption in front of them."""
+    """Where the bytes of an image are: objects of `1 << order` bytes; `unit` and `count` of the striping.
+    `start` is the length of a header of encryption in front of them."""
 
     start = 0
 
@@ -133,7 +137,8 @@ class Layout:
         return group * self.count + column, row * self.unit + inside, self.unit - inside
 
     def extents(self, offset, length):
-        """(object, offset in it, length, [(offset in the image, length)]) of each object that the range touches."""
+        """(object, offset in it, length, [(offset in the image, length)]) of each object that the range
+        touches."""
         found = {}
         while length:
             number, inside, count = self.place(offset)
@@ -170,7 +175,8 @@ class Layout:
         return begin // period * self.count + min(self.count, -(-(size - begin) // self.unit))
 
     def discarded(self, offset, length, granularity=1 << 16):
-        """The ranges that a discard of this one makes zeroes: librbd leaves out what is no multiple of 64 KiB in its object."""
+        """The ranges that a discard of this one makes zeroes: librbd leaves out what is no multiple of 64 KiB
+        in its object."""
         granularity = min(granularity, self.object_size)
         ranges = []
         for _, inside, count, parts in self.extents(offset, length):

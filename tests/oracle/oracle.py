@@ -1,17 +1,20 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The oracle: random operations on rbd images through our driver and through librbd, which must come out the same.
+"""The oracle: random operations on rbd images through our driver and through librbd, which must come out the
+same.
 
-usage: oracle.py [--ops N] [--seconds N] [--seed S] [--combo WORD]... [--kind turns|twins] [--self-check] [--jobs N] ...
+usage: oracle.py [--ops N] [--seconds N] [--seed S] [--combo WORD]... [--kind turns|twins] [--self-check]
+           [--jobs N] ...
 
-Every combination of image format, object size, striping, data pool and namespace gets a trial of two kinds. By turns: one
-image, on which a random one of both drivers does each step. As twins: two images, on which each driver does the same steps;
-then objects, headers and snapshots are compared too. A model in memory says what every read must give. Prints
-`ok - oracle NAME` or `not ok - oracle NAME`, then seed, step and what happened before, which --seed, --combo and --kind
-repeat. --encrypted encrypts the images of format 2, and compares what each driver decrypts. --self-check takes the C driver
-for both; --sabotage KIND:N makes the first worker spoil every N-th request of a kind (see worker.c), and the difference must be
-found. With --journal each driver continues the other's journal, and replays it after a kill. With --migration the image is the target
-of a live migration for much of the time.
+Every combination of image format, object size, striping, data pool and namespace gets a trial of two kinds.
+By turns: one image, on which a random one of both drivers does each step. As twins: two images, on which each
+driver does the same steps; then objects, headers and snapshots are compared too. A model in memory says what
+every read must give. Prints `ok - oracle NAME` or `not ok - oracle NAME`, then seed, step and what happened
+before, which --seed, --combo and --kind repeat. --encrypted encrypts the images of format 2, and compares
+what each driver decrypts. --self-check takes the C driver for both; --sabotage KIND:N makes the first worker
+spoil every N-th request of a kind (see worker.c), and the difference must be found. With --journal each
+driver continues the other's journal, and replays it after a kill. With --migration the image is the target of
+a live migration for much of the time.
 
 Needs a running Ceph; scripts/test/oracle.sh prepares everything.
 """
@@ -45,7 +48,12 @@ class Setup:
     """What all trials of a process share."""
 
     def __init__(self, args):
-        self.conf, self.pool, self.data_pool, self.namespace = args.conf, args.pool, args.data_pool, args.namespace
+        self.conf, self.pool, self.data_pool, self.namespace = (
+            args.conf,
+            args.pool,
+            args.data_pool,
+            args.namespace,
+        )
         self.features, self.run, self.rbd = args.features, args.run, args.rbd.split()
         self.every, self.full, self.history, self.quick = args.every, args.full, args.history, args.quick
         self.maps, self.clones, self.encrypted, self.out = args.maps, args.clones, args.encrypted, args.out
@@ -53,8 +61,14 @@ class Setup:
         self.cluster = Cluster(args.conf)
 
     def tool(self, *words):
-        done = subprocess.run([*self.rbd, *words], capture_output=True, text=True, timeout=300, check=False,
-                              env={**os.environ, "RBD_FORCE_ALLOW_V1": "1"})
+        done = subprocess.run(
+            [*self.rbd, *words],
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+            env={**os.environ, "RBD_FORCE_ALLOW_V1": "1"},
+        )
         if done.returncode:
             raise Difference(f"rbd {' '.join(words)}: exit status {done.returncode}: {done.stderr[-800:]}")
         return done.stdout
@@ -72,7 +86,8 @@ class Setup:
 
     @staticmethod
     def journal_layout(random):
-        """Order and splay width of a new journal. The objects are small, so that sets fill up and are trimmed all the time."""
+        """Order and splay width of a new journal. The objects are small, so that sets fill up and are trimmed
+        all the time."""
         return random.choice((14, 16, 18)), random.choice((1, 2, 4))
 
     def journal_options(self, random):
@@ -87,11 +102,22 @@ class Setup:
         if parent:
             words = ["clone", parent, self.spec(combo, name), "--rbd-default-clone-format", str(clone_format)]
         else:
-            words = ["create", self.spec(combo, name), "--size", f"{size}B", "--image-format", str(combo.form)]
+            words = [
+                "create",
+                self.spec(combo, name),
+                "--size",
+                f"{size}B",
+                "--image-format",
+                str(combo.form),
+            ]
         words += ["--object-size", f"{layout.object_size}B"]
         words += ["--image-feature", self.features] if combo.form == 2 else []
         # A clone takes over the striping of its parent if nothing is said.
-        words += ["--stripe-unit", f"{layout.unit}B", "--stripe-count", str(layout.count)] if combo.striped or parent else []
+        words += (
+            ["--stripe-unit", f"{layout.unit}B", "--stripe-count", str(layout.count)]
+            if combo.striped or parent
+            else []
+        )
         words += ["--data-pool", self.data_pool] if combo.data_pool else []
         self.tool(*words, *options)
 
@@ -108,21 +134,27 @@ def run_trial(args, combo, kind):
     try:
         setup = Setup(args)
         log = os.path.join(args.out, f"{combo.name}-{kind}")
-        drivers = (("A", args.c_driver if args.self_check else args.ours, args.sabotage), ("B", args.c_driver, ""))
+        drivers = (
+            ("A", args.c_driver if args.self_check else args.ours, args.sabotage),
+            ("B", args.c_driver, ""),
+        )
 
         def start(number):
             """A worker; another one in the place of one that was killed."""
             letter, folder, sabotage = drivers[number]
             name = f"C driver {letter}" if args.self_check else ("ours", "C driver")[number]
             worker = Worker(name, args.program, folder, f"{log}-{letter}.log", sabotage)
-            workers[number:number + 1] = [worker]
+            workers[number : number + 1] = [worker]
             return worker
 
         setup.start = start
         for number in range(2):
             start(number)
         if not workers[1].has_librbd or workers[0].has_librbd != args.self_check:
-            raise WorkerError(f"the drivers are not the ones that were wanted (librbd: {[worker.has_librbd for worker in workers]})")
+            raise WorkerError(
+                "the drivers are not the ones that were wanted (librbd: "
+                f"{[worker.has_librbd for worker in workers]})"
+            )
         trial = Trial(setup, combo, kind, args.seed, workers)
         trial.begin()
         slowest = 0, 0, ""
@@ -140,13 +172,28 @@ def run_trial(args, combo, kind):
             if status:
                 raise WorkerError(f"{worker.name} ended with status {status}:\n{worker.last_words()}")
         setup.cluster.close()
-        more = f", {trial.kills} kills, {trial.boots} locks for reads, {trial.tools} times the rbd tool" if trial.locked else ""
-        more += f", {trial.maintained} operations beside writes, {trial.interrupted} of them interrupted" if trial.maintained else ""
+        more = (
+            f", {trial.kills} kills, {trial.boots} locks for reads, {trial.tools} times the rbd tool"
+            if trial.locked
+            else ""
+        )
+        more += (
+            f", {trial.maintained} operations beside writes, {trial.interrupted} of them interrupted"
+            if trial.maintained
+            else ""
+        )
         more += ", with a journal" if args.journal else ""
         more += f", {trial.migrations} migrations" if args.migration else ""
         more += f", {trial.encryption}" if trial.encryption else ""
-        return True, [f"ok - {title} ({trial.steps} operations, {trial.cached} of them with a cache, {trial.bytes >> 20} MiB compared{more}, "
-                      f"{time.monotonic() - begin:.1f} s; slowest: {slowest[0]:.1f} s, {slowest[1]} {slowest[2][:60]})"], trial.steps
+        return (
+            True,
+            [
+                f"ok - {title} ({trial.steps} operations, {trial.cached} of them with a cache, "
+                f"{trial.bytes >> 20} MiB compared{more}, {time.monotonic() - begin:.1f} s; slowest: "
+                f"{slowest[0]:.1f} s, {slowest[1]} {slowest[2][:60]})"
+            ],
+            trial.steps,
+        )
     except Stopped:
         lines = [f"# {title}: stopped after {trial.steps} operations"]
         trial = None
@@ -160,7 +207,9 @@ def run_trial(args, combo, kind):
         worker.kill()
     if trial:
         lines += [f"# {line}" for line in trial.history(lines[1])]
-        lines += [f"# repeat it: --seed {args.seed} --combo {combo.name} --kind {kind} --ops {args.ops} --every 1"]
+        lines += [
+            f"# repeat it: --seed {args.seed} --combo {combo.name} --kind {kind} --ops {args.ops} --every 1"
+        ]
     return False, lines, trial.steps if trial else 0
 
 
@@ -174,22 +223,41 @@ def main():
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--self-check", action="store_true")
     parser.add_argument("--sabotage", default="")
-    parser.add_argument("--every", type=int, default=10, help="operations between two looks at the objects that were touched")
+    parser.add_argument(
+        "--every", type=int, default=10, help="operations between two looks at the objects that were touched"
+    )
     parser.add_argument("--full", type=int, default=250, help="operations between two looks at everything")
     parser.add_argument("--maps", action="store_true", help="compare the object maps after every operation")
     parser.add_argument("--quick", action="store_true", help="leave most images to the end of the cluster")
     parser.add_argument("--history", type=int, default=12, help="steps to show before a difference")
     parser.add_argument("--features", default="layering", help="names, or default: what rbd create gives")
     parser.add_argument("--clones", action="store_true", help="images of format 2 are clones")
-    parser.add_argument("--encrypted", action="store_true", help="images of format 2 are encrypted, with LUKS1 or LUKS2")
-    parser.add_argument("--journal", action="store_true", help="images have the default features and a journal")
-    parser.add_argument("--migration", action="store_true", help="images are migrated to other layouts again and again; by turns only")
-    parser.add_argument("--maintenance", type=float, default=0.006, help="the share of our turns in which we work for the rbd tool")
-    parser.add_argument("--go-on", action="store_true", help="do the other trials too when one has found a difference")
+    parser.add_argument(
+        "--encrypted", action="store_true", help="images of format 2 are encrypted, with LUKS1 or LUKS2"
+    )
+    parser.add_argument(
+        "--journal", action="store_true", help="images have the default features and a journal"
+    )
+    parser.add_argument(
+        "--migration",
+        action="store_true",
+        help="images are migrated to other layouts again and again; by turns only",
+    )
+    parser.add_argument(
+        "--maintenance",
+        type=float,
+        default=0.006,
+        help="the share of our turns in which we work for the rbd tool",
+    )
+    parser.add_argument(
+        "--go-on", action="store_true", help="do the other trials too when one has found a difference"
+    )
     parser.add_argument("--list", action="store_true")
     parser.add_argument("--known", action="store_true", help="print the differences that are meant to be")
     for name in ("program", "ours", "c-driver", "conf", "pool", "data-pool", "namespace", "rbd", "out"):
-        parser.add_argument(f"--{name}", default=os.environ.get(f"QBR_ORACLE_{name.upper().replace('-', '_')}", ""))
+        parser.add_argument(
+            f"--{name}", default=os.environ.get(f"QBR_ORACLE_{name.upper().replace('-', '_')}", "")
+        )
     args = parser.parse_args()
     if args.encrypted and args.clones:
         parser.error("librbd 16 fails with encrypted clones")
@@ -197,7 +265,9 @@ def main():
     if args.migration and (args.encrypted or args.clones or "twins" in args.kind):
         parser.error("--migration is by turns, and neither for encrypted images nor for clones")
 
-    args.features = f"{DEFAULT},journaling" if args.journal else DEFAULT if args.features == "default" else args.features
+    args.features = (
+        f"{DEFAULT},journaling" if args.journal else DEFAULT if args.features == "default" else args.features
+    )
     if args.known:
         print("\n".join(f"{what}: {why}" for what, why in KNOWN))
         return 0
@@ -206,7 +276,13 @@ def main():
     # librbd can't read striped images that it has encrypted itself.
     known = [combo for combo in combos() if not (args.encrypted and combo.striped)]
     known = [combo for combo in known if combo.form == 2 or not (args.journal or args.migration)]
-    trials = [(combo, kind) for combo in known for kind in kinds if not args.combo or any(word == combo.name or (word in combo.name and word not in names) for word in args.combo)]
+    trials = [
+        (combo, kind)
+        for combo in known
+        for kind in kinds
+        if not args.combo
+        or any(word == combo.name or (word in combo.name and word not in names) for word in args.combo)
+    ]
     if args.list:
         print("\n".join(f"{combo.name} {kind}" for combo, kind in trials))
         return 0
@@ -226,8 +302,11 @@ def main():
                     pool.shutdown(cancel_futures=True)
                 break
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    print(f"# seed {args.seed}: {operations} operations in {time.monotonic() - begin:.0f} s, {used.ru_utime + used.ru_stime:.0f} s of processor time "
-          "without the servers'", flush=True)
+    print(
+        f"# seed {args.seed}: {operations} operations in {time.monotonic() - begin:.0f} s, "
+        f"{used.ru_utime + used.ru_stime:.0f} s of processor time without the servers'",
+        flush=True,
+    )
     return 1 if failed else 0
 
 

@@ -8,8 +8,28 @@ import struct
 import subprocess
 import time
 
-(HELLO, OPEN, CLOSE, LENGTH, READ, WRITE, ZEROES, DISCARD, FLUSH, TRUNCATE, SNAP_CREATE, SNAP_DELETE, SNAP_GOTO, SNAP_LIST,
- STATUS, INVALIDATE, REOPEN, INFO, CREATE, BATCH) = range(20)
+(
+    HELLO,
+    OPEN,
+    CLOSE,
+    LENGTH,
+    READ,
+    WRITE,
+    ZEROES,
+    DISCARD,
+    FLUSH,
+    TRUNCATE,
+    SNAP_CREATE,
+    SNAP_DELETE,
+    SNAP_GOTO,
+    SNAP_LIST,
+    STATUS,
+    INVALIDATE,
+    REOPEN,
+    INFO,
+    CREATE,
+    BATCH,
+) = range(20)
 WRITABLE, CACHE = 1, 2
 FUA, MAY_UNMAP, NO_FALLBACK = 1, 2, 4
 ZERO_NEW, DIRECT = 1, 2
@@ -42,8 +62,12 @@ class Worker:
         with open(log, "ab") as stream:
             self._process = subprocess.Popen(
                 [*os.environ.get("QBR_ORACLE_WRAP", "").split(), program, *([sabotage] if sabotage else [])],
-                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stream, bufsize=0,
-                env={**os.environ, "QEMU_MODULE_DIR": folder})
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=stream,
+                bufsize=0,
+                env={**os.environ, "QEMU_MODULE_DIR": folder},
+            )
         ret, value, text = self.call(HELLO)
         if ret < 0:
             raise WorkerError(f"{name}: {folder} has no driver that loads: {text.decode()}")
@@ -81,9 +105,11 @@ class Worker:
         try:
             view = memoryview(data)
             while len(view):
-                view = view[self._process.stdin.write(view):]
+                view = view[self._process.stdin.write(view) :]
         except BrokenPipeError:
-            raise WorkerError(f"{self.name} ended with status {self._process.wait()}:\n{self.last_words()}") from None
+            raise WorkerError(
+                f"{self.name} ended with status {self._process.wait()}:\n{self.last_words()}"
+            ) from None
 
     def _answer(self):
         ret, value, length, _ = ANSWER.unpack(self._take(ANSWER.size))
@@ -100,8 +126,10 @@ class Worker:
 
     def start_batch(self, orders):
         """Several orders (op, a, b, data, flags) at the same time, without waiting for the answers."""
-        self._send(HEAD.pack(BATCH, 0, 0, 0, len(orders), 0) +
-                   b"".join(HEAD.pack(op, 0, flags, len(data), a, b) + data for op, a, b, data, flags in orders))
+        self._send(
+            HEAD.pack(BATCH, 0, 0, 0, len(orders), 0)
+            + b"".join(HEAD.pack(op, 0, flags, len(data), a, b) + data for op, a, b, data, flags in orders)
+        )
 
     def take_batch(self, count):
         """The answers."""
@@ -128,7 +156,7 @@ class Worker:
         found, at = [], 0
         while at < len(data):
             size, length = struct.unpack_from("<QI", data, at)
-            found.append((data[at + 12:at + 12 + length].decode(), size))
+            found.append((data[at + 12 : at + 12 + length].decode(), size))
             at += 12 + length
         return found if ret >= 0 else ret
 

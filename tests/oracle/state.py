@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What an image is on the cluster, read without librbd and without our driver: header, snapshots, and every object."""
+"""What an image is on the cluster, read without librbd and without our driver: header, snapshots, and every
+object."""
 
 import errno
 import json
@@ -54,12 +55,14 @@ def omap(pool, name):
 
 
 def stat_all(pool, names):
-    """The sizes of those objects that exist, by what `names` has for each. They are asked for at the same time."""
+    """The sizes of those objects that exist, by what `names` has for each. They are asked for at the same
+    time."""
     found = {}
 
     def answered(key):
         def note(completion, size, _):
             found[key] = size if size is not None else completion.get_return_value()
+
         return note
 
     for completion in [pool.aio_stat(name, answered(key)) for name, key in names.items()]:
@@ -100,7 +103,7 @@ class Image:
         prefix = self.prefix + "."
         self.data.set_read(0xFFFFFFFFFFFFFFFE)
         names = [entry.key for entry in self.data.list_objects() if entry.key.startswith(prefix)]
-        return self.sizes(int(name[len(prefix):], 16) for name in names)
+        return self.sizes(int(name[len(prefix) :], 16) for name in names)
 
     def sizes(self, indexes):
         """The same, for some objects only."""
@@ -117,7 +120,9 @@ class Image:
     def object_map(self, snapshot=None):
         """The state of each object, in the image as it is or at a snapshot; None without a map."""
         try:
-            data = self.meta.read(f"rbd_object_map.{self.id}" + ("" if snapshot is None else f".{snapshot:016x}"), 1 << 20)
+            data = self.meta.read(
+                f"rbd_object_map.{self.id}" + ("" if snapshot is None else f".{snapshot:016x}"), 1 << 20
+            )
         except rados.ObjectNotFound:
             return None
         count = number(data[10:18])
@@ -125,17 +130,32 @@ class Image:
 
     def _rank(self, snapshot):
         """Its place among all ids that this image ever had."""
-        return sorted(self.seen).index(snapshot) + 1 if snapshot in self.seen else (0 if snapshot == 0 else -1)
+        return (
+            sorted(self.seen).index(snapshot) + 1 if snapshot in self.seen else (0 if snapshot == 0 else -1)
+        )
 
     def _header1(self):
         data = self.meta.read(f"{self.name}.rbd", 1 << 20)
         text, block, sig, version, order, crypt, comp, _ = struct.unpack_from("<40s24s4s8sBBBB", data)
         size, sequence, count, reserved, names = struct.unpack_from("<QQIIQ", data, 0x50)
         snapshots = [struct.unpack_from("<QQ", data, 0x70 + 16 * i) for i in range(count)]
-        rest = data[0x70 + 16 * count:]
-        return {"text": text, "block_name": block.rstrip(b"\0"), "signature": sig, "version": version, "order": order, "crypt": crypt,
-                "compression": comp, "size": size, "snap_seq": sequence, "reserved": reserved, "names_length": names,
-                "names": rest[:names], "rest": rest[names:], "snapshots": snapshots}
+        rest = data[0x70 + 16 * count :]
+        return {
+            "text": text,
+            "block_name": block.rstrip(b"\0"),
+            "signature": sig,
+            "version": version,
+            "order": order,
+            "crypt": crypt,
+            "compression": comp,
+            "size": size,
+            "snap_seq": sequence,
+            "reserved": reserved,
+            "names_length": names,
+            "names": rest[:names],
+            "rest": rest[names:],
+            "snapshots": snapshots,
+        }
 
     def header(self):
         """The header as a comparable dictionary, and the ids of the snapshots by name."""
@@ -169,7 +189,8 @@ class Image:
 
     @staticmethod
     def _record(data):
-        """Of a snapshot's record: id, name, and (size, protection, flags, kind, children, version, what it has of a parent)."""
+        """Of a snapshot's record: id, name, and (size, protection, flags, kind, children, version, what it
+        has of a parent)."""
         version, _, _, one, length = struct.unpack_from("<BBIQI", data)
         at = 18 + length
         name = data[18:at].decode()
@@ -178,5 +199,5 @@ class Image:
         _, _, payload, kind = struct.unpack_from("<BBII", data, at)
         # A timestamp follows, and how many children it has.
         at += 6 + payload + 8
-        children = number(data[at:at + 4])
-        return one, name, (size, protection, flags, kind, children, version, data[at + 4:])
+        children = number(data[at : at + 4])
+        return one, name, (size, protection, flags, kind, children, version, data[at + 4 :])

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""One image (by turns) or two (as twins), put through random steps, and compared with the model and with each other."""
+"""One image (by turns) or two (as twins), put through random steps, and compared with the model and with each
+other."""
 
 import collections
 import errno
@@ -26,7 +27,8 @@ class Side:
 
 
 class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
-    """`kind` is "turns": both drivers on one image; or "twins": each on its own. `setup` is the Setup of oracle.py."""
+    """`kind` is "turns": both drivers on one image; or "twins": each on its own. `setup` is the Setup of
+    oracle.py."""
 
     def __init__(self, setup, combo, kind, seed, workers):
         self.setup, self.combo, self.kind = setup, combo, kind
@@ -45,8 +47,14 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         self.dirty = set()
         # Images come from the tool or from the drivers themselves.
         self.by_drivers = self.random.random() < 0.5 and self._is_large_enough()
-        names = [f"{setup.run}-{combo.name}-{kind}"] if kind == "turns" else [f"{setup.run}-{combo.name}-{kind}-{who}" for who in "ab"]
-        self.sides = [Side(worker, names[-1] if number else names[0]) for number, worker in enumerate(workers)]
+        names = (
+            [f"{setup.run}-{combo.name}-{kind}"]
+            if kind == "turns"
+            else [f"{setup.run}-{combo.name}-{kind}-{who}" for who in "ab"]
+        )
+        self.sides = [
+            Side(worker, names[-1] if number else names[0]) for number, worker in enumerate(workers)
+        ]
         self.together, self.turn, self.flags = True, 0, 0
         self.images = []
         # The tool has just changed the image: everybody hears of it a moment later.
@@ -58,11 +66,14 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
     # --- names ---
 
     def address(self, image, snapshot=None, combo=None, is_plain=False):
-        """The image in one of the spellings that a driver takes; with `is_plain` an encrypted one as it is."""
+        """The image in one of the spellings that a driver takes; with `is_plain` an encrypted one as it
+        is."""
         encryption = "" if is_plain else self.encryption
         namespace = self.setup.namespace if (combo or self.combo).namespace else ""
         if snapshot is None and not encryption and self.random.random() < 0.5:
-            return f"rbd:{self.setup.pool}/{namespace + '/' if namespace else ''}{image}:conf={self.setup.conf}"
+            return (
+                f"rbd:{self.setup.pool}/{namespace + '/' if namespace else ''}{image}:conf={self.setup.conf}"
+            )
         options = {"driver": "rbd", "pool": self.setup.pool, "image": image, "conf": self.setup.conf}
         options |= {"namespace": namespace} if namespace else {}
         options |= {"snapshot": snapshot} if snapshot is not None else {}
@@ -80,9 +91,22 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
             if self.by_drivers:
                 self._create_by_driver(side)
             elif not self.cloned:
-                self.setup.create(self.combo, name, self.model.size + self.layout.start, self.layout, options=self.setup.journal_options(self.random))
-            self.images.append(Image(self.setup.cluster, self.setup.pool, self.setup.namespace if self.combo.namespace else "", name,
-                                     self.combo.form))
+                self.setup.create(
+                    self.combo,
+                    name,
+                    self.model.size + self.layout.start,
+                    self.layout,
+                    options=self.setup.journal_options(self.random),
+                )
+            self.images.append(
+                Image(
+                    self.setup.cluster,
+                    self.setup.pool,
+                    self.setup.namespace if self.combo.namespace else "",
+                    name,
+                    self.combo.form,
+                )
+            )
         if self.by_drivers:
             # qemu-img's way of creating knows whole sectors only.
             self.model.size = -(-self.model.size // 512) * 512
@@ -98,14 +122,21 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         if combo.striped:
             settings |= {"rbd_default_stripe_unit": layout.unit, "rbd_default_stripe_count": layout.count}
         if self.setup.journal:
-            settings["rbd_journal_order"], settings["rbd_journal_splay_width"] = self.setup.journal_layout(self.random)
+            settings["rbd_journal_order"], settings["rbd_journal_splay_width"] = self.setup.journal_layout(
+                self.random
+            )
         if combo.data_pool:
             settings |= {"rbd_default_data_pool": self.setup.data_pool}
-        name = f"rbd:{self.setup.pool}/{self.setup.namespace + '/' if combo.namespace else ''}{side.name}:conf={self.setup.conf}"
+        name = (
+            f"rbd:{self.setup.pool}/{self.setup.namespace + '/' if combo.namespace else ''}{side.name}:"
+            f"conf={self.setup.conf}"
+        )
         name += "".join(f":{key}={value}" for key, value in settings.items())
         options = f"cluster_size={layout.object_size}"
         options += f",encrypt.format={self.encryption},encrypt.key-secret={SECRET}" if self.encryption else ""
-        ret, _, text = side.worker.call(protocol.CREATE, a=self.model.size, data=f"{name}\n{options}".encode())
+        ret, _, text = side.worker.call(
+            protocol.CREATE, a=self.model.size, data=f"{name}\n{options}".encode()
+        )
         if ret < 0:
             raise Difference(f"{side.worker.name} can't create {name}: {text.decode()}")
 
@@ -114,7 +145,11 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         self._end_migration()
         self.check(True)
         self._check_children()
-        if not self.setup.quick and self.kind == "twins" and self.combo.name in ("format1-64K-plain", "format2-64K-plain"):
+        if (
+            not self.setup.quick
+            and self.kind == "twins"
+            and self.combo.name in ("format1-64K-plain", "format2-64K-plain")
+        ):
             self._many_snapshots()
         for side in self.sides:
             self._close(side)
@@ -158,7 +193,9 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         step = self.generator.next(self.model.size, self.snapshots)
         while self._is_left_out(step, not self.sides[self.turn].worker.has_librbd):
             step = self.generator.next(self.model.size, self.snapshots)
-        self.log.append((self.steps, self.sides[self.turn].worker.name if self.kind == "turns" else "both", step))
+        self.log.append(
+            (self.steps, self.sides[self.turn].worker.name if self.kind == "turns" else "both", step)
+        )
         getattr(self, f"_{step.kind}", self._io)(step)
         self.steps += 1
         for offset, length in step.ranges:
@@ -210,7 +247,8 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         parts = step.parts or [step]
         before = self.model.size
         if any(part.kind in ("zeroes", "discard") for part in parts):
-            # With its cache librbd has answered writes that are still under way, and how long an object is depends on which comes first.
+            # With its cache librbd has answered writes that are still under way, and how long an object is
+            # depends on which comes first.
             self._settle()
         for side in self._active():
             self._make_room(side, parts)
@@ -243,16 +281,22 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
             self._io(part)
 
     def _may_hang(self, parts):
-        """librbd's resize, with which the C driver blocks its event loop, now and then waits for zeroes in flight that wait for it."""
+        """librbd's resize, with which the C driver blocks its event loop, now and then waits for zeroes in
+        flight that wait for it."""
         return any(part.kind == "zeroes" for part in parts) and any(
-            part.kind in ("write", "zeroes") and part.offset + part.length > self.model.size for part in parts)
+            part.kind in ("write", "zeroes") and part.offset + part.length > self.model.size for part in parts
+        )
 
     def _look(self, offset, length):
         """Read a range and what is around it; by turns with the other driver, if it has the image open."""
         begin = max(0, offset - 700)
         length = max(0, min(offset + length + 700, self.model.size) - begin)
         self._settle()
-        for side in self.sides if self.kind == "twins" else [self.sides[1 - self.turn if self.together else self.turn]]:
+        for side in (
+            self.sides
+            if self.kind == "twins"
+            else [self.sides[1 - self.turn if self.together else self.turn]]
+        ):
             ret, _, data = side.worker.call(protocol.READ, begin, length)
             self._expect(side, f"read of {begin}+{length}", ret, 0)
             self._same(side, begin, data, self.model, "read of what was done")
@@ -299,9 +343,12 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         self._compare_headers()
 
     def _read_deleted(self, side, deleted):
-        """What a reader of a snapshot sees that was deleted: what it had, as long as the cluster has that, or errors; never zeroes."""
+        """What a reader of a snapshot sees that was deleted: what it had, as long as the cluster has that, or
+        errors; never zeroes."""
         for offset in range(0, deleted.size, 1 << 20):
-            ret, _, data = side.worker.call(protocol.READ, offset, min(1 << 20, deleted.size - offset), slot=1)
+            ret, _, data = side.worker.call(
+                protocol.READ, offset, min(1 << 20, deleted.size - offset), slot=1
+            )
             if ret < 0:
                 self._expect(side, "a read at a snapshot that was deleted", ret, -errno.ENOENT)
             else:
@@ -331,7 +378,9 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
                 side.reader = step.name
             ret, _, data = side.worker.call(protocol.READ, step.offset, step.length, slot=1)
             self._expect(side, str(step), ret, 0)
-            self._same(side, step.offset, data, self.snapshots[step.name], f"read at the snapshot {step.name!r}")
+            self._same(
+                side, step.offset, data, self.snapshots[step.name], f"read at the snapshot {step.name!r}"
+            )
 
     def _status(self, step):
         for side in self._active():
@@ -339,13 +388,21 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
             while at < end:
                 ret, count, _ = side.worker.call(protocol.STATUS, at, end - at)
                 if ret < 0 or not 0 < count <= end - at:
-                    raise Difference(f"{side.worker.name}: status of {at}+{end - at} gives {protocol.name_of(ret)} for {count} bytes")
+                    raise Difference(
+                        f"{side.worker.name}: status of {at}+{end - at} gives {protocol.name_of(ret)} for "
+                        f"{count} bytes"
+                    )
                 # librbd 16 forgets that the header is in front of the data.
                 low, high = (max(0, place - self._extra_of(side)) for place in (at, at + count))
                 # Only what was written takes a page of the model.
-                if ret & protocol.ZERO and any(any(self.model.read(begin, min(PAGE, high - begin)))
-                                            for begin in range(low, high, PAGE) if self._has_data(begin)):
-                    raise Difference(f"{side.worker.name}: status calls {at}+{count} zeroes, where there is data")
+                if ret & protocol.ZERO and any(
+                    any(self.model.read(begin, min(PAGE, high - begin)))
+                    for begin in range(low, high, PAGE)
+                    if self._has_data(begin)
+                ):
+                    raise Difference(
+                        f"{side.worker.name}: status calls {at}+{count} zeroes, where there is data"
+                    )
                 at += count
 
     def _has_data(self, offset):
@@ -381,23 +438,33 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         """What must be refused."""
         for side in self._active():
             for what, op, name, expected in (
-                    ("delete of a snapshot that is not there", protocol.SNAP_DELETE, "nothing", -errno.ENOENT),
-                    ("goto of a snapshot that is not there", protocol.SNAP_GOTO, "nothing", -errno.ENOENT),
-                    ("a snapshot without a name", protocol.SNAP_CREATE, "", -errno.EINVAL),
-                    ("a snapshot with a name that is too long", protocol.SNAP_CREATE, "n" * 128, -errno.ERANGE),
-                    *(("a snapshot that is there already", protocol.SNAP_CREATE, name, -errno.EEXIST) for name in list(self.snapshots)[:1])):
+                ("delete of a snapshot that is not there", protocol.SNAP_DELETE, "nothing", -errno.ENOENT),
+                ("goto of a snapshot that is not there", protocol.SNAP_GOTO, "nothing", -errno.ENOENT),
+                ("a snapshot without a name", protocol.SNAP_CREATE, "", -errno.EINVAL),
+                ("a snapshot with a name that is too long", protocol.SNAP_CREATE, "n" * 128, -errno.ERANGE),
+                *(
+                    ("a snapshot that is there already", protocol.SNAP_CREATE, name, -errno.EEXIST)
+                    for name in list(self.snapshots)[:1]
+                ),
+            ):
                 ret, _, text = side.worker.call(op, data=name.encode())
                 self._expect(side, what, ret, expected, text)
 
     def history(self, text):
         """The last steps, and the last ones on the object that the text of a difference names."""
-        last = list(self.log)[-self.setup.history:]
-        lines = [f"the last steps, of {self.steps + 1}:"] + [f"  {number} {who}: {str(step)[:400]}" for number, who, step in last]
+        last = list(self.log)[-self.setup.history :]
+        lines = [f"the last steps, of {self.steps + 1}:"] + [
+            f"  {number} {who}: {str(step)[:400]}" for number, who, step in last
+        ]
         words = text.split("(object ")
         if len(words) > 1:
             wanted = int(words[1].split(")")[0])
-            same = [entry for entry in self.log if entry[2].kind.startswith(("truncate", "goto", "create", "delete", "tool", "migration")) or
-                    any(wanted in self.layout.objects(*one) for one in entry[2].ranges)]
+            same = [
+                entry
+                for entry in self.log
+                if entry[2].kind.startswith(("truncate", "goto", "create", "delete", "tool", "migration"))
+                or any(wanted in self.layout.objects(*one) for one in entry[2].ranges)
+            ]
             lines += [f"steps that may have touched object {wanted}:"]
             lines += [f"  {number} {who}: {str(step)[:400]}" for number, who, step in same[-15:]]
         return lines

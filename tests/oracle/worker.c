@@ -1,15 +1,17 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * The oracle's client: runs the commands from standard input on images, through QEMU's block layer and the driver
- * that QEMU_MODULE_DIR has, and answers on standard output.
+ * The oracle's client: runs the commands from standard input on images, through QEMU's block layer and the
+ * driver that QEMU_MODULE_DIR has, and answers on standard output.
  *
- *     worker [SABOTAGE:N]     spoil every N-th request of a kind, to show that the oracle sees it: read, write, zeroes,
- *                             discard, truncate, create, delete, goto; or blind: whole writes are lost
+ *     worker [SABOTAGE:N]     spoil every N-th request of a kind, to show that the oracle sees it: read,
+ *                             write, zeroes, discard, truncate, create, delete, goto; or blind: whole writes
+ *                             are lost
  *
- * One order is a Head and `length` bytes; one reply an Answer and `length` bytes: what was read, or the text of an error.
- * A batch holds several orders, which are started together and answered in their order. Linked like qemu-img, from the
- * objects of a QEMU that was built here (scripts/test/oracle.sh).
+ * One order is a Head and `length` bytes; one reply an Answer and `length` bytes: what was read, or the text
+ * of an error.
+ * A batch holds several orders, which are started together and answered in their order. Linked like qemu-img,
+ * from the objects of a QEMU that was built here (scripts/test/oracle.sh).
  */
 #include "qemu/osdep.h"
 
@@ -34,7 +36,16 @@ enum {
 };
 
 /* Flags of an order. */
-enum { WRITABLE = 1, CACHE = 2, FUA = 1, MAY_UNMAP = 2, NO_FALLBACK = 4, ZERO_NEW = 1, DIRECT = 2, PIECES_SHIFT = 16 };
+enum {
+    WRITABLE = 1,
+    CACHE = 2,
+    FUA = 1,
+    MAY_UNMAP = 2,
+    NO_FALLBACK = 4,
+    ZERO_NEW = 1,
+    DIRECT = 2,
+    PIECES_SHIFT = 16
+};
 
 enum { SLOTS = 4, LONGEST = 256 << 20 };
 
@@ -469,7 +480,8 @@ int main(int argc, char **argv)
     module_call_init(MODULE_INIT_QOM);
     bdrv_init();
     /* The passphrase of encrypted images. */
-    object_new_with_props("secret", object_get_objects_root(), "key", &error_fatal, "data", "correct horse", NULL);
+    object_new_with_props("secret", object_get_objects_root(), "key", &error_fatal, "data", "correct horse",
+                          NULL);
 
     /* The main loop goes on between two orders, as notifications of other clients arrive at any time. */
     qemu_set_fd_handler(STDIN_FILENO, on_readable, NULL, NULL);

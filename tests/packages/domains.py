@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The installed commands with libvirt's domains: `check --vms` agrees with what happens when a VM starts, and `top` has libvirt's names.
+"""The installed commands with libvirt's domains: `check --vms` agrees with what happens when a VM starts, and
+`top` has libvirt's names.
 
 usage: domains.py     (after scripts/deb.sh trixie)
 
-A bare Debian 13 is booted with systemd and libvirt, with a real Ceph beside it. For each way in which libvirt can give a VM an rbd node,
-a VM runs with QEMU's driver and is checked. Then the host is switched, and the VM is started again.
+A bare Debian 13 is booted with systemd and libvirt, with a real Ceph beside it. For each way in which libvirt
+can give a VM an rbd node, a VM runs with QEMU's driver and is checked. Then the host is switched, and the VM
+is started again.
 """
 
 import functools
@@ -26,7 +28,8 @@ from lib.harness import check, check_equal  # noqa: E402
 from run import in_own_mount_namespace, run_steps  # noqa: E402
 import virt  # noqa: E402
 
-# What `check` may say of a VM, by whether the VM starts: if it tries the VM's rbd nodes, and if it can only name them.
+# What `check` may say of a VM, by whether the VM starts: if it tries the VM's rbd nodes, and if it can only
+# name them.
 TRIED, NAMED = {True: ("ok", "warning"), False: ("critical",)}, {True: ("unknown",), False: ("unknown",)}
 
 
@@ -41,19 +44,26 @@ class Domains:
 
     def source(self, image):
         (host, port), *_ = self.ceph.monitors
-        return (f"<source protocol='rbd' name='rbd/{image}'><host name='{host}' port='{port}'/>"
-                f"<auth username='vm'><secret type='ceph' uuid='{virt.SECRET}'/></auth></source>")
+        return (
+            f"<source protocol='rbd' name='rbd/{image}'><host name='{host}' port='{port}'/>"
+            f"<auth username='vm'><secret type='ceph' uuid='{virt.SECRET}'/></auth></source>"
+        )
 
     def overlay(self, *options, more="", inner=""):
         """The <disk> of a new qcow2 file with these options of `qemu-img create`."""
         self.host.shell("qemu-img", "create", "-q", "-f", "qcow2", *options, "/repo/overlay.qcow2", "1M")
-        return (f"<disk type='file'><driver type='qcow2'/><source file='/repo/overlay.qcow2'>{inner}</source>{more}"
-                "<target dev='sda' bus='scsi'/></disk>")
+        return (
+            "<disk type='file'><driver type='qcow2'/><source "
+            f"file='/repo/overlay.qcow2'>{inner}</source>{more}<target dev='sda' bus='scsi'/></disk>"
+        )
 
     def start(self, disks="", arguments=(), name="vm", firmware=""):
         commandline = "".join(f"<qemu:arg value='{word}'/>" for word in arguments)
         text = virt.DOMAIN.format(name=name, disks=disks, commandline=commandline)
-        self.virsh("define", self.write("/repo/vm.xml", text.replace("</os>", f"{firmware}</os><features><acpi/></features>")))
+        self.virsh(
+            "define",
+            self.write("/repo/vm.xml", text.replace("</os>", f"{firmware}</os><features><acpi/></features>")),
+        )
         self.virsh("start", name)
 
     def select(self, drivers):
@@ -79,17 +89,35 @@ class Domains:
         self.virsh("attach-device", "vm", self.write("/repo/disk.xml", self.rbd(image)), "--config")
 
     def as_backing_store(self, image):
-        self.start(self.overlay(more=f"<backingStore type='network'><format type='raw'/>{self.source(image)}<backingStore/></backingStore>"))
+        self.start(
+            self.overlay(
+                more=(
+                    "<backingStore type='network'><format "
+                    f"type='raw'/>{self.source(image)}<backingStore/></backingStore>"
+                )
+            )
+        )
 
     def as_backing_file_in_a_header(self, image):
         self.start(self.overlay("-u", "-F", "raw", "-b", f"rbd:rbd/{image}"))
 
     def as_data_store(self, image):
-        self.start(self.overlay("-o", "data_file=/repo/data", inner=f"<dataStore type='network'><format type='raw'/>{self.source(image)}</dataStore>"))
+        self.start(
+            self.overlay(
+                "-o",
+                "data_file=/repo/data",
+                inner=f"<dataStore type='network'><format type='raw'/>{self.source(image)}</dataStore>",
+            )
+        )
 
     def as_nvram(self, image):
         self.host.shell("truncate", "-s", "1M", "/repo/code.fd")
-        self.start(firmware=f"<loader readonly='yes' type='pflash'>/repo/code.fd</loader><nvram type='network'>{self.source(image)}</nvram>")
+        self.start(
+            firmware=(
+                "<loader readonly='yes' type='pflash'>/repo/code.fd</loader><nvram "
+                f"type='network'>{self.source(image)}</nvram>"
+            )
+        )
 
     def by_the_command_line(self, image):
         self.start(arguments=("-drive", f"if=none,format=raw,file=rbd:rbd/{image}"))
@@ -125,10 +153,17 @@ class Domains:
             *_, done = (self.host.run("virsh", "start", name) for name in names)
             self.remove_domains()
             check((done.status == 0) == does_start, f"{image}: {done}")
-            check(found["state"] in verdicts[does_start] and (found["images"] or verdicts is NAMED), f"{image}: {found}")
+            check(
+                found["state"] in verdicts[does_start] and (found["images"] or verdicts is NAMED),
+                f"{image}: {found}",
+            )
 
     def packages_are_installed(self):
-        packages = [path for path in built_packages() if os.path.basename(path).startswith(("qemu-block-rs_", "qemu-block-rs-modules"))]
+        packages = [
+            path
+            for path in built_packages()
+            if os.path.basename(path).startswith(("qemu-block-rs_", "qemu-block-rs-modules"))
+        ]
         self.host.libvirt.is_secret_private = False
         self.host.set_up()
         self.host.apt("install", "python3-rados", "python3-rbd", *packages)
@@ -139,18 +174,29 @@ class Domains:
 
     def node_that_was_added_by_the_monitor_is_named(self):
         self.start(self.rbd("other"))
-        check_equal((self.verdict()["state"], "tainted: custom" in self.virsh("dominfo", "vm")), ("ok", False))
-        self.virsh("qemu-monitor-command", "vm", json.dumps({"execute": "blockdev-add", "arguments": self.ceph.node("good")}))
+        check_equal(
+            (self.verdict()["state"], "tainted: custom" in self.virsh("dominfo", "vm")), ("ok", False)
+        )
+        self.virsh(
+            "qemu-monitor-command",
+            "vm",
+            json.dumps({"execute": "blockdev-add", "arguments": self.ceph.node("good")}),
+        )
         first = self.verdict()["findings"][0]
         self.remove_domains()
-        check_equal((first["kind"], first["subjects"]), ("not-checked", [{"image": "rbd/good", "vm": "vm", "disk": "r"}]))
+        check_equal(
+            (first["kind"], first["subjects"]),
+            ("not-checked", [{"image": "rbd/good", "vm": "vm", "disk": "r"}]),
+        )
 
     def top_and_the_metrics_have_the_names_of_libvirt(self):
         self.select("rbd")
         self.as_backing_store("other")
         self.virsh("attach-device", "vm", self.write("/repo/disk.xml", self.rbd("good", "sdb")), "--live")
         disks = json.loads(self.host.shell("qemu-block-rs", "top", "--json"))["disks"]
-        check_equal({disk["name"]: disk["image"] for disk in disks}, {"vm/sda[2]": "rbd/other", "vm/sdb": "rbd/good"})
+        check_equal(
+            {disk["name"]: disk["image"] for disk in disks}, {"vm/sda[2]": "rbd/other", "vm/sdb": "rbd/good"}
+        )
         check("rbd/good" in self.host.shell("qemu-block-rs", "disk", "vm/sdb"), "no disk")
         self.host.shell("mkdir", "-p", "/var/lib/prometheus/node-exporter")
         self.host.shell("systemctl", "start", "qemu-block-rs-metrics.service")
@@ -159,22 +205,43 @@ class Domains:
 
 
 def agreement(way, verdicts=TRIED, name="", **starts):
-    step = functools.partial(Domains.check_agrees, way=way, verdicts=verdicts, **(starts or {"good": True, "refused": False}))
+    step = functools.partial(
+        Domains.check_agrees, way=way, verdicts=verdicts, **(starts or {"good": True, "refused": False})
+    )
     step.__name__ = f"check_agrees_with_the_start_for_an_image_{name or way.__name__}"
     return step
 
 
 Domains.STEPS = (
     Domains.packages_are_installed,
-    *map(agreement, (Domains.as_disk, Domains.as_cdrom, Domains.as_hot_plugged_disk, Domains.as_disk_of_the_next_start, Domains.as_backing_store,
-                     Domains.as_backing_file_in_a_header, Domains.as_data_store, Domains.as_nvram,
-                     Domains.as_disk_of_a_domain_that_is_shut_off)),
+    *map(
+        agreement,
+        (
+            Domains.as_disk,
+            Domains.as_cdrom,
+            Domains.as_hot_plugged_disk,
+            Domains.as_disk_of_the_next_start,
+            Domains.as_backing_store,
+            Domains.as_backing_file_in_a_header,
+            Domains.as_data_store,
+            Domains.as_nvram,
+            Domains.as_disk_of_a_domain_that_is_shut_off,
+        ),
+    ),
     agreement(Domains.by_the_command_line, NAMED),
     agreement(Domains.by_an_overlay_of_the_command_line, NAMED),
     agreement(Domains.as_disk_of_two_vms, exclusive=False),
     agreement(Domains.as_shareable_disk_of_two_vms, good=True, exclusive=False),
-    agreement(Domains.as_disk, name="with_one_writer_or_a_users_lock", exclusive=True, locked=True, exclusive_and_locked=False),
-    Domains.node_that_was_added_by_the_monitor_is_named, Domains.top_and_the_metrics_have_the_names_of_libvirt)
+    agreement(
+        Domains.as_disk,
+        name="with_one_writer_or_a_users_lock",
+        exclusive=True,
+        locked=True,
+        exclusive_and_locked=False,
+    ),
+    Domains.node_that_was_added_by_the_monitor_is_named,
+    Domains.top_and_the_metrics_have_the_names_of_libvirt,
+)
 
 
 def create_images(ceph):
@@ -186,7 +253,14 @@ def create_images(ceph):
             ceph.rbd("lock", "add", name, "mine")
     with open(os.path.join(os.path.dirname(ceph.conf), "stream"), "wb") as file:
         file.write(bytes(1 << 20))
-    ceph.rbd("migration", "prepare", "--import-only", "--source-spec", json.dumps({"type": "raw", "stream": {"type": "file", "file_path": file.name}}), "refused")
+    ceph.rbd(
+        "migration",
+        "prepare",
+        "--import-only",
+        "--source-spec",
+        json.dumps({"type": "raw", "stream": {"type": "file", "file_path": file.name}}),
+        "refused",
+    )
 
 
 def main():

@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The roll-out of docs/installing.md, with the commands of that manual: repository, canary, live migration, update of QEMU, the way back.
+"""The roll-out of docs/installing.md, with the commands of that manual: repository, canary, live migration,
+update of QEMU, the way back.
 
 usage: fleet.py     (after scripts/deb.sh trixie)
 
-Two bare Debian 13 hosts are booted with systemd and libvirt, with a real Ceph beside them. Neither gets a compiler. A third tree is a
-container image. The steps depend on each other, so the first that fails is the last.
+Two bare Debian 13 hosts are booted with systemd and libvirt, with a real Ceph beside them. Neither gets a
+compiler. A third tree is a container image. The steps depend on each other, so the first that fails is the
+last.
 """
 
 import contextlib
@@ -26,7 +28,8 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
 sys.dont_write_bytecode = True
 
-from follow import DEADLINE, LIBVIRTD, OURS, QEMU, QUORUM, Booted, add_backports, create_bare_tree  # noqa: E402
+from follow import DEADLINE, LIBVIRTD, OURS, QEMU, QUORUM, Booted  # noqa: E402
+from follow import add_backports, create_bare_tree  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, TOP, Tree, kill_all  # noqa: E402
 from lib.harness import check, check_equal  # noqa: E402
@@ -58,7 +61,9 @@ class Repository:
         # As in a cron job, nobody can enter a passphrase.
         with open(os.path.join(folder, "gpg.conf"), "w", encoding="utf-8") as file:
             file.write("pinentry-mode error\n")
-        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(self.Handler, directory=self.folder))
+        self.server = http.server.ThreadingHTTPServer(
+            ("127.0.0.1", 0), functools.partial(self.Handler, directory=self.folder)
+        )
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def close(self):
@@ -67,15 +72,26 @@ class Repository:
 
     def create_key(self, key=KEY, passphrase=""):
         command = manual("Build a repository", r"\ngpg ([^#]*)").replace(KEY, key).split()
-        subprocess.run(["gpg", "--batch", "--pinentry-mode", "loopback", "--passphrase", passphrase, *command], env=self.environment,
-                       capture_output=True, check=True)
+        subprocess.run(
+            ["gpg", "--batch", "--pinentry-mode", "loopback", "--passphrase", passphrase, *command],
+            env=self.environment,
+            capture_output=True,
+            check=True,
+        )
 
     def publish(self, *prefix, key=KEY, suite="trixie"):
-        return subprocess.run([*prefix, os.path.join(TOP, "scripts", "repository.sh"), key, self.folder, suite], env=self.environment,
-                              capture_output=True, text=True, check=False)
+        return subprocess.run(
+            [*prefix, os.path.join(TOP, "scripts", "repository.sh"), key, self.folder, suite],
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
     def index(self):
-        with open(os.path.join(self.folder, "dists", "trixie", "main", "binary-amd64", "Packages"), encoding="utf-8") as file:
+        with open(
+            os.path.join(self.folder, "dists", "trixie", "main", "binary-amd64", "Packages"), encoding="utf-8"
+        ) as file:
             return file.read()
 
     def run_in(self, tree, commands, *prefix):
@@ -83,8 +99,18 @@ class Repository:
         shutil.copy(os.path.join(self.folder, KEY_FILE), tree.path("/etc/apt/keyrings"))
         with open(tree.path("/etc/apt/apt.conf.d/99test"), "w", encoding="utf-8") as file:
             file.write('APT::Get::Assume-Yes "true";\nAcquire::http::Proxy::127.0.0.1 "DIRECT";\n')
-        commands = commands.replace("https://apt.example.org/qemu-block-rs", f"http://127.0.0.1:{self.server.server_port}")
-        return tree.run(*prefix, "sh", "-ec", commands, cwd="/", variables={"DEBIAN_FRONTEND": "noninteractive"}, timeout=DEADLINE)
+        commands = commands.replace(
+            "https://apt.example.org/qemu-block-rs", f"http://127.0.0.1:{self.server.server_port}"
+        )
+        return tree.run(
+            *prefix,
+            "sh",
+            "-ec",
+            commands,
+            cwd="/",
+            variables={"DEBIAN_FRONTEND": "noninteractive"},
+            timeout=DEADLINE,
+        )
 
 
 class Host(Booted):
@@ -102,8 +128,11 @@ class Host(Booted):
         write(f"{virt.CONF}/qemu.conf", virt.SETTINGS)
         write(f"{virt.CONF}/libvirtd.conf", f'host_uuid = "{uuid.uuid4()}"\nauth_unix_rw = "none"\n')
         write("/etc/systemd/system/libvirtd.service.d/container.conf", LIBVIRTD)
-        write("/etc/systemd/system/libvirtd.socket.d/shared.conf",
-              f"[Socket]\nListenStream=\nListenStream={self.socket}\nSocketMode=0600\nSymlinks=/run/libvirt/libvirt-sock\n")
+        write(
+            "/etc/systemd/system/libvirtd.socket.d/shared.conf",
+            f"[Socket]\nListenStream=\nListenStream={self.socket}\nSocketMode=0600\nSymlinks=/run/libvirt/"
+            "libvirt-sock\n",
+        )
         self.boot()
         add_backports(self)
         self.apt("update")
@@ -112,7 +141,12 @@ class Host(Booted):
 
     def start_domain(self, name, commandline=""):
         disks = self.libvirt.disk("rbd", f"rbd/{name}", "sda") if name in DOMAINS else ""
-        self.libvirt.virsh("define", self.libvirt.write("/repo/vm.xml", virt.DOMAIN.format(name=name, disks=disks, commandline=commandline)))
+        self.libvirt.virsh(
+            "define",
+            self.libvirt.write(
+                "/repo/vm.xml", virt.DOMAIN.format(name=name, disks=disks, commandline=commandline)
+            ),
+        )
         self.libvirt.virsh("start", name)
 
     def restart_domain(self, name):
@@ -121,23 +155,38 @@ class Host(Booted):
 
     def write_disk(self, name, number):
         """Fill the MiB `number` of a domain's disk with that number."""
-        said = self.libvirt.virsh("qemu-monitor-command", name, "--hmp", f'qemu-io -d scsi0-0-0-0 "write -f -P {number} {number}M 1M"')
+        said = self.libvirt.virsh(
+            "qemu-monitor-command",
+            name,
+            "--hmp",
+            f'qemu-io -d scsi0-0-0-0 "write -f -P {number} {number}M 1M"',
+        )
         check_equal(said.strip(), "")
 
     def migrate(self, name, destination):
         command = manual("4. Migrate the other VMs").replace(" web ", f" {name} ")
-        command = command.replace("qemu+ssh://host2/system", f"qemu+unix:///system?socket={destination.socket}")
+        command = command.replace(
+            "qemu+ssh://host2/system", f"qemu+unix:///system?socket={destination.socket}"
+        )
         self.shell(*command.split(), "--migrateuri", "tcp://127.0.0.1", "--listen-address", "127.0.0.1")
 
     def expect(self, exit_status, **providers):
         """These domains run, and no others. Each has its disk's driver from this provider."""
         done = self.run("qemu-block-rs", "status", "--json")
-        running = {entry["name"]: entry["drivers"]["rbd" if entry["name"] in DOMAINS else "quorum"]["provider"]
-                   for entry in json.loads(done.out)["running"] if entry["name"]}
-        check((done.status, running) == (exit_status, providers), f"{running}\n{self.run('qemu-block-rs', 'status')}")
+        running = {
+            entry["name"]: entry["drivers"]["rbd" if entry["name"] in DOMAINS else "quorum"]["provider"]
+            for entry in json.loads(done.out)["running"]
+            if entry["name"]
+        }
+        check(
+            (done.status, running) == (exit_status, providers),
+            f"{running}\n{self.run('qemu-block-rs', 'status')}",
+        )
 
     def module_packages(self):
-        listed = self.shell("dpkg-query", "-W", "-f", "${db:Status-Status} ${Package}\n", "qemu-block-rs-modules-*")
+        listed = self.shell(
+            "dpkg-query", "-W", "-f", "${db:Status-Status} ${Package}\n", "qemu-block-rs-modules-*"
+        )
         return set(re.findall(r"^installed (.*)", listed, re.MULTILINE))
 
 
@@ -145,7 +194,13 @@ class RollOut:
     """The steps, in their order."""
 
     def __init__(self, repository, ceph, first, second, image):
-        self.repository, self.ceph, self.first, self.second, self.image = repository, ceph, first, second, image
+        self.repository, self.ceph, self.first, self.second, self.image = (
+            repository,
+            ceph,
+            first,
+            second,
+            image,
+        )
 
     def follow_manual(self, host, heading):
         done = self.repository.run_in(host, manual(heading))
@@ -153,20 +208,37 @@ class RollOut:
 
     def build_image(self):
         """As in a container, the commands see no other process."""
-        return self.repository.run_in(self.image, manual("Containers", r"\nRUN (.*?)```"), "unshare", "--pid", "--fork", "--mount-proc")
+        return self.repository.run_in(
+            self.image, manual("Containers", r"\nRUN (.*?)```"), "unshare", "--pid", "--fork", "--mount-proc"
+        )
 
     def suite_without_packages_is_refused(self):
         done = self.repository.publish(suite="trixie-backports")
-        check(done.returncode == 1 and "not for 'trixie-backports'" in done.stderr and not os.path.exists(self.repository.folder), done)
+        check(
+            done.returncode == 1
+            and "not for 'trixie-backports'" in done.stderr
+            and not os.path.exists(self.repository.folder),
+            done,
+        )
 
     def unknown_key_is_refused(self):
         done = self.repository.publish(key="nobody@example.org")
-        check(done.returncode == 1 and "no secret key 'nobody@example.org'" in done.stderr and not os.path.exists(self.repository.folder), done)
+        check(
+            done.returncode == 1
+            and "no secret key 'nobody@example.org'" in done.stderr
+            and not os.path.exists(self.repository.folder),
+            done,
+        )
 
     def key_that_cannot_sign_is_refused_before_the_build(self):
         self.repository.create_key("locked@example.org", "secret")
         done = self.repository.publish(key="locked@example.org")
-        check(done.returncode == 1 and "can't sign with 'locked@example.org'" in done.stderr and not os.path.exists(self.repository.folder), done)
+        check(
+            done.returncode == 1
+            and "can't sign with 'locked@example.org'" in done.stderr
+            and not os.path.exists(self.repository.folder),
+            done,
+        )
 
     def repository_gets_what_there_is_if_a_build_fails(self):
         """So far the repository has no modules for the backports, as if that QEMU were yet to come."""
@@ -212,10 +284,15 @@ class RollOut:
         with open(self.ceph.conf, encoding="utf-8") as file:
             monitors = re.search(r"mon.host *=.*", file.read())[0]
         self.first.libvirt.write("/etc/ceph/ceph.conf", f"[global]\n{monitors}\n")
-        self.first.libvirt.write("/etc/ceph/ceph.client.vm.keyring", f"[client.vm]\nkey = {self.ceph.key('vm')}\n")
+        self.first.libvirt.write(
+            "/etc/ceph/ceph.client.vm.keyring", f"[client.vm]\nkey = {self.ceph.key('vm')}\n"
+        )
         done = self.repository.run_in(self.first, manual("1. Check").replace("USER POOL", "vm rbd"))
         shutil.rmtree(self.first.path("/etc/ceph"))
-        check(done.status == 0 and "OK: 2 images checked" in done.out and "OK: 4 images checked" in done.out, done)
+        check(
+            done.status == 0 and "OK: 2 images checked" in done.out and "OK: 4 images checked" in done.out,
+            done,
+        )
 
     def check_of_a_pool_asks_for_a_missing_ceph_conf(self):
         done = self.first.run("qemu-block-rs", "check", "--json", "--id", "vm", "rbd")
@@ -257,9 +334,15 @@ class RollOut:
     def repository_gets_the_modules_for_a_new_qemu_once(self):
         done = self.repository.publish()
         index = self.repository.index()
-        check(done.returncode == 0 and re.search(r"^Package: qemu-block-rs-modules-.*bpo", index, re.MULTILINE), done)
+        check(
+            done.returncode == 0 and re.search(r"^Package: qemu-block-rs-modules-.*bpo", index, re.MULTILINE),
+            done,
+        )
         done = self.repository.publish()
-        check(done.returncode == 0 and "==> modules" not in done.stderr and self.repository.index() == index, done)
+        check(
+            done.returncode == 0 and "==> modules" not in done.stderr and self.repository.index() == index,
+            done,
+        )
 
     def modules_for_the_new_qemu_are_installed_before_it(self):
         before = self.first.module_packages()
@@ -282,17 +365,30 @@ class RollOut:
 
     def hosts_have_no_compiler(self):
         for host in (self.first, self.second):
-            check_equal([path for name in ("cc", "*gcc*", "clang*", "rustc", "ld") for path in glob.glob(host.path(f"/usr/bin/{name}"))], [])
+            check_equal(
+                [
+                    path
+                    for name in ("cc", "*gcc*", "clang*", "rustc", "ld")
+                    for path in glob.glob(host.path(f"/usr/bin/{name}"))
+                ],
+                [],
+            )
 
     def host_goes_back_and_its_canary_keeps_our_driver(self):
-        self.first.shell("sh", "-ec", """echo 'DRIVERS=""' > /etc/default/qemu-block-rs; qemu-block-rs select""")
+        self.first.shell(
+            "sh", "-ec", """echo 'DRIVERS=""' > /etc/default/qemu-block-rs; qemu-block-rs select"""
+        )
         for name in ("plain", "canary"):
             self.first.restart_domain(name)
         self.first.expect(0, plain=STOCK, canary=US, exempt=STOCK, quorum=US)
 
     def images_have_the_writes_of_both_drivers(self):
         for name, count in (("web", 3), ("canary", 2)):
-            check(self.ceph.export(f"rbd/{name}")[:(count + 1) << 20] == b"".join(bytes([number]) * (1 << 20) for number in range(count + 1)), name)
+            check(
+                self.ceph.export(f"rbd/{name}")[: (count + 1) << 20]
+                == b"".join(bytes([number]) * (1 << 20) for number in range(count + 1)),
+                name,
+            )
 
     def canary_starts_with_the_driver_of_qemu_without_modules(self):
         self.first.apt("remove", *(name for name in self.first.module_packages() if "bpo" in name))
@@ -301,23 +397,39 @@ class RollOut:
 
     def removed_packages_leave_no_file_and_domains_still_start(self):
         self.first.apt("purge", "qemu-block-rs")
-        check_equal([path for path in (OURS, "/usr/lib/qemu-block-rs") if os.path.exists(self.first.path(path))], [])
+        check_equal(
+            [path for path in (OURS, "/usr/lib/qemu-block-rs") if os.path.exists(self.first.path(path))], []
+        )
         check_equal(self.first.shell("dpkg", "--verify", "qemu-block-extra"), "")
         for name in ("canary", "exempt"):
             self.first.restart_domain(name)
 
-    STEPS = (suite_without_packages_is_refused, unknown_key_is_refused, key_that_cannot_sign_is_refused_before_the_build,
-             repository_gets_what_there_is_if_a_build_fails, other_key_than_the_published_one_is_refused,
-             container_image_gets_our_driver_without_systemd,
-             build_of_a_container_image_fails_without_modules_for_its_qemu, installation_changes_no_vm,
-             check_passes_on_a_bare_host, check_of_a_pool_asks_for_a_missing_ceph_conf,
-             canary_gets_our_driver_on_a_host_with_that_of_qemu, canary_keeps_our_driver_in_a_live_migration,
-             vm_gets_our_driver_by_a_live_migration_to_a_switched_host, vm_goes_back_by_a_live_migration_to_a_host_that_is_not_switched,
-             switched_host_warns_until_its_vms_are_restarted,
-             one_vm_gets_the_driver_of_qemu_on_a_switched_host, repository_gets_the_modules_for_a_new_qemu_once,
-             modules_for_the_new_qemu_are_installed_before_it, domains_have_their_drivers_after_an_update_of_qemu_and_a_reboot_at_once,
-             hosts_have_no_compiler, host_goes_back_and_its_canary_keeps_our_driver, images_have_the_writes_of_both_drivers,
-             canary_starts_with_the_driver_of_qemu_without_modules, removed_packages_leave_no_file_and_domains_still_start)
+    STEPS = (
+        suite_without_packages_is_refused,
+        unknown_key_is_refused,
+        key_that_cannot_sign_is_refused_before_the_build,
+        repository_gets_what_there_is_if_a_build_fails,
+        other_key_than_the_published_one_is_refused,
+        container_image_gets_our_driver_without_systemd,
+        build_of_a_container_image_fails_without_modules_for_its_qemu,
+        installation_changes_no_vm,
+        check_passes_on_a_bare_host,
+        check_of_a_pool_asks_for_a_missing_ceph_conf,
+        canary_gets_our_driver_on_a_host_with_that_of_qemu,
+        canary_keeps_our_driver_in_a_live_migration,
+        vm_gets_our_driver_by_a_live_migration_to_a_switched_host,
+        vm_goes_back_by_a_live_migration_to_a_host_that_is_not_switched,
+        switched_host_warns_until_its_vms_are_restarted,
+        one_vm_gets_the_driver_of_qemu_on_a_switched_host,
+        repository_gets_the_modules_for_a_new_qemu_once,
+        modules_for_the_new_qemu_are_installed_before_it,
+        domains_have_their_drivers_after_an_update_of_qemu_and_a_reboot_at_once,
+        hosts_have_no_compiler,
+        host_goes_back_and_its_canary_keeps_our_driver,
+        images_have_the_writes_of_both_drivers,
+        canary_starts_with_the_driver_of_qemu_without_modules,
+        removed_packages_leave_no_file_and_domains_still_start,
+    )
 
 
 def main():
@@ -326,7 +438,9 @@ def main():
     trees = Host("host1", ceph), Host("host2", ceph), Scratch("trixie", "trixie-bare", "image")
 
     with contextlib.ExitStack() as cleanup:
-        repository = cleanup.enter_context(contextlib.closing(Repository(cleanup.enter_context(tempfile.TemporaryDirectory()))))
+        repository = cleanup.enter_context(
+            contextlib.closing(Repository(cleanup.enter_context(tempfile.TemporaryDirectory())))
+        )
         for action in (*(tree.remove for tree in trees), ceph.destroy, Tree.close_all, kill_all):
             cleanup.callback(action)
 

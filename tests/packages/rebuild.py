@@ -4,9 +4,10 @@
 
 usage: rebuild.py STAMP SUFFIX TARGET-FOLDER PACKAGE.deb...
 
-QEMU knows its modules by a symbol qemu_stamp_STAMP, which is new with each update. Here it gets another name with the same hash, so
-that the tables in which the dynamic linker looks for it stay right. The new stamp follows from the old one: QEMU's packages and
-ours that are rebuilt from the same stamp fit each other. SUFFIX is put behind versions. Prints the new stamp.
+QEMU knows its modules by a symbol qemu_stamp_STAMP, which is new with each update. Here it gets another name
+with the same hash, so that the tables in which the dynamic linker looks for it stay right. The new stamp
+follows from the old one: QEMU's packages and ours that are rebuilt from the same stamp fit each other. SUFFIX
+is put behind versions. Prints the new stamp.
 """
 
 import hashlib
@@ -29,7 +30,8 @@ def gnu_hash(text, start=0):
 
 
 def other_stamp(stamp):
-    """The first other one whose last ten digits have the same hash: five of them are looked up in a table of the other five."""
+    """The first other one whose last ten digits have the same hash: five of them are looked up in a table of
+    the other five."""
     wanted = gnu_hash(stamp[-10:])
     ends = {}
     for digits in itertools.product(DIGITS, repeat=5):
@@ -73,8 +75,14 @@ def rebuild(package, target, old, new, suffix):
                     file = os.path.join(path, name)
                     if not os.path.islink(file) and not path.startswith(os.path.join(folder, "DEBIAN")):
                         with open(file, "rb") as stream:
-                            sums.write(f"{hashlib.md5(stream.read()).hexdigest()}  {os.path.relpath(file, folder)}\n")
-        subprocess.run(["dpkg-deb", "-Znone", "--root-owner-group", "-b", folder, target], check=True, stdout=subprocess.DEVNULL)
+                            sums.write(
+                                f"{hashlib.md5(stream.read()).hexdigest()}  {os.path.relpath(file, folder)}\n"
+                            )
+        subprocess.run(
+            ["dpkg-deb", "-Znone", "--root-owner-group", "-b", folder, target],
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
 
 
 def main():

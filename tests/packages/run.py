@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What the Debian packages do to a machine with QEMU: installed, used, updated, removed. With apt, real servers, a running QEMU and libvirt.
+"""What the Debian packages do to a machine with QEMU: installed, used, updated, removed. With apt, real
+servers, a running QEMU and libvirt.
 
 usage: run.py SUITE     (bookworm or trixie, after scripts/deb.sh SUITE)
 
-Everything happens in a copy of the private tree of that release, of which nothing stays. The steps depend on each other, so the first
-that fails is the last. A newer build of QEMU, and our package for it, are made from those that there are (rebuild.py).
+Everything happens in a copy of the private tree of that release, of which nothing stays. The steps depend on
+each other, so the first that fails is the last. A newer build of QEMU, and our package for it, are made from
+those that there are (rebuild.py).
 """
 
 import glob
@@ -29,10 +31,25 @@ from lib.qmp import Daemon, Machine, QmpError  # noqa: E402
 import virt  # noqa: E402
 
 MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
-LOCAL = ["-o", "Dir::Etc::sourcelist=/repo/sources.list", "-o", "Dir::Etc::sourceparts=-", "-o", "APT::Get::List-Cleanup=0"]
-LIBVIRT = {"bookworm": ("libvirt-daemon", "libvirt-clients"),
-           "trixie": ("libvirt-daemon", "libvirt-clients", "libvirt-daemon-driver-qemu", "libvirt-daemon-driver-secret")}
-# A package that tries to open an image when the new QEMU is in place, and the triggers of the installation have not run yet.
+LOCAL = [
+    "-o",
+    "Dir::Etc::sourcelist=/repo/sources.list",
+    "-o",
+    "Dir::Etc::sourceparts=-",
+    "-o",
+    "APT::Get::List-Cleanup=0",
+]
+LIBVIRT = {
+    "bookworm": ("libvirt-daemon", "libvirt-clients"),
+    "trixie": (
+        "libvirt-daemon",
+        "libvirt-clients",
+        "libvirt-daemon-driver-qemu",
+        "libvirt-daemon-driver-secret",
+    ),
+}
+# A package that tries to open an image when the new QEMU is in place, and the triggers of the installation
+# have not run yet.
 PROBE = """#!/bin/sh
 set -e
 [ ! -e /repo/probe ] || . /repo/probe > /repo/probe.log 2>&1 || echo failed >> /repo/probe.log
@@ -46,8 +63,18 @@ class Emulator(Daemon):
     io = Machine.io
 
     def _words(self, name):
-        return ("-M", "none", "-nodefaults", "-display", "none", "-S",
-                "-chardev", f"socket,id=m,path={name},server=on,wait=off", "-qmp", "chardev:m")
+        return (
+            "-M",
+            "none",
+            "-nodefaults",
+            "-display",
+            "none",
+            "-S",
+            "-chardev",
+            f"socket,id=m,path={name},server=on,wait=off",
+            "-qmp",
+            "chardev:m",
+        )
 
 
 class Scratch(Cell):
@@ -73,8 +100,14 @@ class Scratch(Cell):
             for name in ("upper", "work"):
                 os.makedirs(os.path.join(layers, name))
             options = f"lowerdir={lower},upperdir={layers}/upper,workdir={layers}/work"
-            if subprocess.run(["mount", "-t", "overlay", "overlay", "-o", options, self.suite], check=False,
-                              stderr=subprocess.DEVNULL).returncode == 0:
+            if (
+                subprocess.run(
+                    ["mount", "-t", "overlay", "overlay", "-o", options, self.suite],
+                    check=False,
+                    stderr=subprocess.DEVNULL,
+                ).returncode
+                == 0
+            ):
                 # apt locks its cache, so copies of one tree can't share it.
                 with open(self.path("/etc/apt/apt.conf.d/91own-cache"), "w", encoding="utf-8") as file:
                     file.write('Dir::Cache::archives "/var/cache/apt/archives/";\n')
@@ -83,7 +116,9 @@ class Scratch(Cell):
 
     def remove(self):
         subprocess.run(["umount", "--lazy", self.suite], check=False, stderr=subprocess.DEVNULL)
-        subprocess.run(["umount", "--lazy", os.path.join(self.base, "layers")], check=False, stderr=subprocess.DEVNULL)
+        subprocess.run(
+            ["umount", "--lazy", os.path.join(self.base, "layers")], check=False, stderr=subprocess.DEVNULL
+        )
         shutil.rmtree(self.base, ignore_errors=True)
 
     def path(self, name):
@@ -106,9 +141,13 @@ class Scratch(Cell):
 
 def module_in_use(tree, driver, url, conf):
     """Where the module comes from that qemu-img takes for an image: "ours" or "QEMU's"."""
-    done = tree.run("strace", "-f", "-e", "trace=openat", "qemu-img", "info", url, cwd="/", variables={"CEPH_CONF": conf})
+    done = tree.run(
+        "strace", "-f", "-e", "trace=openat", "qemu-img", "info", url, cwd="/", variables={"CEPH_CONF": conf}
+    )
     check(done.status == 0, done)
-    opened = re.findall(rf'openat\([^"]*"([^"]*block-{driver}\.so[^"]*)"[^\n]*(?:= [0-9]|unfinished)', done.err)
+    opened = re.findall(
+        rf'openat\([^"]*"([^"]*block-{driver}\.so[^"]*)"[^\n]*(?:= [0-9]|unfinished)', done.err
+    )
     check(len(set(opened)) == 1, done)
     target = tree.shell("readlink", "-f", opened[0]).strip()
     return "ours" if target.startswith(f"{MODULES}-block-rs/") else "QEMU's"
@@ -142,21 +181,42 @@ class Life:
         open(os.path.join(BUILD, "log", f"packages-{self.tree.release}.log"), "w", encoding="utf-8").close()
         with open(self.tree.path("/repo/sources.list"), "w", encoding="utf-8") as file:
             file.write("deb [trusted=yes] file:/repo ./\n")
-        self.tree.apt("install", "qemu-system-x86", "qemu-block-extra", "strace", "dpkg-dev", *LIBVIRT[self.tree.release])
-        stamp = re.search(rb"qemu_stamp_([0-9a-f]{40})", open(self.tree.path("/usr/bin/qemu-img"), "rb").read())[1].decode()
+        self.tree.apt(
+            "install",
+            "qemu-system-x86",
+            "qemu-block-extra",
+            "strace",
+            "dpkg-dev",
+            *LIBVIRT[self.tree.release],
+        )
+        stamp = re.search(
+            rb"qemu_stamp_([0-9a-f]{40})", open(self.tree.path("/usr/bin/qemu-img"), "rb").read()
+        )[1].decode()
         installed = self.tree.shell("dpkg-query", "-W", "-f", "${source:Package} ${Package}\n").split("\n")
         qemu = [line.split()[1] for line in installed if line.startswith("qemu ")]
         os.makedirs(self.tree.path("/made/qemu"))
         self.tree.shell("apt-get", "-q", "download", *qemu, cwd="/made/qemu")
-        self.modules = "qemu-block-rs-modules-" + self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils").split(":")[1]
-        ours = [path for name in ("qemu-block-rs", self.modules) for path in glob.glob(os.path.join(self.packages, f"{name}_*.deb"))]
-        check(len(ours) == 2, f"{self.packages} lacks the packages; scripts/deb.sh {self.tree.release} makes them")
+        self.modules = (
+            "qemu-block-rs-modules-"
+            + self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils").split(":")[1]
+        )
+        ours = [
+            path
+            for name in ("qemu-block-rs", self.modules)
+            for path in glob.glob(os.path.join(self.packages, f"{name}_*.deb"))
+        ]
+        check(
+            len(ours) == 2,
+            f"{self.packages} lacks the packages; scripts/deb.sh {self.tree.release} makes them",
+        )
         os.makedirs(self.tree.path("/made/next"))
         for package in ours:
             shutil.copy(package, self.tree.path("/made/qemu"))
         shutil.copy(os.path.join(HERE, "rebuild.py"), self.tree.path("/made"))
         self.tree.shell("sh", "-c", f"python3 /made/rebuild.py {stamp} +next /made/next /made/qemu/*.deb")
-        self.next_qemu = [path for path in glob.glob(self.tree.path("/made/next/*.deb")) if "qemu-block-rs" not in path]
+        self.next_qemu = [
+            path for path in glob.glob(self.tree.path("/made/next/*.deb")) if "qemu-block-rs" not in path
+        ]
         self.next_ours = glob.glob(self.tree.path("/made/next/qemu-block-rs*.deb"))
         self.publish(*glob.glob(os.path.join(self.packages, "*.deb")), self.probe("1", "qemu-block-extra"))
         self.tree.apt("install", "probe", *LOCAL)
@@ -165,13 +225,17 @@ class Life:
         folder = self.tree.path(f"/made/probe-{version}/DEBIAN")
         os.makedirs(folder)
         with open(os.path.join(folder, "control"), "w", encoding="utf-8") as control:
-            control.write(f"Package: probe\nVersion: {version}\nArchitecture: all\nMaintainer: Nobody <a@b.invalid>\n"
-                          f"Depends: {depends}\nDescription: opens an image while it is installed\n")
+            control.write(
+                f"Package: probe\nVersion: {version}\nArchitecture: all\nMaintainer: Nobody <a@b.invalid>\n"
+                f"Depends: {depends}\nDescription: opens an image while it is installed\n"
+            )
         script = os.path.join(folder, "postinst")
         with open(script, "w", encoding="utf-8") as postinst:
             postinst.write(PROBE)
         os.chmod(script, 0o755)
-        self.tree.shell("dpkg-deb", "--root-owner-group", "-b", f"/made/probe-{version}", f"/made/probe-{version}.deb")
+        self.tree.shell(
+            "dpkg-deb", "--root-owner-group", "-b", f"/made/probe-{version}", f"/made/probe-{version}.deb"
+        )
         return self.tree.path(f"/made/probe-{version}.deb")
 
     def installed_package_is_used_and_changes_no_file_of_qemu(self):
@@ -183,21 +247,38 @@ class Life:
     def package_has_its_version_and_its_manuals(self):
         version = self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-block-rs")
         check_equal(self.tree.shell("qemu-block-rs", "--version"), f"qemu-block-rs {version}\n")
-        check_equal({entry["version"] for entry in json.loads(self.tree.run("qemu-block-rs", "status", "--json", cwd="/").out)["drivers"].values()}, {version})
+        check_equal(
+            {
+                entry["version"]
+                for entry in json.loads(self.tree.run("qemu-block-rs", "status", "--json", cwd="/").out)[
+                    "drivers"
+                ].values()
+            },
+            {version},
+        )
         self.tree.shell("test", "-s", "/usr/share/doc/qemu-block-rs/docs/rbd-troubleshooting.md")
 
     def interrupted_apt_leaves_ours_selected(self):
         hook = self.tree.path("/etc/apt/apt.conf.d/99refuse")
         with open(hook, "w", encoding="utf-8") as file:
             file.write(f'DPkg::Pre-Install-Pkgs {{ "readlink {MODULES}/block-rbd.so; false"; }};\n')
-        done = self.tree.run("apt-get", "-q", "-y", "install", "--reinstall", "qemu-block-extra", cwd="/", timeout=1800)
+        done = self.tree.run(
+            "apt-get", "-q", "-y", "install", "--reinstall", "qemu-block-extra", cwd="/", timeout=1800
+        )
         os.remove(hook)
         check(done.status != 0 and "block-rbd.so.distrib" in done.out, done)
-        wait_for(lambda: "qemu-block-rs" in os.readlink(self.tree.path(f"{MODULES}/block-rbd.so")), 120, "the selection")
+        wait_for(
+            lambda: "qemu-block-rs" in os.readlink(self.tree.path(f"{MODULES}/block-rbd.so")),
+            120,
+            "the selection",
+        )
         self.expect("ours")
 
     def modules_and_archive_do_not_tell_where_they_were_built(self):
-        files = [*glob.glob(self.tree.path(f"{MODULES}-block-rs/*/*.so")), self.tree.path("/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a")]
+        files = [
+            *glob.glob(self.tree.path(f"{MODULES}-block-rs/*/*.so")),
+            self.tree.path("/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a"),
+        ]
         check(len(files) == 5, files)
         for path in files:
             # Debian's Rust has its own folders of the same kind in what it adds.
@@ -207,13 +288,21 @@ class Life:
 
     def example_compiles_against_the_installed_archive(self):
         source = "/usr/share/doc/libqemu-block-rs-dev/examples/rbd-name.c"
-        self.tree.shell("sh", "-ec", f"cc -Wall -Werror {source} $(pkg-config --cflags --libs qemu-block-rs) "
-                        "-Wl,--unresolved-symbols=ignore-all -o /repo/name")
-        check("image=disk\nsnapshot=monday\n" in self.tree.shell("/repo/name", "rbd:vms/disk@monday"), "its output")
+        self.tree.shell(
+            "sh",
+            "-ec",
+            f"cc -Wall -Werror {source} $(pkg-config --cflags --libs qemu-block-rs) "
+            "-Wl,--unresolved-symbols=ignore-all -o /repo/name",
+        )
+        check(
+            "image=disk\nsnapshot=monday\n" in self.tree.shell("/repo/name", "rbd:vms/disk@monday"),
+            "its output",
+        )
 
     def installed_script_puts_the_drivers_into_a_qemu_tree(self):
-        (source,) = [path for path in glob.glob(os.path.join(BUILD, "src", "qemu-*")) if self.tree.release in path] or \
-            [os.path.join(BUILD, "src", {"bookworm": "qemu-7.2", "trixie": "qemu-10.0"}[self.tree.release])]
+        (source,) = [
+            path for path in glob.glob(os.path.join(BUILD, "src", "qemu-*")) if self.tree.release in path
+        ] or [os.path.join(BUILD, "src", {"bookworm": "qemu-7.2", "trixie": "qemu-10.0"}[self.tree.release])]
         for name in ("VERSION", "configure", "meson.build", "block"):
             target = self.tree.path(f"/repo/tree/{name}")
             copy = shutil.copytree if os.path.isdir(os.path.join(source, name)) else shutil.copy
@@ -221,8 +310,11 @@ class Life:
             copy(os.path.join(source, name), target)
         said = self.tree.shell("/usr/share/qemu-block-rs/scripts/build/integrate.py", "apply", "/repo/tree")
         check("gluster, rbd, quorum, replication put in" in said, said)
-        check("/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a" in open(self.tree.path("/repo/tree/block/meson.build"), encoding="utf-8").read(),
-              "the installed archive is not in its meson.build")
+        check(
+            "/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a"
+            in open(self.tree.path("/repo/tree/block/meson.build"), encoding="utf-8").read(),
+            "the installed archive is not in its meson.build",
+        )
 
     def update_of_qemu_is_not_held_back(self):
         self.vm = Emulator(self.tree, self.tree.base)
@@ -230,8 +322,14 @@ class Life:
         check("wrote" in self.vm.io("disk", "write -P 7 0 1M"), "the running QEMU can't write")
         version = self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils")
         with open(self.tree.path("/repo/probe"), "w", encoding="utf-8") as script:
-            script.write(f"export CEPH_CONF={self.conf}\n" + "".join(f"qemu-img info '{url}'\n" for url in self.images.values()))
-        self.publish(*self.next_qemu, self.probe("2", f"qemu-block-extra (= {version}+next), qemu-utils (= {version}+next)"))
+            script.write(
+                f"export CEPH_CONF={self.conf}\n"
+                + "".join(f"qemu-img info '{url}'\n" for url in self.images.values())
+            )
+        self.publish(
+            *self.next_qemu,
+            self.probe("2", f"qemu-block-extra (= {version}+next), qemu-utils (= {version}+next)"),
+        )
         self.tree.apt("upgrade", *LOCAL)
         for package in ("qemu-utils", "qemu-system-x86", "qemu-block-extra", "probe"):
             have = self.tree.shell("dpkg-query", "-W", "-f", "${Version}", package)
@@ -249,7 +347,8 @@ class Life:
         check("read 1048576" in self.vm.io("disk", "read -P 7 0 1M"), self.vm.output())
 
     def rebuilt_package_is_used_at_once(self):
-        """The settings were edited, which dpkg must not ask about, whatever the new package has in their place."""
+        """The settings were edited, which dpkg must not ask about, whatever the new package has in their
+        place."""
         settings = "DRIVERS='rbd gluster' # both\n"
         with open(self.tree.path("/etc/default/qemu-block-rs"), "w", encoding="utf-8") as file:
             file.write(settings)
@@ -257,7 +356,10 @@ class Life:
         self.tree.apt("upgrade", *LOCAL)
         self.expect("ours")
         check_equal(self.tree.shell("cat", "/etc/default/qemu-block-rs"), settings)
-        check("/etc/default" not in self.tree.shell("dpkg-query", "-W", "-f", "${Conffiles}", "qemu-block-rs"), "the settings are a conffile")
+        check(
+            "/etc/default" not in self.tree.shell("dpkg-query", "-W", "-f", "${Conffiles}", "qemu-block-rs"),
+            "the settings are a conffile",
+        )
 
     def running_qemu_survives_the_new_modules(self):
         """It may not load them, as they are not of its build."""
@@ -278,8 +380,12 @@ class Life:
         self.tree.apt("purge", "qemu-block-rs")
         check(self.tree.shell("dpkg", "--verify", "qemu-utils", "qemu-block-extra") == "", "dpkg --verify")
         check("block-rs" not in self.tree.shell("dpkg-divert", "--list"), "a diversion stays")
-        left = self.tree.shell("sh", "-c", f"ls -d {MODULES}/*.distrib {MODULES}/*.new {MODULES}-block-rs /usr/lib/qemu-block-rs "
-                               "/etc/*/*qemu-block-rs* /etc/apt/apt.conf.d/*qemu-block-rs* 2> /dev/null || true")
+        left = self.tree.shell(
+            "sh",
+            "-c",
+            f"ls -d {MODULES}/*.distrib {MODULES}/*.new {MODULES}-block-rs /usr/lib/qemu-block-rs "
+            "/etc/*/*qemu-block-rs* /etc/apt/apt.conf.d/*qemu-block-rs* 2> /dev/null || true",
+        )
         check(left == "", left)
 
     def package_can_be_installed_again(self):
@@ -287,7 +393,8 @@ class Life:
         self.expect("ours")
 
     def domain_of_libvirt_uses_it_without_a_setting(self):
-        """The domain has a disk of each kind; then they are plugged in, resized, snapshotted, committed and copied."""
+        """The domain has a disk of each kind; then they are plugged in, resized, snapshotted, committed and
+        copied."""
         with virt.Domain(self.tree, self.ceph, self.gluster) as domain:
             domain.start(sda=("rbd", "rbd/a"), sdb=("gluster", "vol/a.img"))
             modules = domain.modules()
@@ -300,14 +407,25 @@ class Life:
             disks = json.loads(self.tree.run("qemu-block-rs", "top", "--json", cwd="/").out)["disks"]
             check_equal([disk["image"] for disk in disks if disk["pid"] == domain.pid()], ["rbd/b"])
             metrics = self.tree.run("qemu-block-rs", "metrics", cwd="/").out
-            check('vm="vm",driver="rbd",provider="qemu-block-rs"' in metrics and 'image="rbd/b"' in metrics, metrics)
+            check(
+                'vm="vm",driver="rbd",provider="qemu-block-rs"' in metrics and 'image="rbd/b"' in metrics,
+                metrics,
+            )
             domain.virsh("destroy", "vm")
             domain.virsh("undefine", "vm")
-        check(self.tree.run("test", "-e", "/etc/systemd/system/timers.target.wants/qemu-block-rs-metrics.timer", cwd="/").status, "the timer is enabled")
+        check(
+            self.tree.run(
+                "test", "-e", "/etc/systemd/system/timers.target.wants/qemu-block-rs-metrics.timer", cwd="/"
+            ).status,
+            "the timer is enabled",
+        )
 
     def domain_of_libvirt_gets_our_quorum_by_one_line(self):
         with virt.Domain(self.tree, self.ceph, self.gluster) as domain:
-            domain.start(f"<qemu:env name='LD_PRELOAD' value='{MODULES}-block-rs/qbr-loader.so'/>", sda=("rbd", "rbd/b"))
+            domain.start(
+                f"<qemu:env name='LD_PRELOAD' value='{MODULES}-block-rs/qbr-loader.so'/>",
+                sda=("rbd", "rbd/b"),
+            )
             running = json.loads(self.tree.run("qemu-block-rs", "status", "--json", cwd="/").out)["running"]
             (drivers,) = [entry["drivers"] for entry in running if entry["pid"] == domain.pid()]
             providers = {driver: loaded["provider"] for driver, loaded in drivers.items()}
@@ -318,21 +436,35 @@ class Life:
         with virt.Domain(self.tree, self.ceph, self.gluster, is_secret_private=False) as domain:
             virt.check_finds_the_disks_of_running_vms(domain, self.vm.pid)
 
-    STEPS = (installed_package_is_used_and_changes_no_file_of_qemu, package_has_its_version_and_its_manuals,
-             interrupted_apt_leaves_ours_selected, modules_and_archive_do_not_tell_where_they_were_built,
-             example_compiles_against_the_installed_archive, installed_script_puts_the_drivers_into_a_qemu_tree,
-             update_of_qemu_is_not_held_back, images_can_be_opened_in_the_middle_of_the_update, drivers_of_qemu_are_used_after_it,
-             running_qemu_goes_on_after_it, rebuilt_package_is_used_at_once, running_qemu_survives_the_new_modules,
-             removed_package_leaves_nothing_behind, package_can_be_installed_again, domain_of_libvirt_uses_it_without_a_setting,
-             top_and_metrics_show_the_disks_of_a_domain_of_libvirt,
-             domain_of_libvirt_gets_our_quorum_by_one_line, check_finds_the_disks_of_running_vms_before_the_switch)
+    STEPS = (
+        installed_package_is_used_and_changes_no_file_of_qemu,
+        package_has_its_version_and_its_manuals,
+        interrupted_apt_leaves_ours_selected,
+        modules_and_archive_do_not_tell_where_they_were_built,
+        example_compiles_against_the_installed_archive,
+        installed_script_puts_the_drivers_into_a_qemu_tree,
+        update_of_qemu_is_not_held_back,
+        images_can_be_opened_in_the_middle_of_the_update,
+        drivers_of_qemu_are_used_after_it,
+        running_qemu_goes_on_after_it,
+        rebuilt_package_is_used_at_once,
+        running_qemu_survives_the_new_modules,
+        removed_package_leaves_nothing_behind,
+        package_can_be_installed_again,
+        domain_of_libvirt_uses_it_without_a_setting,
+        top_and_metrics_show_the_disks_of_a_domain_of_libvirt,
+        domain_of_libvirt_gets_our_quorum_by_one_line,
+        check_finds_the_disks_of_running_vms_before_the_switch,
+    )
 
 
 def in_own_mount_namespace():
     """Start this program again, unless that was done. What it mounts then goes when it ends."""
     if os.environ.get("QBR_PACKAGES_INSIDE") != "1":
         os.environ["QBR_PACKAGES_INSIDE"] = "1"
-        os.execvp("unshare", ["unshare", "--mount", "--propagation", "private", sys.executable, "-B", *sys.argv])
+        os.execvp(
+            "unshare", ["unshare", "--mount", "--propagation", "private", sys.executable, "-B", *sys.argv]
+        )
 
 
 def run_steps(title, prepare):

@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Local users attack root through the installed packages: through `check`, the metrics timer, the rebuild's test, and the removal.
+"""Local users attack root through the installed packages: through `check`, the metrics timer, the rebuild's
+test, and the removal.
 
 usage: security.py     (after scripts/deb.sh trixie)
 
-A bare Debian 13 is booted with systemd, libvirt and the node exporter, with a real Ceph beside it. The steps depend on each other, so the
-first that fails is the last.
+A bare Debian 13 is booted with systemd, libvirt and the node exporter, with a real Ceph beside it. The steps
+depend on each other, so the first that fails is the last.
 """
 
 import glob
@@ -26,7 +27,11 @@ from lib.trap import Trap  # noqa: E402
 from run import in_own_mount_namespace, run_steps  # noqa: E402
 import virt  # noqa: E402
 
-SERVICE, EXPORTER, TARGET = "qemu-block-rs-metrics.service", "/var/lib/prometheus/node-exporter", "/etc/bash_completion.d"
+SERVICE, EXPORTER, TARGET = (
+    "qemu-block-rs-metrics.service",
+    "/var/lib/prometheus/node-exporter",
+    "/etc/bash_completion.d",
+)
 METRICS = f"{EXPORTER}/qemu-block-rs.prom"
 PROMETHEUS = ("setpriv", "--reuid=prometheus", "--regid=prometheus", "--clear-groups")
 TEST_MODULES = """
@@ -35,7 +40,8 @@ sys.path.insert(0, "/usr/lib/qemu-block-rs")
 from qemu_block_rs import rebuild
 build = rebuild.installed_build()
 rebuild.prepare(build)
-for path in glob.glob(f"{rebuild.machine.OURS}/*.so") + glob.glob(f"{rebuild.machine.OURS}/{build.stamp}/*.so"):
+ours = rebuild.machine.OURS
+for path in glob.glob(f"{ours}/*.so") + glob.glob(f"{ours}/{build.stamp}/*.so"):
     shutil.copy(path, rebuild.STAGING)
 rebuild.test_modules(sys.argv[1:])
 """
@@ -55,7 +61,10 @@ class Attacks:
         libvirt = self.host.libvirt
         disk = libvirt.disk("rbd", "rbd/web", "sda").replace("</source>", f"{source}</source>")
         self.host.run("virsh", "destroy", "web")
-        libvirt.virsh("create", libvirt.write("/repo/vm.xml", virt.DOMAIN.format(name="web", disks=disk, commandline="")))
+        libvirt.virsh(
+            "create",
+            libvirt.write("/repo/vm.xml", virt.DOMAIN.format(name="web", disks=disk, commandline="")),
+        )
 
     def check_vms(self, status, *words, cwd="/"):
         done = self.host.run("qemu-block-rs", "check", "--vms", "--json", *words, cwd=cwd)
@@ -63,7 +72,11 @@ class Attacks:
         return json.loads(done.out)
 
     def packages_are_installed(self):
-        packages = [path for path in built_packages() if os.path.basename(path).startswith(("qemu-block-rs_", "qemu-block-rs-modules"))]
+        packages = [
+            path
+            for path in built_packages()
+            if os.path.basename(path).startswith(("qemu-block-rs_", "qemu-block-rs-modules"))
+        ]
         check(len(packages) == 2, "there are no packages; scripts/deb.sh trixie makes them")
         self.host.libvirt.is_secret_private = False
         self.host.set_up()
@@ -96,11 +109,29 @@ class Attacks:
     def timer_writes_the_metrics_of_a_vm_of_another_user(self):
         key = self.ceph.key("vm")
         monitors = "\\;".join(f"{host}\\:{port}" for host, port in self.ceph.monitors)
-        self.host.shell(*NOBODY, "sh", "-c", '"$@" < /dev/null > /dev/null 2>&1', "sh", "qemu-nbd", "--fork", "-r", "-f", "raw", "-k", "/tmp/nbd",
-                        f"rbd:rbd/other:id=vm:key={key}:mon_host={monitors}")
+        self.host.shell(
+            *NOBODY,
+            "sh",
+            "-c",
+            '"$@" < /dev/null > /dev/null 2>&1',
+            "sh",
+            "qemu-nbd",
+            "--fork",
+            "-r",
+            "-f",
+            "raw",
+            "-k",
+            "/tmp/nbd",
+            f"rbd:rbd/other:id=vm:key={key}:mon_host={monitors}",
+        )
         self.host.shell("systemctl", "start", SERVICE)
         text = self.host.shell("cat", METRICS)
-        check('image="rbd/other"' in text and 'qemu_block_rs_status{state="ok"} 1' in text and "qemu_block_rs_unread_processes 0" in text, text)
+        check(
+            'image="rbd/other"' in text
+            and 'qemu_block_rs_status{state="ok"} 1' in text
+            and "qemu_block_rs_unread_processes 0" in text,
+            text,
+        )
         check_equal(text.count('driver="rbd",provider="qemu-block-rs"'), 3)
 
     def timer_follows_no_link_of_the_user_prometheus(self):
@@ -125,20 +156,32 @@ class Attacks:
         self.host.shell("test", "!", "-e", METRICS)
 
     def rebuild_tests_the_scratch_image_without_root_but_with_a_key_of_root(self):
-        """The modules of the package stand in for rebuilt ones. A script in the place of qemu-io notes its user."""
+        """The modules of the package stand in for rebuilt ones. A script in the place of qemu-io notes its
+        user."""
         self.host.apt("install", *built_packages())
-        self.host.shell("sh", "-ec", "install -m 666 /dev/null /run/users; mv /usr/bin/qemu-io /usr/bin/qemu-io.real")
-        self.host.libvirt.write("/usr/bin/qemu-io", '#!/bin/sh\nLD_PRELOAD= id -un >> /run/users\nexec /usr/bin/qemu-io.real "$@"\n')
+        self.host.shell(
+            "sh", "-ec", "install -m 666 /dev/null /run/users; mv /usr/bin/qemu-io /usr/bin/qemu-io.real"
+        )
+        self.host.libvirt.write(
+            "/usr/bin/qemu-io",
+            '#!/bin/sh\nLD_PRELOAD= id -un >> /run/users\nexec /usr/bin/qemu-io.real "$@"\n',
+        )
         self.host.shell("chmod", "755", "/usr/bin/qemu-io")
         self.host.shell("python3", "-B", "-c", TEST_MODULES, self.ceph.url("rbd/scratch", id="vm"))
         check(any(self.ceph.export("rbd/scratch")), "the scratch image was not written")
         check_equal(set(self.host.shell("cat", "/run/users").split()), {USER})
 
-    STEPS = (packages_are_installed, check_reads_no_configuration_of_the_working_directory,
-             configuration_of_a_domain_that_another_user_owns_loads_no_library, library_that_roots_own_configuration_names_does_not_run_as_root,
-             timer_writes_the_metrics_of_a_vm_of_another_user, timer_follows_no_link_of_the_user_prometheus,
-             removal_follows_no_link_of_the_user_prometheus, removal_deletes_the_metrics,
-             rebuild_tests_the_scratch_image_without_root_but_with_a_key_of_root)
+    STEPS = (
+        packages_are_installed,
+        check_reads_no_configuration_of_the_working_directory,
+        configuration_of_a_domain_that_another_user_owns_loads_no_library,
+        library_that_roots_own_configuration_names_does_not_run_as_root,
+        timer_writes_the_metrics_of_a_vm_of_another_user,
+        timer_follows_no_link_of_the_user_prometheus,
+        removal_follows_no_link_of_the_user_prometheus,
+        removal_deletes_the_metrics,
+        rebuild_tests_the_scratch_image_without_root_but_with_a_key_of_root,
+    )
 
 
 def main():

@@ -4,8 +4,9 @@
 
 usage: upgrade.py [ARCHIVE]     (after scripts/deb.sh trixie)
 
-The first run builds the release's packages from git's history, into build/upgrade/. ARCHIVE is a prebuilt static library of that release.
-Everything else happens in a copy of the private tree. The steps depend on each other, so the first that fails is the last.
+The first run builds the release's packages from git's history, into build/upgrade/. ARCHIVE is a prebuilt
+static library of that release. Everything else happens in a copy of the private tree. The steps depend on
+each other, so the first that fails is the last.
 """
 
 import concurrent.futures
@@ -37,19 +38,36 @@ SIZE, UNITS, QUEUES = 4 << 20, 256, 2
 
 
 def build_release(archive):
-    """The directory with the release's packages. Its own deb.sh builds them, with this checkout's private tree."""
+    """The directory with the release's packages. Its own deb.sh builds them, with this checkout's private
+    tree."""
     base = os.path.join(BUILD, "upgrade", RELEASE)
-    source, packages, usual = os.path.join(base, "source"), os.path.join(base, "deb"), os.path.join(BUILD, "deb")
+    source, packages, usual = (
+        os.path.join(base, "source"),
+        os.path.join(base, "deb"),
+        os.path.join(BUILD, "deb"),
+    )
     if not glob.glob(os.path.join(packages, "trixie", "qemu-block-rs-modules-*.deb")):
-        if subprocess.run(["git", "-C", TOP, "cat-file", "-e", RELEASE], capture_output=True, check=False).returncode:
+        if subprocess.run(
+            ["git", "-C", TOP, "cat-file", "-e", RELEASE], capture_output=True, check=False
+        ).returncode:
             raise Skip(f"this checkout lacks the commit {RELEASE}")
         shutil.rmtree(source, ignore_errors=True)
         for folder in (packages, usual):
             os.makedirs(folder, exist_ok=True)
         # deb.sh always writes to build/deb, which has the new packages.
-        script = 'git clone -q -n "$1" "$2"; git -C "$2" checkout -q "$3"; mount --bind "$4" "$5"; exec "$2/scripts/deb.sh" trixie'
-        check_server(subprocess.run(["unshare", "--mount", "sh", "-ec", script, "-", TOP, source, RELEASE, packages, usual],
-                                    env={**os.environ, "QBR_BUILD": BUILD, "QBR_ARCHIVE": archive}, capture_output=True, check=False), "deb.sh")
+        script = (
+            'git clone -q -n "$1" "$2"; git -C "$2" checkout -q "$3"; mount --bind "$4" "$5"; exec '
+            '"$2/scripts/deb.sh" trixie'
+        )
+        check_server(
+            subprocess.run(
+                ["unshare", "--mount", "sh", "-ec", script, "-", TOP, source, RELEASE, packages, usual],
+                env={**os.environ, "QBR_BUILD": BUILD, "QBR_ARCHIVE": archive},
+                capture_output=True,
+                check=False,
+            ),
+            "deb.sh",
+        )
     return os.path.join(packages, "trixie")
 
 
@@ -96,7 +114,9 @@ class Vm:
         check(self.qemu.quit() == 0, self.qemu.output())
 
     def states(self):
-        return [child["state"] for child in self.qemu.command("qom-get", path="/quorum/q", property="children")]
+        return [
+            child["state"] for child in self.qemu.command("qom-get", path="/quorum/q", property="children")
+        ]
 
     def wait_for_resync(self):
         wait_for(lambda: self.states() == ["in-sync"] * 3, 120, "the resync", pause=0.2)
@@ -107,32 +127,50 @@ class Upgrade:
 
     def __init__(self, tree, ceph, servers, old_packages):
         self.tree, self.ceph, self.servers, self.old_packages = tree, ceph, servers, old_packages
-        self.members = {"set": [server.uri() for server in servers], "crash": [os.path.join(tree.base, name) for name in "abc"]}
+        self.members = {
+            "set": [server.uri() for server in servers],
+            "crash": [os.path.join(tree.base, name) for name in "abc"],
+        }
         self.vms, self.old, self.new = {}, None, None
 
     def install(self, folder):
         """Install the packages for the tree's QEMU; their version."""
         qemu = self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils").split(":")[1]
-        paths = [path for name in ("qemu-block-rs", f"qemu-block-rs-modules-{qemu}") for path in glob.glob(os.path.join(folder, f"{name}_*.deb"))]
+        paths = [
+            path
+            for name in ("qemu-block-rs", f"qemu-block-rs-modules-{qemu}")
+            for path in glob.glob(os.path.join(folder, f"{name}_*.deb"))
+        ]
         check(len(paths) == 2, f"{folder} lacks the packages for QEMU {qemu}")
         self.tree.apt("install", *paths)
         return self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-block-rs")
 
     def tool(self, *words):
-        """The output of a command that reports on all VMs of the host. Those of others may change its exit status."""
+        """The output of a command that reports on all VMs of the host. Those of others may change its exit
+        status."""
         done = self.tree.run("qemu-block-rs", *words, cwd="/")
         check(done.out and "Traceback" not in done.err, done)
         return done.out
 
     def expect(self, vm, version, state):
         """`status` says that the VM runs this version of our driver."""
-        (entry,) = [entry for entry in json.loads(self.tool("status", "--json"))["running"] if entry["pid"] == vm.qemu.pid]
-        check_equal([entry["drivers"][vm.driver][key] for key in ("provider", "version", "state")], ["qemu-block-rs", version, state])
+        (entry,) = [
+            entry
+            for entry in json.loads(self.tool("status", "--json"))["running"]
+            if entry["pid"] == vm.qemu.pid
+        ]
+        check_equal(
+            [entry["drivers"][vm.driver][key] for key in ("provider", "version", "state")],
+            ["qemu-block-rs", version, state],
+        )
 
     def expect_figures(self, vm):
         """`top`, `disk` and `metrics` show the VM's disk, and count its reads."""
+
         def reads():
-            (disk,) = [disk for disk in json.loads(self.tool("top", "--json"))["disks"] if disk["pid"] == vm.qemu.pid]
+            (disk,) = [
+                disk for disk in json.loads(self.tool("top", "--json"))["disks"] if disk["pid"] == vm.qemu.pid
+            ]
             check_equal((disk["vm"], disk["driver"]), (vm.name, vm.driver))
             (device,) = vm.qemu.command("query-blockstats")
             return disk["total"]["requests"]["read"]["bytes"], device["stats"]["rd_bytes"]
@@ -151,8 +189,11 @@ class Upgrade:
         self.old = self.install(self.old_packages)
         for members in self.members.values():
             self.tree.shell("qemu-block-rs", "quorum", "create", "--size", str(SIZE), *members)
-        nodes = {"rbd": self.ceph.node("vm", user="vm", discard="unmap"), "set": quorum_node([server.node() for server in self.servers], 2),
-                 "crash": quorum_node([{"driver": "file", "filename": path} for path in self.members["crash"]], 2)}
+        nodes = {
+            "rbd": self.ceph.node("vm", user="vm", discard="unmap"),
+            "set": quorum_node([server.node() for server in self.servers], 2),
+            "crash": quorum_node([{"driver": "file", "filename": path} for path in self.members["crash"]], 2),
+        }
         for name, node in nodes.items():
             self.vms[name] = vm = Vm(self.tree, f"upgrade-{name}", node)
             vm.work()
@@ -209,16 +250,27 @@ class Upgrade:
         for vm in self.vms.values():
             vm.shut_down()
         self.vms["rbd"].mix.check_in(self.ceph.export("rbd/vm"))
-        for name, paths in (("set", [server.path for server in self.servers]), ("crash", self.members["crash"])):
+        for name, paths in (
+            ("set", [server.path for server in self.servers]),
+            ("crash", self.members["crash"]),
+        ):
             self.tree.shell("qemu-block-rs", "quorum", "examine", *self.members[name])
             for path in paths:
                 with open(path, "rb") as member:
-                    self.vms[name].mix.check_in(member.read()[HEADER:HEADER + SIZE])
+                    self.vms[name].mix.check_in(member.read()[HEADER : HEADER + SIZE])
 
-    STEPS = (vms_start_with_the_packages_of_the_release, guests_work_during_the_upgrade, status_marks_the_old_vms_as_outdated,
-             new_top_reads_the_old_vms, new_tool_examines_the_set_of_an_old_vm, vm_on_rbd_migrates_to_the_new_driver,
-             vm_on_a_degraded_set_migrates_and_the_new_driver_resyncs_the_member, set_that_has_crashed_with_the_old_driver_starts_with_the_new_one,
-             status_and_top_show_the_new_drivers, disks_have_all_writes_of_both_versions)
+    STEPS = (
+        vms_start_with_the_packages_of_the_release,
+        guests_work_during_the_upgrade,
+        status_marks_the_old_vms_as_outdated,
+        new_top_reads_the_old_vms,
+        new_tool_examines_the_set_of_an_old_vm,
+        vm_on_rbd_migrates_to_the_new_driver,
+        vm_on_a_degraded_set_migrates_and_the_new_driver_resyncs_the_member,
+        set_that_has_crashed_with_the_old_driver_starts_with_the_new_one,
+        status_and_top_show_the_new_drivers,
+        disks_have_all_writes_of_both_versions,
+    )
 
 
 def main():
@@ -236,7 +288,9 @@ def main():
             ceph.pool("rbd")
             ceph.rbd("create", "-s", f"{SIZE}B", "vm")
             t = Context(Cell("debian13", is_stock=True), None, tree.base, "upgrade")
-            return Upgrade(tree, ceph, [Server(t, f"server-{name}", HEADER + SIZE) for name in "abc"], old_packages)
+            return Upgrade(
+                tree, ceph, [Server(t, f"server-{name}", HEADER + SIZE) for name in "abc"], old_packages
+            )
 
         return run_steps("upgrade", prepare)
 

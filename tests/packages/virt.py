@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A domain of the distribution's libvirt with a disk on Ceph and one on Gluster, in a private tree. Its guest has no system."""
+"""A domain of the distribution's libvirt with a disk on Ceph and one on Gluster, in a private tree. Its guest
+has no system."""
 
 import json
 import os
@@ -24,7 +25,8 @@ stdio_handler = "file"
 DOMAIN = """<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
   <name>{name}</name><memory unit='MiB'>64</memory><vcpu>1</vcpu>
   <os><type arch='x86_64'>hvm</type></os>
-  <devices><emulator>/usr/bin/qemu-system-x86_64</emulator><controller type='scsi' model='virtio-scsi'/>{disks}</devices>
+  <devices><emulator>/usr/bin/qemu-system-x86_64</emulator>
+    <controller type='scsi' model='virtio-scsi'/>{disks}</devices>
   <qemu:commandline>{commandline}</qemu:commandline>
 </domain>
 """
@@ -44,9 +46,11 @@ class Domain:
             auth = f"<auth username='vm'><secret type='ceph' uuid='{SECRET}'/></auth>"
         else:
             host, port, auth = self.gluster.host, self.gluster.port, ""
-        return (f"<disk type='network' device='disk'><driver name='qemu' type='raw' cache='none' discard='unmap'/>{auth}"
-                f"<source protocol='{protocol}' name='{name}'><host name='{host}' port='{port}'/></source>"
-                f"<target dev='{target}' bus='scsi'/>{more}</disk>")
+        return (
+            "<disk type='network' device='disk'><driver name='qemu' type='raw' cache='none' "
+            f"discard='unmap'/>{auth}<source protocol='{protocol}' name='{name}'><host name='{host}' "
+            f"port='{port}'/></source><target dev='{target}' bus='scsi'/>{more}</disk>"
+        )
 
     def write(self, name, text):
         path = self.tree.path(name)
@@ -69,8 +73,16 @@ class Domain:
         self.tree.run("useradd", "--system", "--user-group", "libvirt-qemu", cwd="/")
         # Without control groups, which are the machine's.
         self.log = open(self.tree.path("/repo/libvirtd.log"), "wb")
-        self.daemon = self.tree.start("unshare", "--mount", "sh", "-c", "umount -l /sys/fs/cgroup; exec libvirtd", cwd="/",
-                                      stdout=self.log, stderr=self.log)
+        self.daemon = self.tree.start(
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            "umount -l /sys/fs/cgroup; exec libvirtd",
+            cwd="/",
+            stdout=self.log,
+            stderr=self.log,
+        )
         end = time.monotonic() + 60
         while self.tree.run("virsh", "-q", "-c", URI, "list", cwd="/").status:
             if self.daemon.poll() is not None or time.monotonic() > end:
@@ -85,8 +97,14 @@ class Domain:
         # libvirt does not let a private secret become readable.
         self.tree.run("virsh", "-q", "-c", URI, "secret-undefine", SECRET, cwd="/")
         private = "yes" if self.is_secret_private else "no"
-        self.virsh("secret-define", self.write("/repo/secret.xml", f"<secret ephemeral='no' private='{private}'><uuid>{SECRET}</uuid>"
-                                               "<usage type='ceph'><name>vm</name></usage></secret>"))
+        self.virsh(
+            "secret-define",
+            self.write(
+                "/repo/secret.xml",
+                f"<secret ephemeral='no' private='{private}'><uuid>{SECRET}</uuid>"
+                "<usage type='ceph'><name>vm</name></usage></secret>",
+            ),
+        )
         self.virsh("secret-set-value", SECRET, "--base64", self.ceph.key("vm"))
 
     def __exit__(self, *_):
@@ -107,7 +125,11 @@ class Domain:
 
     def start(self, commandline="", **disks):
         """Define and start it; each disk is TARGET=(PROTOCOL, NAME)."""
-        text = DOMAIN.format(name="vm", commandline=commandline, disks="".join(self.disk(*source, target) for target, source in disks.items()))
+        text = DOMAIN.format(
+            name="vm",
+            commandline=commandline,
+            disks="".join(self.disk(*source, target) for target, source in disks.items()),
+        )
         # An earlier step may have left its definition.
         self.tree.run("virsh", "-q", "-c", URI, "undefine", "vm", cwd="/")
         self.virsh("define", self.write("/repo/vm.xml", text))
@@ -131,22 +153,42 @@ def disks_change_while_the_domain_runs(domain, more):
         domain.virsh("blockresize", "vm", target, "24M")
         check(domain.capacity(target) == 24 << 20, f"{target} was not resized")
         overlay = f"/repo/{target}.qcow2"
-        domain.virsh("snapshot-create-as", "vm", "--disk-only", "--no-metadata", "--diskspec", f"{target},file={overlay}", "--diskspec",
-                     f"{'sdb' if target == 'sda' else 'sda'},snapshot=no")
+        domain.virsh(
+            "snapshot-create-as",
+            "vm",
+            "--disk-only",
+            "--no-metadata",
+            "--diskspec",
+            f"{target},file={overlay}",
+            "--diskspec",
+            f"{'sdb' if target == 'sda' else 'sda'},snapshot=no",
+        )
         domain.virsh("blockcommit", "vm", target, "--active", "--pivot", "--wait")
     domain.virsh("managedsave", "vm")
     end = time.monotonic() + 30
     while domain.pid() and time.monotonic() < end:
         time.sleep(0.05)
     domain.virsh("start", "vm")
-    domain.virsh("blockcopy", "vm", "sda", "--dest", "/repo/copy.img", "--format", "raw", "--transient-job", "--pivot", "--wait")
+    domain.virsh(
+        "blockcopy",
+        "vm",
+        "sda",
+        "--dest",
+        "/repo/copy.img",
+        "--format",
+        "raw",
+        "--transient-job",
+        "--pivot",
+        "--wait",
+    )
     check("/repo/copy.img" in domain.virsh("domblklist", "vm"), "the disk was not moved")
     domain.virsh("destroy", "vm")
     domain.virsh("undefine", "vm")
 
 
 def check_finds_the_disks_of_running_vms(domain, stranger):
-    """`qemu-block-rs check --vms`, for a Domain whose secret libvirt gives out. QEMU's own drivers are selected.
+    """`qemu-block-rs check --vms`, for a Domain whose secret libvirt gives out. QEMU's own drivers are
+    selected.
 
     `stranger` is the process id of a VM with an rbd disk that libvirt doesn't know, so no check is complete.
     """
@@ -156,10 +198,16 @@ def check_finds_the_disks_of_running_vms(domain, stranger):
         done = tree.run("qemu-block-rs", "check", "--vms", "--json", *words, cwd="/")
         found = json.loads(done.out)["findings"]
         # The host's other VMs, if it has any, are unknown to this libvirt.
-        strangers = [subject["pid"] for finding in found for subject in finding["subjects"] if "pid" in subject]
+        strangers = [
+            subject["pid"] for finding in found for subject in finding["subjects"] if "pid" in subject
+        ]
         check(stranger in strangers and domain.pid() not in strangers and done.status == status, done)
-        return {(finding["kind"], subject.get("disk"), subject.get("image") or subject["user"])
-                for finding in found for subject in finding["subjects"] if "pid" not in subject}
+        return {
+            (finding["kind"], subject.get("disk"), subject.get("image") or subject["user"])
+            for finding in found
+            for subject in finding["subjects"]
+            if "pid" not in subject
+        }
 
     for name in ("tuned", "base"):
         ceph.rbd("create", "-s", "16M", name)
@@ -167,22 +215,47 @@ def check_finds_the_disks_of_running_vms(domain, stranger):
     ceph.rbd("config", "image", "set", "tuned", "rbd_cache", "true")
     tree.shell("truncate", "-s", "1M", "/repo/stream")
     source = json.dumps({"type": "raw", "stream": {"type": "file", "file_path": "/repo/stream"}})
-    tree.shell("rbd", "--conf", ceph.conf, "migration", "prepare", "--import-only", "--source-spec", source, "rbd/import")
+    tree.shell(
+        "rbd",
+        "--conf",
+        ceph.conf,
+        "migration",
+        "prepare",
+        "--import-only",
+        "--source-spec",
+        source,
+        "rbd/import",
+    )
     domain.start(sda=("rbd", "rbd/tuned"), sdb=("gluster", "vol/a.img"))
     check(all("/qemu-block-rs/" not in module for module in domain.modules()), domain.modules())
-    wanted = {("gluster", "sdb", "vol/a.img"), *((kind, "sda", "rbd/tuned") for kind in ("setting", "read-ahead"))}
+    wanted = {
+        ("gluster", "sdb", "vol/a.img"),
+        *((kind, "sda", "rbd/tuned") for kind in ("setting", "read-ahead")),
+    }
     check_equal(findings(3), wanted)
 
-    snapshot = domain.disk("rbd", "rbd/base", "sdd", "<readonly/>").replace("</source>", "<snapshot name='s'/></source>")
+    snapshot = domain.disk("rbd", "rbd/base", "sdd", "<readonly/>").replace(
+        "</source>", "<snapshot name='s'/></source>"
+    )
     for disk in (domain.disk("rbd", "rbd/import", "sdc"), snapshot):
         domain.virsh("attach-device", "vm", domain.write("/repo/disk.xml", disk), "--live")
     # Below an overlay, the image is only read.
-    domain.virsh("snapshot-create-as", "vm", "--disk-only", "--no-metadata", "--diskspec", "sda,file=/repo/overlay.qcow2",
-                 *(word for target in ("sdb", "sdc", "sdd") for word in ("--diskspec", f"{target},snapshot=no")))
+    domain.virsh(
+        "snapshot-create-as",
+        "vm",
+        "--disk-only",
+        "--no-metadata",
+        "--diskspec",
+        "sda,file=/repo/overlay.qcow2",
+        *(word for target in ("sdb", "sdc", "sdd") for word in ("--diskspec", f"{target},snapshot=no")),
+    )
     wanted = {("gluster", "sdb", "vol/a.img"), ("refused", "sdc", "rbd/import")}
     check_equal(findings(2, "--compare", "newest"), wanted)
 
     domain.is_secret_private = True
     domain.add_secret()
-    check({("not-checked", None, "client.vm"), ("not-checked", "sdc", "rbd/import")} <= findings(3), "the key is not missed")
+    check(
+        {("not-checked", None, "client.vm"), ("not-checked", "sdc", "rbd/import")} <= findings(3),
+        "the key is not missed",
+    )
     check_equal(findings(2, "--keyring", ceph.keyring()), wanted)

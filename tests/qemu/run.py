@@ -2,17 +2,21 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """End-to-end tests of the drivers: real QEMU programs, a real Gluster and a real Ceph.
 
-usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--own] [--part together|alone|software] [--servers SUITE] [--jobs N] [--keep] [--list]
+usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--own] [--part
+           together|alone|software] [--servers SUITE] [--jobs N] [--keep] [--list]
 
-Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason` for every
-test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed. Only a test that has met a known fault of
-the environment (`Environment` in lib/harness.py) is run a second time, alone; its `ok - NAME` then says so.
+Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason`
+for every test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed.
+Only a test that has met a known fault of the environment (`Environment` in lib/harness.py) is run a second
+time, alone; its `ok - NAME` then says so.
 
-Cells: debian12, debian13, debian13-backports, debian13-forky and debian13-arm64 (the distribution's own programs
-with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them). Drivers: gluster, quorum, rbd, replication;
-default: all. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --own: the tests that no other cell runs. --part: only the tests
-of test_DRIVER_software.py, only the other tests that are marked `alone`, or only the rest. Runs that differ in cell, driver or these three options have their own servers, and can run side by side. --servers: the Debian tree of the servers
-(bookworm, trixie or trixie-forky); default: that of the programs, or of this machine.
+Cells: debian12, debian13, debian13-backports, debian13-forky and debian13-arm64 (the distribution's own
+programs with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them).
+Drivers: gluster, quorum, rbd, replication; default: all. --topic: the tests of test_NAME.py. --core: the
+tests of `make check`. --own: the tests that no other cell runs. --part: only the tests of
+test_DRIVER_software.py, only the other tests that are marked `alone`, or only the rest. Runs that differ in
+cell, driver or these three options have their own servers, and can run side by side. --servers: the Debian
+tree of the servers (bookworm, trixie or trixie-forky); default: that of the programs, or of this machine.
 """
 
 import argparse
@@ -58,12 +62,19 @@ def explain(error):
     if not isinstance(error, (Failure, Environment)):
         return "".join(traceback.format_exception(error))
     at = [frame for frame in traceback.extract_tb(error.__traceback__) if "/test_" in frame.filename][-1:]
-    earlier = f"{explain(error.__context__)}\n" if error.__context__ and not error.__suppress_context__ else ""
-    return earlier + "".join(f"{os.path.basename(frame.filename)}:{frame.lineno}: {frame.line}\n" for frame in at) + str(error)
+    earlier = (
+        f"{explain(error.__context__)}\n" if error.__context__ and not error.__suppress_context__ else ""
+    )
+    return (
+        earlier
+        + "".join(f"{os.path.basename(frame.filename)}:{frame.lineno}: {frame.line}\n" for frame in at)
+        + str(error)
+    )
 
 
 def is_excused(error):
-    """Whether the environment alone has failed: a cleanup may meet a fault of the environment after a check has failed."""
+    """Whether the environment alone has failed: a cleanup may meet a fault of the environment after a check
+    has failed."""
     return error is None or (isinstance(error, Environment) and is_excused(error.__context__))
 
 
@@ -74,7 +85,13 @@ def run_one(function, cell, gluster, clusters, number, is_second=False):
     work = os.path.join(BUILD, "tests", "qemu", label(cell), f"{number}-{os.getpid()}")
     shutil.rmtree(work, ignore_errors=True)
     os.makedirs(work)
-    context = Context(Cell(cell.name, servers=cell.servers, driver=function.driver), gluster, work, f"{cell.name}-{number}", clusters)
+    context = Context(
+        Cell(cell.name, servers=cell.servers, driver=function.driver),
+        gluster,
+        work,
+        f"{cell.name}-{number}",
+        clusters,
+    )
     begin, reason, skip, is_final = time.monotonic(), None, None, True
     try:
         if function.needs_gluster and gluster.missing:
@@ -83,7 +100,10 @@ def run_one(function, cell, gluster, clusters, number, is_second=False):
     except Skip as error:
         skip = str(error)
     except Exception as error:  # The other tests still run.
-        reason, is_final = "\n".join([explain(error).rstrip(), *getattr(error, "events", ())]), is_second or not is_excused(error)
+        reason, is_final = (
+            "\n".join([explain(error).rstrip(), *getattr(error, "events", ())]),
+            is_second or not is_excused(error),
+        )
     if crashes := context.cell.crashes():
         reason, skip, is_final = "\n".join(filter(None, (reason, *crashes))), None, True
     remove_folders(context.folders)
@@ -95,7 +115,11 @@ def run_one(function, cell, gluster, clusters, number, is_second=False):
         elif reason is None:
             print(f"ok - {name} ({seconds:.1f} s{', at the second try' if is_second else ''})")
         else:
-            print(f"not ok - {name} ({seconds:.1f} s)" if is_final else f"# {name} failed ({seconds:.1f} s) and will be run again:")
+            print(
+                f"not ok - {name} ({seconds:.1f} s)"
+                if is_final
+                else f"# {name} failed ({seconds:.1f} s) and will be run again:"
+            )
             for line in reason.rstrip().splitlines():
                 print(f"# {line}")
         for line in context.notes:
@@ -125,11 +149,16 @@ def main():
         importlib.import_module(name.removesuffix(".py"))
     cell = Cell(args.cell, servers=args.servers)
     drivers = [name for name in DRIVERS if args.driver in (None, name)]
-    tests = [(number, function) for number, function in enumerate(TESTS)
-             if function.driver in drivers and (not args.core or function.core) and all(word in function.title for word in args.filter)
-             and (function.topic in args.topic if args.topic else function.only_in in (None, cell.name))
-             and (not args.own or function.only_in == cell.name)
-             and args.part in (None, part_of(function))]
+    tests = [
+        (number, function)
+        for number, function in enumerate(TESTS)
+        if function.driver in drivers
+        and (not args.core or function.core)
+        and all(word in function.title for word in args.filter)
+        and (function.topic in args.topic if args.topic else function.only_in in (None, cell.name))
+        and (not args.own or function.only_in == cell.name)
+        and args.part in (None, part_of(function))
+    ]
     if args.list:
         print("\n".join(function.title for _, function in tests))
         return 0
@@ -139,7 +168,19 @@ def main():
         return 1
 
     needs_gluster = any(function.needs_gluster for _, function in tests)
-    instance = "-".join(filter(None, ("check", label(cell).replace(".", "_"), args.driver, args.part, args.core and "core", args.own and "own")))
+    instance = "-".join(
+        filter(
+            None,
+            (
+                "check",
+                label(cell).replace(".", "_"),
+                args.driver,
+                args.part,
+                args.core and "core",
+                args.own and "own",
+            ),
+        )
+    )
     gluster, clusters = Gluster(instance, cell.servers), Clusters(instance, cell.servers)
     status = 1
 
@@ -160,8 +201,11 @@ def main():
             except Skip as reason:
                 gluster.missing = str(reason)
         with ThreadPoolExecutor(args.jobs) as pool:
-            together = [pool.submit(run_one, function, cell, gluster, clusters, number)
-                        for number, function in tests if not function.alone]
+            together = [
+                pool.submit(run_one, function, cell, gluster, clusters, number)
+                for number, function in tests
+                if not function.alone
+            ]
             try:
                 passed = [job.result() for job in together]
             except BaseException:
@@ -173,7 +217,9 @@ def main():
                 passed.append(run_one(function, cell, gluster, clusters, number))
         in_order = [test for test in tests if not test[1].alone] + [test for test in tests if test[1].alone]
         again = [test for test, outcome in zip(in_order, passed) if outcome is None]
-        passed += [run_one(function, cell, gluster, clusters, number, is_second=True) for number, function in again]
+        passed += [
+            run_one(function, cell, gluster, clusters, number, is_second=True) for number, function in again
+        ]
         status = 1 if False in passed else 0
     except (Environment, RuntimeError, OSError, subprocess.TimeoutExpired) as error:
         print(f"not ok - {cell.name} servers\n# {error}")

@@ -41,15 +41,21 @@ def info_create_and_convert_take_less_than_half_a_second(t):
 def c_driver_takes_longer(t):
     t.img("create", "-q", "-f", "raw", t.url(), "8M")
     with ThreadPoolExecutor(2) as pool:
-        create = pool.submit(t.stock.run, "qemu-img", "create", "-q", "-f", "raw", t.url("c.img"), "8M", cwd=t.work)
+        create = pool.submit(
+            t.stock.run, "qemu-img", "create", "-q", "-f", "raw", t.url("c.img"), "8M", cwd=t.work
+        )
         info = pool.submit(t.stock.run, "qemu-img", "info", t.url(), cwd=t.work)
     ours = t.img("info", t.url()).seconds
-    # The C driver's program was once seen to crash while the library of Gluster 11.1 ended: worth a note, and no failure of ours.
+    # The C driver's program was once seen to crash while the library of Gluster 11.1 ended: worth a note, and
+    # no failure of ours.
     for done in (create.result(), info.result()):
         check(done.status in (0, -signal.SIGSEGV), done)
         if done.status:
             t.note(f"the C driver's program crashed: {' '.join(done.argv)}")
-    t.note(f"seconds, C driver: create {create.result().seconds:.2f}, info {info.result().seconds:.2f}; ours: info {ours:.3f}")
+    t.note(
+        f"seconds, C driver: create {create.result().seconds:.2f}, info {info.result().seconds:.2f}; ours: "
+        f"info {ours:.3f}"
+    )
     check(ours < info.result().seconds, "the C driver is faster")
 
 
@@ -65,7 +71,10 @@ def two_hundred_runs_of_info_end_cleanly(t):
     bad = [run for run in runs if run.status or run.err]
     check(not bad, f"{len(bad)} of {len(runs)}, the first one: {bad[:1] and bad[0]}")
     times = [run.seconds for run in runs]
-    t.note(f"{len(runs)} runs, two at a time: median {statistics.median(times):.3f} s, slowest {max(times):.3f} s")
+    t.note(
+        f"{len(runs)} runs, two at a time: median {statistics.median(times):.3f} s, slowest "
+        f"{max(times):.3f} s"
+    )
     check_latency(max(times) < 2, f"slowest run: {max(times):.2f} s")
 
 
@@ -76,7 +85,7 @@ def fifty_runs_that_write_end_cleanly_and_durably(t):
         t.io(t.url(), f"write -q -P {number + 1} {number * 65536} 64k")
     data = t.gluster_bytes()
     for number in range(50):
-        check(data[number * 65536:(number + 1) * 65536] == bytes([number + 1]) * 65536, f"run {number}")
+        check(data[number * 65536 : (number + 1) * 65536] == bytes([number + 1]) * 65536, f"run {number}")
 
 
 @test(alone=True)
@@ -95,13 +104,16 @@ def quits_while_the_library_ends(t):
         daemon.add(t.node())
         daemon.remove()
         wait_for(lambda: END_THREAD in daemon.threads(), 10, "the thread that ends the library")
-        # It sleeps for a while in case the connection is wanted again, and then wakes up to end it, which takes seconds.
+        # It sleeps for a while in case the connection is wanted again, and then wakes up to end it, which
+        # takes seconds.
         same, before = 0, None
         while same < 5:
             now = daemon.switches(END_THREAD)
             same, before = (same + 1 if now == before else 0), now
             time.sleep(0.1)
-        wait_for(lambda: daemon.switches(END_THREAD) != before or before is None, 60, "the end of the connection")
+        wait_for(
+            lambda: daemon.switches(END_THREAD) != before or before is None, 60, "the end of the connection"
+        )
         is_ending = END_THREAD in daemon.threads()
         # That thread goes behind all others of the machine, and the process is there until it has gone, too.
         return daemon.quit(300), daemon.output(), is_ending
@@ -169,8 +181,8 @@ def many_different_connections_leave_threads_descriptors_and_memory_flat(t):
             samples.append(usage(daemon))
         t.note(f"threads, descriptors, KiB resident after each turn of six connections: {samples}")
         check(samples[2][0] <= samples[0][0] and samples[2][1] <= samples[0][1], samples)
-        # The library keeps 1 MiB or more of every connection that it ended: a bare loop of init and fini grows by 5 to 9 MiB
-        # in such a turn.
+        # The library keeps 1 MiB or more of every connection that it ended: a bare loop of init and fini
+        # grows by 5 to 9 MiB in such a turn.
         check(samples[2][2] - samples[1][2] < 6 * 2048, samples)
         check(daemon.quit() == 0, daemon.output())
 

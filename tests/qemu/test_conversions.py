@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Conversions to every kind of volume while the machine is busy and other commands are killed: one that ends with status 0 has left the
-whole image, and nothing to heal. QBR_CONVERSIONS says how many of each kind."""
+"""Conversions to every kind of volume while the machine is busy and other commands are killed: one that ends
+with status 0 has left the whole image, and nothing to heal. QBR_CONVERSIONS says how many of each kind."""
 
 import os
 import random
@@ -36,7 +36,11 @@ def marks(t, volume, image):
         gfid = os.getxattr(path, "trusted.gfid").hex()
         name = "-".join((gfid[:8], gfid[8:12], gfid[12:16], gfid[16:20], gfid[20:]))
         shards = os.path.join(brick, ".shard")
-        parts = [os.path.join(shards, part) for part in os.listdir(shards) if part.startswith(name)] if os.path.isdir(shards) else []
+        parts = (
+            [os.path.join(shards, part) for part in os.listdir(shards) if part.startswith(name)]
+            if os.path.isdir(shards)
+            else []
+        )
         for part in (path, *parts):
             for key in os.listxattr(part):
                 if key.startswith(MARKS) and any(os.getxattr(part, key)):
@@ -55,8 +59,14 @@ def convert(t, volume, form, number, is_shared):
     is_killed = rng.random() < 0.25
     if is_killed:
         # It leaves what it may. The next command overwrites that.
-        child = t.cell.start("qemu-img", *command, cwd=t.work, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
-                             stderr=subprocess.DEVNULL)
+        child = t.cell.start(
+            "qemu-img",
+            *command,
+            cwd=t.work,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
         try:
             child.wait(rng.random() * 0.5)
         except subprocess.TimeoutExpired:
@@ -91,18 +101,34 @@ def run(t, kind, form, sharded=False, is_shared=False):
             child.wait()
     wrong = [reason for reason, _, _ in results if reason]
     times = sorted(seconds for _, _, seconds in results)
-    t.note(f"{COUNT} conversions, {sum(killed for _, killed, _ in results)} after one that was killed: {len(wrong)} wrong; "
-           f"median {times[len(times) // 2]:.2f} s, slowest {times[-1]:.2f} s")
+    t.note(
+        f"{COUNT} conversions, {sum(killed for _, killed, _ in results)} after one that was killed: "
+        f"{len(wrong)} wrong; median {times[len(times) // 2]:.2f} s, slowest {times[-1]:.2f} s"
+    )
     check(not wrong, f"{len(wrong)} of {COUNT}:\n" + "\n".join(wrong[:3]))
 
 
-cases("conversions", [
-    (f"{form} images are whole when the command ends: {name} volume", run, kind, form, sharded)
-    for name, kind, sharded in (("dispersed", "disperse", False), ("replicated", "replica3", False), ("arbiter", "arbiter", False),
-                                ("sharded", "shard", False), ("dispersed sharded", "disperse", True), ("replicated sharded", "replica3", True))
-    for form in ("qcow2", "raw")
-], alone=True)
-cases("conversions", [
-    (f"{form} copies within a dispersed sharded volume are whole", run, "disperse", form, True, True)
-    for form in ("qcow2", "raw")
-], alone=True)
+cases(
+    "conversions",
+    [
+        (f"{form} images are whole when the command ends: {name} volume", run, kind, form, sharded)
+        for name, kind, sharded in (
+            ("dispersed", "disperse", False),
+            ("replicated", "replica3", False),
+            ("arbiter", "arbiter", False),
+            ("sharded", "shard", False),
+            ("dispersed sharded", "disperse", True),
+            ("replicated sharded", "replica3", True),
+        )
+        for form in ("qcow2", "raw")
+    ],
+    alone=True,
+)
+cases(
+    "conversions",
+    [
+        (f"{form} copies within a dispersed sharded volume are whole", run, "disperse", form, True, True)
+        for form in ("qcow2", "raw")
+    ],
+    alone=True,
+)

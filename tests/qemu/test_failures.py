@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Servers that die, stop answering or fail: no acknowledged data is lost, errors are clear, the monitor answers."""
+"""Servers that die, stop answering or fail: no acknowledged data is lost, errors are clear, the monitor
+answers."""
 
 import os
 import signal
@@ -128,8 +129,16 @@ def monitor_answers_while_all_bricks_are_stopped(t):
 
 
 def failing_fsync(t):
-    return volume(t, "nofsync", "plain", ("debug.error-gen", "posix"), ("debug.error-fops", "fsync"),
-                  ("debug.error-failure", "100"), ("debug.error-number", "EIO"), restart=True)
+    return volume(
+        t,
+        "nofsync",
+        "plain",
+        ("debug.error-gen", "posix"),
+        ("debug.error-fops", "fsync"),
+        ("debug.error-failure", "100"),
+        ("debug.error-number", "EIO"),
+        restart=True,
+    )
 
 
 @test(alone=True)
@@ -137,8 +146,26 @@ def failed_fsync_is_told_once_and_never_forgotten(t):
     name = failing_fsync(t)
     url = t.url(volume=name)
     t.img("create", "-q", "-f", "raw", url, "4M")
-    commands = ("write -P 1 0 64k", "flush", "read 0 512", "write 0 512", "discard 0 64k", "write -z 0 64k", "flush", "truncate 1M")
-    done = t.cell.run("qemu-io", "-f", "raw", "-t", "writeback", *(word for text in commands for word in ("-c", text)), url, cwd=t.work)
+    commands = (
+        "write -P 1 0 64k",
+        "flush",
+        "read 0 512",
+        "write 0 512",
+        "discard 0 64k",
+        "write -z 0 64k",
+        "flush",
+        "truncate 1M",
+    )
+    done = t.cell.run(
+        "qemu-io",
+        "-f",
+        "raw",
+        "-t",
+        "writeback",
+        *(word for text in commands for word in ("-c", text)),
+        url,
+        cwd=t.work,
+    )
     said = done.out + done.err
     check(done.status == 1, done)
     check("wrote 65536/65536" in said, done)
@@ -207,12 +234,18 @@ def acknowledged_flush_survives_the_death_of_client_and_brick(t):
         t.gluster.restart_bricks(name)
         data = t.gluster_bytes(volume=name)
         for number in range(durable):
-            check(data[number * block:(number + 1) * block] == bytes([number + 1]) * block, f"life {life}, block {number}")
+            check(
+                data[number * block : (number + 1) * block] == bytes([number + 1]) * block,
+                f"life {life}, block {number}",
+            )
     with Daemon(t.stock, t.work) as daemon:
         daemon.add(t.node(volume=name, **{"read-only": True}))
         with Client(t.work, daemon.export(writable=False)) as client:
             for number in range(durable):
-                check(client.read(number * block, block) == bytes([number + 1]) * block, f"C driver, block {number}")
+                check(
+                    client.read(number * block, block) == bytes([number + 1]) * block,
+                    f"C driver, block {number}",
+                )
     t.note(f"{durable} blocks")
 
 
@@ -228,14 +261,25 @@ def failed_create_leaves_no_file(t):
 def failed_create_leaves_an_existing_name_without_the_old_data_or_not_at_all(t):
     t.img("create", "-q", "-f", "raw", t.url(), "1M")
     t.fails("qemu-img", "create", "-f", "raw", "-o", "preallocation=full", t.url(), "4E")
-    check(not os.path.exists(t.brick()) or os.stat(t.brick()).st_size in (0, 1 << 20), "a file of another size")
+    check(
+        not os.path.exists(t.brick()) or os.stat(t.brick()).st_size in (0, 1 << 20), "a file of another size"
+    )
 
 
 @test()
 def failed_growth_leaves_the_size_as_it_was(t):
     t.img("create", "-q", "-f", "raw", t.url(), "1M")
     for mode in ("off", "falloc", "full"):
-        t.fails("qemu-img", "resize", "-f", "raw", f"--preallocation={mode}", t.url(), "4E", names=["4611686018427387904"])
+        t.fails(
+            "qemu-img",
+            "resize",
+            "-f",
+            "raw",
+            f"--preallocation={mode}",
+            t.url(),
+            "4E",
+            names=["4611686018427387904"],
+        )
         check(os.stat(t.brick()).st_size == 1 << 20, f"{mode}: {os.stat(t.brick())}")
 
 
@@ -255,11 +299,23 @@ def full_volume_gives_enospc_and_frees_what_a_failed_create_took(t):
             raise Skip("no small file system can be mounted here")
         url = small.url("tiny", t.image())
         for mode in ("falloc", "full"):
-            t.fails("qemu-img", "create", "-f", "raw", "-o", f"preallocation={mode}", url, "200M", names=["No space left"])
+            t.fails(
+                "qemu-img",
+                "create",
+                "-f",
+                "raw",
+                "-o",
+                f"preallocation={mode}",
+                url,
+                "200M",
+                names=["No space left"],
+            )
             check(not os.path.exists(small.on_brick("tiny", t.image())), f"{mode}: a file was left behind")
         t.img("create", "-q", "-f", "raw", url, "200M")
         writes = [word for number in range(20) for word in ("-c", f"write -q -P 7 {number * 10}M 10M")]
-        done = t.cell.run("qemu-io", "-f", "raw", "-t", "writeback", *writes, "-c", "read -P 7 0 1M", url, cwd=t.work)
+        done = t.cell.run(
+            "qemu-io", "-f", "raw", "-t", "writeback", *writes, "-c", "read -P 7 0 1M", url, cwd=t.work
+        )
         check("No space left on device" in done.out + done.err, done)
         t.note(f"error-free start, then: {(done.out + done.err).splitlines()[0]}")
     finally:

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""After an activation, an open or a reopen, a node sees what other clients have written, whatever its own client has seen before."""
+"""After an activation, an open or a reopen, a node sees what other clients have written, whatever its own
+client has seen before."""
 
 import contextlib
 import os
@@ -12,8 +13,14 @@ from lib.virtio import migrate_busy_guest
 MIGRATIONS = int(os.environ.get("QBR_MIGRATIONS", "4"))
 MIB = 1 << 20
 # Every cache of the client is on, and keeps its content for longer than a test takes.
-CACHING = {"performance.io-cache": "on", "performance.read-ahead": "on", "performance.nl-cache": "on",
-           "performance.md-cache-timeout": "600", "performance.quick-read-cache-timeout": "60", "performance.cache-refresh-timeout": "60"}
+CACHING = {
+    "performance.io-cache": "on",
+    "performance.read-ahead": "on",
+    "performance.nl-cache": "on",
+    "performance.md-cache-timeout": "600",
+    "performance.quick-read-cache-timeout": "60",
+    "performance.cache-refresh-timeout": "60",
+}
 
 
 def io(machine, node, command):
@@ -103,7 +110,9 @@ def nothing_cached_counts(t, kind, size):
 
     for renew in (lambda: activate(t, machine), open_again, reopen):
         make_image(t, volume, size)
-        with Machine(t.cell, t.work, *(() if renew in (open_again, reopen) else ("-incoming", "defer"))) as machine:
+        with Machine(
+            t.cell, t.work, *(() if renew in (open_again, reopen) else ("-incoming", "defer"))
+        ) as machine:
             machine.add(node)
             sees_new_data(t, machine, volume, size, renew)
             # QEMU doesn't ask for the length at a reopen.
@@ -113,9 +122,20 @@ def nothing_cached_counts(t, kind, size):
 
 
 # The client keeps the whole of a file of up to 64 KiB.
-cases("gluster_caches", [(f"nothing cached of {size >> 10} KiB on a {kind} volume counts after an activation an open or a reopen",
-                          nothing_cached_counts, kind, size)
-                         for kind, size in (("plain", 16384), ("plain", MIB), ("shard", 3 * MIB), ("disperse", MIB))], alone=True)
+cases(
+    "gluster_caches",
+    [
+        (
+            f"nothing cached of {size >> 10} KiB on a {kind} volume counts after an activation an open or a "
+            "reopen",
+            nothing_cached_counts,
+            kind,
+            size,
+        )
+        for kind, size in (("plain", 16384), ("plain", MIB), ("shard", 3 * MIB), ("disperse", MIB))
+    ],
+    alone=True,
+)
 
 
 @test(alone=True)
@@ -147,7 +167,8 @@ def image_whose_shards_were_replaced_can_be_opened_again(t):
 
 @test()
 def activated_node_does_not_read_from_a_brick_that_the_source_could_not_reach(t):
-    """The target's client has never lost that brick. The test writes to the other bricks what the source's client would."""
+    """The target's client has never lost that brick. The test writes to the other bricks what the source's
+    client would."""
     make_image(t, "replica3", MIB)
     copies = [t.brick(volume="replica3", index=index) for index in range(3)]
 

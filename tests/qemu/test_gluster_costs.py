@@ -78,9 +78,18 @@ def concurrent_writes_of_zeroes_overlap(t, volume):
     check_latency(ours < 2 * theirs, f"{ours:.3f} s; with the C driver {theirs:.3f} s")
 
 
-cases("gluster_costs", [(f"concurrent writes of zeroes overlap on a {volume} volume",
-                         concurrent_writes_of_zeroes_overlap, volume)
-                        for volume in ("plain", "replica3", "shard", "disperse")], alone=True)
+cases(
+    "gluster_costs",
+    [
+        (
+            f"concurrent writes of zeroes overlap on a {volume} volume",
+            concurrent_writes_of_zeroes_overlap,
+            volume,
+        )
+        for volume in ("plain", "replica3", "shard", "disperse")
+    ],
+    alone=True,
+)
 
 
 @test()

@@ -16,8 +16,18 @@ def exits_during_start(t, volume, format_name):
         t.img("check", "-q", t.url(volume=volume))
 
 
-cases("gluster_exits", [(f"exit during the start with {format_name} on a {volume} volume is clean", exits_during_start, volume, format_name)
-                        for volume, format_name in (("replica3", "qcow2"), ("shard", "raw"))])
+cases(
+    "gluster_exits",
+    [
+        (
+            f"exit during the start with {format_name} on a {volume} volume is clean",
+            exits_during_start,
+            volume,
+            format_name,
+        )
+        for volume, format_name in (("replica3", "qcow2"), ("shard", "raw"))
+    ],
+)
 
 
 @test()

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A machine that was paused for an outage of its volume goes on afterwards, unless acknowledged data may be lost."""
+"""A machine that was paused for an outage of its volume goes on afterwards, unless acknowledged data may be
+lost."""
 
 import os
 import signal
@@ -27,7 +28,9 @@ class PausingGuest(QueueGuest):
 
 def plug(t, guest, number, name, write_cache, on_error="stop"):
     """A new raw image with cache.direct=on as a disk of the guest."""
-    location = {key: value for key, value in t.node(name, "virt").items() if key not in ("driver", "node-name")}
+    location = {
+        key: value for key, value in t.node(name, "virt").items() if key not in ("driver", "node-name")
+    }
     check_equal(guest.create(location, 3 * SHARD), None)
     common = {"cache": {"direct": True}, "discard": "unmap"}
     file = t.node(name, "virt", f"{name}-file", debug=7, logfile=t.path("client.log"), **common)
@@ -99,7 +102,9 @@ def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
         guest.resume_until(lambda: work() and not busy.in_flight(), "the end of the requests")
         check_equal(finish(flushed)[0], 0)
         compare(b"a" * 4096 + b"b" * 4096, call(flushed, Request(READ, SHARD, 8192))[1], "the flushed disk")
-        check(call(unflushed, Request(READ, SHARD, 4096))[0], "a disk goes on whose unflushed write may be lost")
+        check(
+            call(unflushed, Request(READ, SHARD, 4096))[0], "a disk goes on whose unflushed write may be lost"
+        )
         losses = [line for line in guest.output().splitlines() if "may be lost" in line]
         check(len(losses) == 1 and "unflushed" in losses[0], losses)
         guest.unmap()
@@ -151,8 +156,14 @@ def query_during_outage(t, kind):
             check("may be lost" not in daemon.output(), daemon.output())
 
 
-cases("gluster_outage", [(f"query during an outage of a {kind} volume leaves the disk usable", query_during_outage, kind)
-                         for kind in ("plain", "replica3")], alone=True)
+cases(
+    "gluster_outage",
+    [
+        (f"query during an outage of a {kind} volume leaves the disk usable", query_during_outage, kind)
+        for kind in ("plain", "replica3")
+    ],
+    alone=True,
+)
 
 
 def power_cut(t, kind, request):
@@ -183,7 +194,11 @@ def power_cut(t, kind, request):
                 t.gluster.kill_brick(name, index)
             for file, data in zip(files, old):
                 Path(file).write_bytes(data)
-            error = fails(client.write, 1 << 19, b"c" * 4096) if request == "write" else fails(client.read, 1 << 19, 4096)
+            error = (
+                fails(client.write, 1 << 19, b"c" * 4096)
+                if request == "write"
+                else fails(client.read, 1 << 19, 4096)
+            )
             check(error, f"a {request} succeeds without bricks")
             t.gluster.restart_bricks(name)
             wait_for(is_connected, 60, "a new connection")
@@ -195,6 +210,17 @@ def power_cut(t, kind, request):
             t.note(losses[0])
 
 
-cases("gluster_outage", [(f"disk continues with a warning after a {request} failed in a power cut of a {kind} volume",
-                          power_cut, kind, request)
-                         for kind in ("plain", "shard", "replica3", "disperse") for request in ("write", "read")], alone=True)
+cases(
+    "gluster_outage",
+    [
+        (
+            f"disk continues with a warning after a {request} failed in a power cut of a {kind} volume",
+            power_cut,
+            kind,
+            request,
+        )
+        for kind in ("plain", "shard", "replica3", "disperse")
+        for request in ("write", "read")
+    ],
+    alone=True,
+)

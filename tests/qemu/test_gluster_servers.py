@@ -56,9 +56,15 @@ def backing_file_on_dead_server(t, is_silent):
                     check_equal(daemon.quit(), 0)
 
 
-cases("gluster_servers", [("overlay opens whose header names a dead server", backing_file_on_dead_server, False)],
-      core=True)
-cases("gluster_servers", [("overlay opens whose header names a silent server", backing_file_on_dead_server, True)])
+cases(
+    "gluster_servers",
+    [("overlay opens whose header names a dead server", backing_file_on_dead_server, False)],
+    core=True,
+)
+cases(
+    "gluster_servers",
+    [("overlay opens whose header names a silent server", backing_file_on_dead_server, True)],
+)
 
 
 @test()

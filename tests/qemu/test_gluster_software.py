@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """PostgreSQL and fio on a volume with three replicas and the settings for VMs; lib/software.py has the guest.
 
-A brick that is killed keeps its data, as the page cache is the host's. QEMU loses what Gluster's client has not sent.
+A brick that is killed keeps its data, as the page cache is the host's. QEMU loses what Gluster's client has
+not sent.
 """
 
 import contextlib
@@ -28,7 +29,8 @@ class Image:
     def is_healthy(self, _):
         if self.gluster.is_healed(VOLUME):
             return True
-        # A client that is killed leaves its files marked as dirty. By itself, Gluster would look at them after ten minutes.
+        # A client that is killed leaves its files marked as dirty. By itself, Gluster would look at them
+        # after ten minutes.
         # The command fails until the self-heal daemon has connected to a restarted brick.
         with contextlib.suppress(Environment):
             self.gluster.cli("volume", "heal", VOLUME)
@@ -53,7 +55,11 @@ class Image:
         vm.crash(self.gluster.brick_pids(VOLUME))
         self.gluster.restart_bricks(VOLUME)
 
-    OPERATIONS = (brick_restarts_and_is_healed, image_is_resized_and_qemu_crashes_without_a_brick, all_bricks_are_killed_with_qemu)
+    OPERATIONS = (
+        brick_restarts_and_is_healed,
+        image_is_resized_and_qemu_crashes_without_a_brick,
+        all_bricks_are_killed_with_qemu,
+    )
 
 
 def nothing_is_lost(t):
@@ -65,6 +71,14 @@ def nothing_is_lost(t):
         vm.shut_down()
 
 
-cases("gluster_software", [
-    ("PostgreSQL and fio lose nothing while QEMU and bricks are killed and an operator works", nothing_is_lost),
-], alone=True, only_in="debian13")
+cases(
+    "gluster_software",
+    [
+        (
+            "PostgreSQL and fio lose nothing while QEMU and bricks are killed and an operator works",
+            nothing_is_lost,
+        ),
+    ],
+    alone=True,
+    only_in="debian13",
+)

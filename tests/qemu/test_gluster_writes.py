@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Writes that Gluster's client has acknowledged and can't write: what waits behind them is answered, and their loss is told."""
+"""Writes that Gluster's client has acknowledged and can't write: what waits behind them is answered, and
+their loss is told."""
 
 import contextlib
 import os
@@ -35,7 +36,10 @@ class Guest:
     def _run(self):
         try:
             while not self._stop.is_set():
-                offset, length = self.random.randrange(16) * 65536 + self.random.randrange(8) * 512, self.random.randrange(1, 16) * 512
+                offset, length = (
+                    self.random.randrange(16) * 65536 + self.random.randrange(8) * 512,
+                    self.random.randrange(1, 16) * 512,
+                )
                 try:
                     if self.random.random() < 0.3:
                         self.client.read(offset, length)
@@ -53,7 +57,10 @@ class Guest:
         """Its last request must be answered in time."""
         self._stop.set()
         self._thread.join()
-        check(not self.trouble, f"after {self.ended} requests, {self.errors} of them with errors: {self.trouble!r}")
+        check(
+            not self.trouble,
+            f"after {self.ended} requests, {self.errors} of them with errors: {self.trouble!r}",
+        )
         return f"{self.ended} requests, {self.errors} errors, the slowest took {self.slowest:.1f} s"
 
 
@@ -102,7 +109,8 @@ def small_volume(t):
 
 @test(alone=True)
 def disk_continues_when_a_full_volume_has_space_again(t):
-    """The client keeps the writes that it has acknowledged, as long as nobody flushes. Requests fail or wait meanwhile."""
+    """The client keeps the writes that it has acknowledged, as long as nobody flushes. Requests fail or wait
+    meanwhile."""
     with small_volume(t) as (small, filler):
         t.img("create", "-q", "-f", "raw", small.url("tiny", t.image()), "100M")
         with open(filler, "wb", buffering=0) as file, contextlib.suppress(OSError):
@@ -113,7 +121,8 @@ def disk_continues_when_a_full_volume_has_space_again(t):
             with Client(t.work, daemon.export(), timeout=PATIENCE) as client:
                 client.read(0, 4096)
                 (brick,) = small.brick_pids("tiny")
-                # The first write fails only after the second one was acknowledged. The second one waits for it, and a read for the second.
+                # The first write fails only after the second one was acknowledged. The second one waits for
+                # it, and a read for the second.
                 os.kill(brick, signal.SIGSTOP)
                 try:
                     client.write(0, b"a" * 2 * PIECE)
@@ -181,8 +190,13 @@ def flush_after_a_reopen_that_has_lost_writes_fails(t):
     t.gluster.volume(name, "plain")
     t.img("create", "-q", "-f", "raw", t.url(volume=name), "8M")
     # Closing a file fails from here on, and the client waits for the answer.
-    for key, value in (("performance.flush-behind", "off"), ("debug.error-gen", "posix"), ("debug.error-fops", "flush"),
-                       ("debug.error-failure", "100"), ("debug.error-number", "ENOSPC")):
+    for key, value in (
+        ("performance.flush-behind", "off"),
+        ("debug.error-gen", "posix"),
+        ("debug.error-fops", "flush"),
+        ("debug.error-failure", "100"),
+        ("debug.error-number", "ENOSPC"),
+    ):
         t.gluster.volume_set(name, key, value)
     t.gluster.cli("volume", "stop", name, "force")
     t.gluster.volume(name, "plain")

@@ -57,7 +57,9 @@ def create_with_full_reads_as_zeroes(t):
 
 @test()
 def create_with_metadata_preallocation_is_refused(t):
-    t.fails("qemu-img", "create", "-f", "raw", "-o", "preallocation=metadata", t.url(), "1M", names=["metadata"])
+    t.fails(
+        "qemu-img", "create", "-f", "raw", "-o", "preallocation=metadata", t.url(), "1M", names=["metadata"]
+    )
     check(not os.path.exists(t.brick()), "a file was left behind")
 
 
@@ -90,8 +92,15 @@ def create_of_size_zero_works(t):
 
 @test()
 def create_in_a_missing_folder_names_image_and_volume(t):
-    t.fails("qemu-img", "create", "-f", "raw", t.gluster.url("plain", "no/such/folder/a.img"), "1M",
-            names=["no/such/folder/a.img", "plain", "No such file"])
+    t.fails(
+        "qemu-img",
+        "create",
+        "-f",
+        "raw",
+        t.gluster.url("plain", "no/such/folder/a.img"),
+        "1M",
+        names=["no/such/folder/a.img", "plain", "No such file"],
+    )
 
 
 @test()
@@ -142,7 +151,9 @@ def ext4(t, name="disk.img", files=3000):
 
 
 def intact(image):
-    done = subprocess.run(["/usr/sbin/e2fsck", "-f", "-n", image], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["/usr/sbin/e2fsck", "-f", "-n", image], capture_output=True, text=True, check=False
+    )
     check(done.returncode == 0, done.stdout + done.stderr)
 
 
@@ -247,8 +258,10 @@ def map_says_what_it_says_of_the_same_local_file(t):
     t.io(local, *writes)
     t.io(t.url(), *writes)
     for options in ((), ("--start-offset=1536k",), ("--start-offset=30M", "--max-length=1M")):
-        check(extents(t, t.url(), *options) == extents(t, local, *options),
-              f"{options}: {extents(t, t.url(), *options)}, not {extents(t, local, *options)}")
+        check(
+            extents(t, t.url(), *options) == extents(t, local, *options),
+            f"{options}: {extents(t, t.url(), *options)}, not {extents(t, local, *options)}",
+        )
 
 
 @test()
@@ -322,7 +335,9 @@ def resize_works_on_a_sharded_volume(t):
 def bench_reads_and_writes(t):
     t.img("create", "-q", "-f", "raw", t.url(), "64M")
     for more in (("-w",), (), ("-w", "--flush-interval=50")):
-        done = t.img("bench", "-f", "raw", "-c", "2000", "-d", "32", "-s", "4096", "-t", "none", *more, t.url())
+        done = t.img(
+            "bench", "-f", "raw", "-c", "2000", "-d", "32", "-s", "4096", "-t", "none", *more, t.url()
+        )
         check("Run completed" in done.out, done)
 
 
@@ -337,7 +352,9 @@ def measure_works_without_help_of_the_driver(t):
 def dd_copies_part_of_an_image(t):
     t.img("create", "-q", "-f", "raw", t.url(), "4M")
     t.io(t.url(), "write -P 9 1M 1M")
-    t.img("dd", "-f", "raw", "-O", "raw", "bs=1M", "skip=1", "count=2", f"if={t.url()}", f"of={t.path('part')}")
+    t.img(
+        "dd", "-f", "raw", "-O", "raw", "bs=1M", "skip=1", "count=2", f"if={t.url()}", f"of={t.path('part')}"
+    )
     with open(t.path("part"), "rb") as part:
         data = part.read()
     check(data[:MIB] == b"\x09" * MIB, "the copied part differs")

@@ -31,14 +31,19 @@ def qcow2_is_readable_after(t, *commands):
 
 
 cases("interop", [("the c driver reads a new qcow2 image", qcow2_is_readable_after)], core=True)
-cases("interop", [(f"the c driver reads a qcow2 image after {name}", qcow2_is_readable_after, *commands)
-                  for name, *commands in (
-    ("a resize", "resize -q {url} 8M", "resize -q {url} 600M", "resize -q --shrink {url} 16M"),
-    ("a snapshot", "snapshot -c one {url}"),
-    ("a deleted snapshot", "snapshot -c one {url}", "snapshot -c two {url}", "snapshot -d one {url}"),
-    ("a new bitmap", "bitmap --add {url} one"),
-    ("an amendment", "amend -o refcount_bits=64 {url}"),
-)])
+cases(
+    "interop",
+    [
+        (f"the c driver reads a qcow2 image after {name}", qcow2_is_readable_after, *commands)
+        for name, *commands in (
+            ("a resize", "resize -q {url} 8M", "resize -q {url} 600M", "resize -q --shrink {url} 16M"),
+            ("a snapshot", "snapshot -c one {url}"),
+            ("a deleted snapshot", "snapshot -c one {url}", "snapshot -c two {url}", "snapshot -d one {url}"),
+            ("a new bitmap", "bitmap --add {url} one"),
+            ("an amendment", "amend -o refcount_bits=64 {url}"),
+        )
+    ],
+)
 
 
 def conversion_is_readable(t, form, *options):
@@ -50,11 +55,26 @@ def conversion_is_readable(t, form, *options):
     check(found.rstrip(b"\0") == data, "the bytes differ")
 
 
-cases("interop", [(" ".join(("the c driver reads a conversion to", *row)), conversion_is_readable, *row)
-                  for row in (
-    ("raw",), ("qcow2",), ("qcow2", "-c"), ("qcow",), ("qed",), ("vdi",), ("vhdx",), ("vpc",), ("parallels",),
-    ("vmdk",), ("vmdk", "-o", "subformat=streamOptimized"), ("luks", "-o", "key-secret=key,iter-time=10"),
-)])
+cases(
+    "interop",
+    [
+        (" ".join(("the c driver reads a conversion to", *row)), conversion_is_readable, *row)
+        for row in (
+            ("raw",),
+            ("qcow2",),
+            ("qcow2", "-c"),
+            ("qcow",),
+            ("qed",),
+            ("vdi",),
+            ("vhdx",),
+            ("vpc",),
+            ("parallels",),
+            ("vmdk",),
+            ("vmdk", "-o", "subformat=streamOptimized"),
+            ("luks", "-o", "key-secret=key,iter-time=10"),
+        )
+    ],
+)
 
 
 @test()

@@ -17,7 +17,8 @@ def content(t, name="a.img"):
 
 
 def random_patterns(t, volume, cache):
-    """Overlapping writes of one-byte patterns at any offset, each read back later by the pieces that are left of it."""
+    """Overlapping writes of one-byte patterns at any offset, each read back later by the pieces that are left
+    of it."""
     url = t.url(volume=volume)
     size = 12 * MIB
     t.img("create", "-q", "-f", "raw", url, str(size))
@@ -27,7 +28,7 @@ def random_patterns(t, volume, cache):
         offset = source.randrange(0, size - length)
         pattern = source.randrange(1, 256)
         commands.append(f"write -q -P {pattern} {offset} {length}")
-        expected[offset:offset + length] = bytes([pattern]) * length
+        expected[offset : offset + length] = bytes([pattern]) * length
     begin = 0
     while begin < size and len(commands) < 400:
         end = begin + 1
@@ -43,11 +44,15 @@ def random_patterns(t, volume, cache):
         compare(bytes(expected), content(t), "the file on the brick")
 
 
-cases("io", [
-    (f"unaligned patterns on {volume} with cache {cache}", random_patterns, volume, cache)
-    for volume in ("plain", "replica3", "shard") for cache in ("none", "writeback", "unsafe", "directsync", "writethrough")
-    if volume == "plain" or cache in ("none", "writeback")
-])
+cases(
+    "io",
+    [
+        (f"unaligned patterns on {volume} with cache {cache}", random_patterns, volume, cache)
+        for volume in ("plain", "replica3", "shard")
+        for cache in ("none", "writeback", "unsafe", "directsync", "writethrough")
+        if volume == "plain" or cache in ("none", "writeback")
+    ],
+)
 
 
 @test(core=True)
@@ -110,7 +115,14 @@ def odd(t, size=1000):
 def odd_size_is_read_to_the_last_byte_and_padded_with_zeroes(t):
     odd(t)
     for cache in ("none", "writeback"):
-        t.io(t.url(), "read -P 0x55 0 1000", "read -P 0x55 999 1", "read -P 0 1000 24", "read -P 0x55 0 512", options=("-f", "raw", "-t", cache))
+        t.io(
+            t.url(),
+            "read -P 0x55 0 1000",
+            "read -P 0x55 999 1",
+            "read -P 0 1000 24",
+            "read -P 0x55 0 512",
+            options=("-f", "raw", "-t", cache),
+        )
     check(os.stat(t.brick()).st_size == 1000, "reading changed the size")
 
 
@@ -147,9 +159,21 @@ def odd_size_write_before_the_tail_keeps_the_tail_and_pads_the_sector(t):
 @test()
 def odd_size_on_a_sharded_volume_is_read_to_the_last_byte(t):
     with Daemon(t.cell, t.work) as daemon:
-        check(daemon.create({"volume": "shard", "path": t.image(), "server": [t.gluster.server()]}, (9 << 20) + 77) is None, "create")
+        check(
+            daemon.create(
+                {"volume": "shard", "path": t.image(), "server": [t.gluster.server()]}, (9 << 20) + 77
+            )
+            is None,
+            "create",
+        )
     url = t.url(volume="shard")
-    t.io(url, "write -P 4 9M 77", "read -P 4 9M 77", f"read -P 0 {(9 << 20) + 77} {512 - 77}", "read -P 0 8M 1M")
+    t.io(
+        url,
+        "write -P 4 9M 77",
+        "read -P 4 9M 77",
+        f"read -P 0 {(9 << 20) + 77} {512 - 77}",
+        "read -P 0 8M 1M",
+    )
 
 
 @test()
@@ -162,8 +186,17 @@ def odd_size_map_covers_the_whole_file(t):
 @test(core=True)
 def write_zeroes_reads_as_zeroes(t):
     t.img("create", "-q", "-f", "raw", t.url(), "8M")
-    t.io(t.url(), "write -P 7 0 8M", "write -z 1M 2M", "write -z 5000000 12345",
-         "read -P 7 0 1M", "read -P 0 1M 2M", "read -P 7 3M 1M", "read -P 0 5000000 12345", "read -P 7 5012345 1000")
+    t.io(
+        t.url(),
+        "write -P 7 0 8M",
+        "write -z 1M 2M",
+        "write -z 5000000 12345",
+        "read -P 7 0 1M",
+        "read -P 0 1M 2M",
+        "read -P 7 3M 1M",
+        "read -P 0 5000000 12345",
+        "read -P 7 5012345 1000",
+    )
     t.io(t.url(), "read -P 0 1M 2M", "read -P 0 5000000 12345")
 
 
@@ -172,14 +205,23 @@ def write_zeroes_works_on_replicated_and_sharded_volumes(t):
     for volume in ("replica3", "shard"):
         url = t.url(volume=volume)
         t.img("create", "-q", "-f", "raw", url, "12M")
-        t.io(url, "write -P 7 0 12M", "write -z 3M 6M", "read -P 7 0 3M", "read -P 0 3M 6M", "read -P 7 9M 3M")
+        t.io(
+            url, "write -P 7 0 12M", "write -z 3M 6M", "read -P 7 0 3M", "read -P 0 3M 6M", "read -P 7 9M 3M"
+        )
 
 
 @test(core=True)
 def discard_frees_space_on_the_brick(t):
     t.img("create", "-q", "-f", "raw", t.url(), "8M")
     t.io(t.url(), "write -P 7 0 8M")
-    t.io(t.url(), "discard 2M 4M", "read -P 7 0 2M", "read -P 0 2M 4M", "read -P 7 6M 2M", options=("-f", "raw", "-d", "unmap"))
+    t.io(
+        t.url(),
+        "discard 2M 4M",
+        "read -P 7 0 2M",
+        "read -P 0 2M 4M",
+        "read -P 7 6M 2M",
+        options=("-f", "raw", "-d", "unmap"),
+    )
     status = os.stat(t.brick())
     check(status.st_size == 8 * MIB and status.st_blocks * 512 < 5 * MIB, status)
 
@@ -194,16 +236,36 @@ def discard_is_not_passed_on_when_ignored(t):
 def discard_works_on_a_sharded_volume(t):
     url = t.url(volume="shard")
     t.img("create", "-q", "-f", "raw", url, "12M")
-    t.io(url, "write -P 7 0 12M", "discard 4M 4M", "read -P 7 0 4M", "read -P 7 8M 4M", options=("-f", "raw", "-d", "unmap"))
+    t.io(
+        url,
+        "write -P 7 0 12M",
+        "discard 4M 4M",
+        "read -P 7 0 4M",
+        "read -P 7 8M 4M",
+        options=("-f", "raw", "-d", "unmap"),
+    )
 
 
 @test()
 def detect_zeroes_turns_zeroes_into_write_zeroes(t):
     t.img("create", "-q", "-f", "raw", t.url(), "4M")
     t.io(t.url(), "write -P 7 0 4M")
-    options = (f"driver=raw,discard=unmap,detect-zeroes=unmap,file.driver=gluster,file.volume=plain,file.path={t.image()},file.discard=unmap,"
-               f"file.server.0.type=inet,file.server.0.host={t.gluster.host},file.server.0.port={t.gluster.port}")
-    t.ok("qemu-io", "--image-opts", "-c", "write -P 0 1M 2M", "-c", "read -P 0 1M 2M", "-c", "read -P 7 0 1M", options)
+    options = (
+        "driver=raw,discard=unmap,detect-zeroes=unmap,file.driver=gluster,file.volume=plain,"
+        f"file.path={t.image()},file.discard=unmap,file.server.0.type=inet,"
+        f"file.server.0.host={t.gluster.host},file.server.0.port={t.gluster.port}"
+    )
+    t.ok(
+        "qemu-io",
+        "--image-opts",
+        "-c",
+        "write -P 0 1M 2M",
+        "-c",
+        "read -P 0 1M 2M",
+        "-c",
+        "read -P 7 0 1M",
+        options,
+    )
     check(content(t) == b"\x07" * MIB + bytes(2 * MIB) + b"\x07" * MIB, "the file differs")
 
 
@@ -217,7 +279,17 @@ def write_with_fua_is_on_the_brick(t):
 @test()
 def truncate_of_an_open_node_is_seen_at_once(t):
     t.img("create", "-q", "-f", "raw", t.url(), "1M")
-    done = t.io(t.url(), "truncate 3M", "length", "write -P 7 2M 1M", "truncate 2560k", "length", "read -P 7 2M 512k", "truncate 3M", "read -P 0 2560k 512k")
+    done = t.io(
+        t.url(),
+        "truncate 3M",
+        "length",
+        "write -P 7 2M 1M",
+        "truncate 2560k",
+        "length",
+        "read -P 7 2M 512k",
+        "truncate 3M",
+        "read -P 0 2560k 512k",
+    )
     check("3 MiB" in done.out and "2.500 MiB" in done.out, done)
 
 

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A random mix through a qemu-storage-daemon's NBD export, checked against a model; then read back by the C driver."""
+"""A random mix through a qemu-storage-daemon's NBD export, checked against a model; then read back by the C
+driver."""
 
 import os
 
@@ -39,9 +40,13 @@ def ours_then_c_driver(t, volume):
     compare(bytes(model.data), read_through(t, t.stock, volume), "what the C driver reads")
 
 
-cases("nbd_model", [
-    (f"random mix on {volume} is what the C driver reads", ours_then_c_driver, volume) for volume in ("plain", "replica3", "shard")
-])
+cases(
+    "nbd_model",
+    [
+        (f"random mix on {volume} is what the C driver reads", ours_then_c_driver, volume)
+        for volume in ("plain", "replica3", "shard")
+    ],
+)
 
 
 @test(core=True)

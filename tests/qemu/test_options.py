@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Options: flat, JSON and QAPI; what is refused and what it is called; shared connections; auto-read-only; created nodes."""
+"""Options: flat, JSON and QAPI; what is refused and what it is called; shared connections; auto-read-only;
+created nodes."""
 
 import json
 import os
@@ -34,49 +35,109 @@ def refused_by_us(t, options, *names):
     t.fails("qemu-img", "info", "--image-opts", filled(t, options), names=names)
 
 
-cases("options", [
-    ("inet server", accepted, BASE + INET),
-    ("legacy type tcp", accepted, BASE + INET.replace("inet", "tcp")),
-    ("unix server with path", accepted, BASE + "server.0.type=unix,server.0.path={socket}"),
-    ("unix server with legacy socket", accepted, BASE + "server.0.type=unix,server.0.socket={socket}"),
-    ("unknown members of a server are ignored", accepted, BASE + INET + ",server.0.keep-alive=on"),
-    ("debug level", accepted, BASE + INET + ",debug=0"),
-    ("debug level above 9 is clamped", accepted, BASE + INET.replace("{host}", "{host}") + ",debug=4000000000,logfile=/dev/null"),
-    ("debug level below 0 is clamped", accepted, BASE + INET + ",debug=-7"),
-    ("logfile", accepted, BASE + INET + ",logfile=/dev/null"),
-    ("path with a leading slash", accepted, BASE.replace("{path}", "/{path}") + INET),
-    ("filename in place of members", accepted, "driver=gluster,filename=gluster://{host}:{port}/plain/{path}"),
-    ("no server is refused", refused, BASE.rstrip(","), "server"),
-    ("no volume is refused", refused, "driver=gluster,path=a," + INET, "volume"),
-    ("no path is refused", refused, "driver=gluster,volume=plain," + INET, "path"),
-    ("missing server is told before missing volume", refused, "driver=gluster,path=a", "server"),
-    ("gap in the servers is refused", refused, BASE + INET + ",server.2.type=unix,server.2.path=/x", "server"),
-    ("servers that begin with 1 are refused", refused, BASE + INET.replace("server.0", "server.1"), "server"),
-    ("no type is refused", refused, BASE + "server.0.host=h,server.0.port=1", "type"),
-    ("type vsock is refused", refused, BASE + "server.0.type=vsock,server.0.cid=1,server.0.port=1", "type", "inet", "unix"),
-    ("type fd is refused", refused, BASE + "server.0.type=fd,server.0.str=1", "type", "inet", "unix"),
-    ("unknown type is refused", refused, BASE + "server.0.type=wool", "type"),
-    ("no host is refused", refused, BASE + "server.0.type=inet,server.0.port=1", "host"),
-    ("no port is refused", refused, BASE + "server.0.type=inet,server.0.host=h", "port"),
-    ("to is refused", refused, BASE + INET + ",server.0.to=2", "to"),
-    ("ipv4 is refused", refused, BASE + INET + ",server.0.ipv4=on", "ipv4"),
-    ("ipv6 is refused even when off", refused, BASE + INET + ",server.0.ipv6=off", "ipv6"),
-    ("unix without path is refused", refused, BASE + "server.0.type=unix", "path"),
-    ("unix with path and socket is refused", refused, BASE + "server.0.type=unix,server.0.path=/a,server.0.socket=/b", "socket"),
-    ("debug that is no number is refused", refused, BASE + INET + ",debug=wool", "debug"),
-    ("filename and members together are refused", refused,
-     "driver=gluster,filename=gluster://{host}:{port}/vol,volume=plain", "gluster://"),
-    ("driver name with a transport is refused", refused, BASE.replace("driver=gluster", "driver=gluster+tcp") + INET, "gluster+tcp"),
-    ("port beyond 65535 is refused", refused_by_us, BASE + INET.replace("{port}", "65536"), "port", "65536"),
-    ("port that is no number is refused", refused_by_us, BASE + INET.replace("{port}", "http"), "port", "http"),
-    ("unknown option is refused", refused_by_us, BASE + INET + ",wool=1", "wool"),
-])
+cases(
+    "options",
+    [
+        ("inet server", accepted, BASE + INET),
+        ("legacy type tcp", accepted, BASE + INET.replace("inet", "tcp")),
+        ("unix server with path", accepted, BASE + "server.0.type=unix,server.0.path={socket}"),
+        ("unix server with legacy socket", accepted, BASE + "server.0.type=unix,server.0.socket={socket}"),
+        ("unknown members of a server are ignored", accepted, BASE + INET + ",server.0.keep-alive=on"),
+        ("debug level", accepted, BASE + INET + ",debug=0"),
+        (
+            "debug level above 9 is clamped",
+            accepted,
+            BASE + INET.replace("{host}", "{host}") + ",debug=4000000000,logfile=/dev/null",
+        ),
+        ("debug level below 0 is clamped", accepted, BASE + INET + ",debug=-7"),
+        ("logfile", accepted, BASE + INET + ",logfile=/dev/null"),
+        ("path with a leading slash", accepted, BASE.replace("{path}", "/{path}") + INET),
+        (
+            "filename in place of members",
+            accepted,
+            "driver=gluster,filename=gluster://{host}:{port}/plain/{path}",
+        ),
+        ("no server is refused", refused, BASE.rstrip(","), "server"),
+        ("no volume is refused", refused, "driver=gluster,path=a," + INET, "volume"),
+        ("no path is refused", refused, "driver=gluster,volume=plain," + INET, "path"),
+        ("missing server is told before missing volume", refused, "driver=gluster,path=a", "server"),
+        (
+            "gap in the servers is refused",
+            refused,
+            BASE + INET + ",server.2.type=unix,server.2.path=/x",
+            "server",
+        ),
+        (
+            "servers that begin with 1 are refused",
+            refused,
+            BASE + INET.replace("server.0", "server.1"),
+            "server",
+        ),
+        ("no type is refused", refused, BASE + "server.0.host=h,server.0.port=1", "type"),
+        (
+            "type vsock is refused",
+            refused,
+            BASE + "server.0.type=vsock,server.0.cid=1,server.0.port=1",
+            "type",
+            "inet",
+            "unix",
+        ),
+        ("type fd is refused", refused, BASE + "server.0.type=fd,server.0.str=1", "type", "inet", "unix"),
+        ("unknown type is refused", refused, BASE + "server.0.type=wool", "type"),
+        ("no host is refused", refused, BASE + "server.0.type=inet,server.0.port=1", "host"),
+        ("no port is refused", refused, BASE + "server.0.type=inet,server.0.host=h", "port"),
+        ("to is refused", refused, BASE + INET + ",server.0.to=2", "to"),
+        ("ipv4 is refused", refused, BASE + INET + ",server.0.ipv4=on", "ipv4"),
+        ("ipv6 is refused even when off", refused, BASE + INET + ",server.0.ipv6=off", "ipv6"),
+        ("unix without path is refused", refused, BASE + "server.0.type=unix", "path"),
+        (
+            "unix with path and socket is refused",
+            refused,
+            BASE + "server.0.type=unix,server.0.path=/a,server.0.socket=/b",
+            "socket",
+        ),
+        ("debug that is no number is refused", refused, BASE + INET + ",debug=wool", "debug"),
+        (
+            "filename and members together are refused",
+            refused,
+            "driver=gluster,filename=gluster://{host}:{port}/vol,volume=plain",
+            "gluster://",
+        ),
+        (
+            "driver name with a transport is refused",
+            refused,
+            BASE.replace("driver=gluster", "driver=gluster+tcp") + INET,
+            "gluster+tcp",
+        ),
+        (
+            "port beyond 65535 is refused",
+            refused_by_us,
+            BASE + INET.replace("{port}", "65536"),
+            "port",
+            "65536",
+        ),
+        (
+            "port that is no number is refused",
+            refused_by_us,
+            BASE + INET.replace("{port}", "http"),
+            "port",
+            "http",
+        ),
+        ("unknown option is refused", refused_by_us, BASE + INET + ",wool=1", "wool"),
+    ],
+)
 
 
 @test()
 def leftover_member_next_to_filename_is_refused(t):
     t.img("create", "-q", "-f", "raw", t.url(), "1M")
-    t.fails("qemu-img", "info", "--image-opts", f"driver=gluster,filename={t.url()},volume=plain", names=["volume"])
+    t.fails(
+        "qemu-img",
+        "info",
+        "--image-opts",
+        f"driver=gluster,filename={t.url()},volume=plain",
+        names=["volume"],
+    )
 
 
 @test(core=True)
@@ -92,7 +153,14 @@ def json_filename_that_info_tells_opens_the_image_again(t):
 @test()
 def json_filename_keeps_neither_debug_nor_logfile(t):
     t.img("create", "-q", "-f", "raw", t.url(), "1M")
-    options = {"driver": "gluster", "volume": "plain", "path": t.image(), "server": [t.gluster.server()], "debug": 1, "logfile": "/dev/null"}
+    options = {
+        "driver": "gluster",
+        "volume": "plain",
+        "path": t.image(),
+        "server": [t.gluster.server()],
+        "debug": 1,
+        "logfile": "/dev/null",
+    }
     found = json.loads(t.img("info", "--output=json", "json:" + json.dumps(options)).out)
     check("debug" not in found["filename"] and "logfile" not in found["filename"], found)
 
@@ -119,7 +187,10 @@ def second_server_is_used_when_the_first_is_dead(t):
     with socket.socket() as dead:
         # Bound and not listening: every connection is refused, and nobody else gets the port.
         dead.bind(("127.0.0.1", 0))
-        servers = [{"type": "inet", "host": "127.0.0.1", "port": str(dead.getsockname()[1])}, t.gluster.server()]
+        servers = [
+            {"type": "inet", "host": "127.0.0.1", "port": str(dead.getsockname()[1])},
+            t.gluster.server(),
+        ]
         options = {"driver": "gluster", "volume": "plain", "path": t.image(), "server": servers}
         done = t.ok("qemu-img", "info", "--output=json", "json:" + json.dumps(options), quiet=False)
     check(json.loads(done.out)["virtual-size"] == 1 << 20, done)
@@ -136,7 +207,10 @@ def nodes_of_the_same_volume_share_one_connection(t):
             daemon.add(t.node(node=f"more{number}", **{"read-only": True}))
         after = daemon.descriptors(), len(daemon.threads())
         # Each node has a memfd for its statistics.
-        check(after[0] <= before[0] + 5 + 2 and after[1] <= before[1] + 3, f"descriptors and threads: {before}, then {after}")
+        check(
+            after[0] <= before[0] + 5 + 2 and after[1] <= before[1] + 3,
+            f"descriptors and threads: {before}, then {after}",
+        )
 
 
 @test(alone=True)
@@ -193,9 +267,32 @@ def create_refused(t, server, word):
         check(daemon.quit() == 0, daemon.output())
 
 
-cases("options", [
-    ("blockdev create with a vsock server is an error and no abort", create_refused, {"type": "vsock", "cid": "3", "port": "1"}, "vsock"),
-    ("blockdev create with an fd server is an error and no abort", create_refused, {"type": "fd", "str": "3"}, "fd"),
-    ("blockdev create with a bad port is an error", create_refused, {"type": "inet", "host": "h", "port": "70000"}, "70000"),
-    ("blockdev create with ipv6 is an error", create_refused, {"type": "inet", "host": "h", "port": "1", "ipv6": True}, "ipv6"),
-])
+cases(
+    "options",
+    [
+        (
+            "blockdev create with a vsock server is an error and no abort",
+            create_refused,
+            {"type": "vsock", "cid": "3", "port": "1"},
+            "vsock",
+        ),
+        (
+            "blockdev create with an fd server is an error and no abort",
+            create_refused,
+            {"type": "fd", "str": "3"},
+            "fd",
+        ),
+        (
+            "blockdev create with a bad port is an error",
+            create_refused,
+            {"type": "inet", "host": "h", "port": "70000"},
+            "70000",
+        ),
+        (
+            "blockdev create with ipv6 is an error",
+            create_refused,
+            {"type": "inet", "host": "h", "port": "1", "ipv6": True},
+            "ipv6",
+        ),
+    ],
+)

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A quorum over three different backends: an image on Gluster, a file, a qcow2 in another folder. One dies, one is corrupted."""
+"""A quorum over three different backends: an image on Gluster, a file, a qcow2 in another folder. One dies,
+one is corrupted."""
 
 import os
 import random
@@ -23,8 +24,11 @@ def reported(daemon, node, kinds=("read", "write", "flush")):
     """Wait until a child is reported; what was said."""
 
     def seen():
-        return [data for name, data in daemon.take_events(*EVENTS)
-                if name == "QUORUM_REPORT_BAD" and data["node-name"] == node and data["type"] in kinds]
+        return [
+            data
+            for name, data in daemon.take_events(*EVENTS)
+            if name == "QUORUM_REPORT_BAD" and data["node-name"] == node and data["type"] in kinds
+        ]
 
     return wait_for(seen, 60, f"QUORUM_REPORT_BAD for {node}")[0]
 
@@ -34,7 +38,7 @@ def backend_that_dies_one_that_is_corrupted_and_one_that_comes_back_end_up_equal
     t.needs_native_qemu("the tree lacks Gluster's translators")
     t.gluster.volume(VOLUME, "plain")
     t.img("create", "-q", "-f", "raw", t.url(volume=VOLUME), str(SIZE))
-    file, = raw_files(t, 1, SIZE)
+    (file,) = raw_files(t, 1, SIZE)
     os.mkdir(t.path("other"))
     qcow2 = t.path("other/image.qcow2")
     t.img("create", "-q", "-f", "qcow2", qcow2, str(SIZE))
@@ -64,7 +68,10 @@ def backend_that_dies_one_that_is_corrupted_and_one_that_comes_back_end_up_equal
                 check("error" in second, second)
                 daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
                 daemon.remove("on-gluster")
-            check(children_of(daemon) == {"children.1": "on-disk", "children.2": "in-qcow2"}, children_of(daemon))
+            check(
+                children_of(daemon) == {"children.1": "on-disk", "children.2": "in-qcow2"},
+                children_of(daemon),
+            )
             model.check_all(client)
 
             with Load(model, client):
@@ -74,7 +81,11 @@ def backend_that_dies_one_that_is_corrupted_and_one_that_comes_back_end_up_equal
                 daemon.raw("x-blockdev-change", {"parent": "q", "node": "back"})
                 third = reported(daemon, "back", ("read",))
                 check("error" not in third, third)
-            check(children_of(daemon) == {"children.1": "on-disk", "children.2": "in-qcow2", "children.3": "back"}, children_of(daemon))
+            check(
+                children_of(daemon)
+                == {"children.1": "on-disk", "children.2": "in-qcow2", "children.3": "back"},
+                children_of(daemon),
+            )
             model.check_all(client)
             client.flush()
         # The gluster node doesn't know that other nodes have the writes that it has lost.

@@ -5,7 +5,16 @@ from lib.harness import Failure, Skip, check, test
 from lib.model import Load, Model
 from lib.nbd import FAST_ZERO, ZEROES, Client
 from lib.qmp import Daemon, QmpError
-from lib.quorum import edges, file_node, is_self, our_cell, quorum_node, raw_children, raw_files, same_with_both
+from lib.quorum import (
+    edges,
+    file_node,
+    is_self,
+    our_cell,
+    quorum_node,
+    raw_children,
+    raw_files,
+    same_with_both,
+)
 
 MIB = 1 << 20
 
@@ -25,7 +34,8 @@ def children_of(daemon):
 
 
 def steps(t, count, threshold, work, **options):
-    """The same steps with both drivers, on a quorum of nodes c0, c1 and so on of which the first `count` are children."""
+    """The same steps with both drivers, on a quorum of nodes c0, c1 and so on of which the first `count` are
+    children."""
 
     def run(cell, _):
         with Daemon(cell, t.work) as daemon:
@@ -43,10 +53,24 @@ def steps(t, count, threshold, work, **options):
 @test(core=True)
 def child_added_after_a_removed_one_gets_a_new_name(t):
     def work(daemon):
-        return [change(daemon, child="children.1"), children_of(daemon), change(daemon, node="c4"), children_of(daemon)]
+        return [
+            change(daemon, child="children.1"),
+            children_of(daemon),
+            change(daemon, node="c4"),
+            children_of(daemon),
+        ]
 
     found = steps(t, 3, 1, work)
-    check(found == [None, {"children.0": "c0", "children.2": "c2"}, None, {"children.0": "c0", "children.2": "c2", "children.3": "c4"}], found)
+    check(
+        found
+        == [
+            None,
+            {"children.0": "c0", "children.2": "c2"},
+            None,
+            {"children.0": "c0", "children.2": "c2", "children.3": "c4"},
+        ],
+        found,
+    )
 
 
 @test()
@@ -62,8 +86,17 @@ def name_of_a_removed_last_child_is_given_again(t):
 def names_after_many_changes(t):
     def work(daemon):
         found = []
-        for change_of in ({"node": "c3"}, {"child": "children.0"}, {"node": "c4"}, {"child": "children.4"}, {"child": "children.3"},
-                          {"node": "c0"}, {"child": "children.1"}, {"node": "c1"}, {"node": "c5"}):
+        for change_of in (
+            {"node": "c3"},
+            {"child": "children.0"},
+            {"node": "c4"},
+            {"child": "children.4"},
+            {"child": "children.3"},
+            {"node": "c0"},
+            {"child": "children.1"},
+            {"node": "c1"},
+            {"node": "c5"},
+        ):
             found += [change(daemon, **change_of), children_of(daemon)]
         return found
 
@@ -85,9 +118,19 @@ def child_is_not_added_in_blkverify_mode(t):
 
 @test()
 def child_that_has_a_parent_is_not_added(t):
-    found = steps(t, 3, 2, lambda daemon: [change(daemon, node="c0"), change(daemon, node="q"), change(daemon, node="none"),
-                                           change(daemon, child="children.7"), change(daemon, child="children.0", node="c4"),
-                                           children_of(daemon)])
+    found = steps(
+        t,
+        3,
+        2,
+        lambda daemon: [
+            change(daemon, node="c0"),
+            change(daemon, node="q"),
+            change(daemon, node="none"),
+            change(daemon, child="children.7"),
+            change(daemon, child="children.0", node="c4"),
+            children_of(daemon),
+        ],
+    )
     check(all(found[:5]) and len(found[5]) == 3, found)
 
 
@@ -96,7 +139,12 @@ def read_only_child_is_not_added_to_a_quorum_that_is_written(t):
     def work(daemon):
         daemon.export("q")
         daemon.add(file_node(raw_files(t, 1, name="other")[0], **{"node-name": "ro", "read-only": True}))
-        return [change(daemon, node="ro"), children_of(daemon), change(daemon, node="c4"), children_of(daemon)]
+        return [
+            change(daemon, node="ro"),
+            children_of(daemon),
+            change(daemon, node="c4"),
+            children_of(daemon),
+        ]
 
     found = steps(t, 3, 2, work)
     check(found[0] and len(found[1]) == 3 and found[2] is None and found[3]["children.3"] == "c4", found)
@@ -173,7 +221,8 @@ def child_of_the_same_odd_length_is_added(t):
 
 @test()
 def zero_flags_follow_the_children(t):
-    """A child that can't write zeroes quickly takes that away from the quorum, and gives it back when it leaves."""
+    """A child that can't write zeroes quickly takes that away from the quorum, and gives it back when it
+    leaves."""
 
     def work(daemon):
         t.ok("qemu-img", "create", "-q", "-f", "vdi", t.path("slow"), "1M")
@@ -206,7 +255,10 @@ def mirrored(t, replaces, node="q", prepare=None):
             if prepare:
                 prepare(daemon)
             try:
-                daemon.raw("blockdev-mirror", {"job-id": "m", "device": node, "target": "new", "sync": "full", "replaces": replaces})
+                daemon.raw(
+                    "blockdev-mirror",
+                    {"job-id": "m", "device": node, "target": "new", "sync": "full", "replaces": replaces},
+                )
             except QmpError as error:
                 return str(error), children_of(daemon)
             finish(daemon)
@@ -230,14 +282,22 @@ def finish(daemon):
 @test(core=True)
 def mirror_replaces_a_child(t):
     said, found = mirrored(t, "c1")
-    check(said is None and found == {"children.0": "c0", "children.1": "new", "children.2": "c2"}, (said, found))
+    check(
+        said is None and found == {"children.0": "c0", "children.1": "new", "children.2": "c2"}, (said, found)
+    )
     with open(t.path("new0"), "rb") as file:
         check(file.read(65536) == b"m" * 65536, "the new child has not got the data")
 
 
 @test()
 def mirror_does_not_replace_a_child_with_another_parent(t):
-    said, found = mirrored(t, "c1", prepare=lambda daemon: daemon.add({"driver": "raw", "node-name": "other", "file": "c1", "read-only": True}))
+    said, found = mirrored(
+        t,
+        "c1",
+        prepare=lambda daemon: daemon.add(
+            {"driver": "raw", "node-name": "other", "file": "c1", "read-only": True}
+        ),
+    )
     check(said and found["children.1"] == "c1", (said, found))
 
 
@@ -260,12 +320,21 @@ def hundred_changes_under_load_keep_the_children_equal(t):
         name = daemon.export("q")
         model = Model(MIB, 11)
         with Client(t.work, name, "q") as client:
-            # By another thread: a request can't end, and so no child come or go, while nobody takes the replies.
+            # By another thread: a request can't end, and so no child come or go, while nobody takes the
+            # replies.
             with Load(model, client) as load:
                 for _ in range(100):
-                    # The one that comes back is behind, so it only comes back for reads to outvote; it leaves before the next one goes.
+                    # The one that comes back is behind, so it only comes back for reads to outvote; it leaves
+                    # before the next one goes.
                     check(change(daemon, node="c3") is None, "add")
-                    check(change(daemon, child=next(edge for edge, node in children_of(daemon).items() if node == "c3")) is None, "remove")
+                    check(
+                        change(
+                            daemon,
+                            child=next(edge for edge, node in children_of(daemon).items() if node == "c3"),
+                        )
+                        is None,
+                        "remove",
+                    )
             model.check_all(client)
             client.flush()
         t.note(f"{sum(model.counts.values())} requests, slowest reply {load.slowest * 1000:.0f} ms")

@@ -5,7 +5,17 @@ from lib.harness import Skip, check, test, wait_for
 from lib.nbd import Client
 from lib.qcow2 import corrupt
 from lib.qmp import Daemon, Machine, QmpError
-from lib.quorum import EVENTS, answer, error_rule, failing_node, file_node, is_self, quorum_node, raw_files, rules_file
+from lib.quorum import (
+    EVENTS,
+    answer,
+    error_rule,
+    failing_node,
+    file_node,
+    is_self,
+    quorum_node,
+    raw_files,
+    rules_file,
+)
 
 MIB = 1 << 20
 
@@ -17,7 +27,8 @@ def ours(t):
 
 
 def reported(daemon):
-    """The children that were reported since the last question; not each time, as QEMU sends one such event a second."""
+    """The children that were reported since the last question; not each time, as QEMU sends one such event a
+    second."""
     return {data["node-name"] for name, data in daemon.take_events(*EVENTS) if name == "QUORUM_REPORT_BAD"}
 
 
@@ -35,16 +46,31 @@ def wait_for_job(daemon, status):
         pass
 
 
-# --- a child that has missed a write with which the others have grown ---------------------------------------------------
+# --- a child that has missed a write with which the others have grown ---------------------------------------
 
 
 def with_a_short_child(t, daemon, **options):
     """A quorum "q" of 3 MiB or more, whose child c0 has only 1 MiB, as it failed when the others grew."""
     raw_files(t, 3, 0)
-    rules_file(t.path("rules"), [("write", "enospc", sector) for sector in range(MIB // 512, 8 * MIB // 512, 8)])
-    daemon.add(quorum_node([failing_node(t.path("child0"), "c0", config=t.path("rules")), failing_node(t.path("child1"), "c1"),
-                            failing_node(t.path("child2"), "c2")], 2, **options))
-    check(daemon.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": 64 * MIB}}) is None, "no image was made")
+    rules_file(
+        t.path("rules"), [("write", "enospc", sector) for sector in range(MIB // 512, 8 * MIB // 512, 8)]
+    )
+    daemon.add(
+        quorum_node(
+            [
+                failing_node(t.path("child0"), "c0", config=t.path("rules")),
+                failing_node(t.path("child1"), "c1"),
+                failing_node(t.path("child2"), "c2"),
+            ],
+            2,
+            **options,
+        )
+    )
+    check(
+        daemon.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": 64 * MIB}})
+        is None,
+        "no image was made",
+    )
     daemon.add({"driver": "qcow2", "node-name": "top", "file": "q"})
     with Client(t.work, daemon.export("top"), "top") as client:
         client.write(0, b"d" * 3 * MIB)
@@ -52,7 +78,9 @@ def with_a_short_child(t, daemon, **options):
     daemon.unexport("top")
     # Nobody has the permission to make the children longer any more.
     daemon.remove("top")
-    lengths = {node["node-name"]: node["image"]["virtual-size"] for node in daemon.command("query-named-block-nodes")}
+    lengths = {
+        node["node-name"]: node["image"]["virtual-size"] for node in daemon.command("query-named-block-nodes")
+    }
     check(lengths["c0"] < 2 * MIB and lengths["q"] == lengths["c1"] == lengths["c2"] > 3 * MIB, lengths)
     check("c0" in reported(daemon), "the child that failed was not reported")
 
@@ -62,7 +90,10 @@ def changes_beyond_the_end_of_a_short_child_succeed_on_the_others(t):
     with Daemon(ours(t), t.work) as daemon:
         with_a_short_child(t, daemon)
         with Client(t.work, daemon.export("q"), "q") as client:
-            for change in (lambda: client.write(2 * MIB, b"w" * 4096), lambda: client.zero(2 * MIB + 4096, 4096)):
+            for change in (
+                lambda: client.write(2 * MIB, b"w" * 4096),
+                lambda: client.zero(2 * MIB + 4096, 4096),
+            ):
                 check(answer(change) == (0, None), "a change fails")
                 check(reported(daemon) <= {"c0"}, "not the short child alone was reported")
             check(client.read(2 * MIB, 8192) == b"w" * 4096 + bytes(4096), "the data")
@@ -84,18 +115,30 @@ def read_beyond_the_end_of_a_short_child_repairs_nothing_that_can_not_be_repaire
 def child_that_has_missed_a_write_brings_nothing_back_below_a_snapshot_until_a_copy_replaces_it(t):
     with Daemon(ours(t), t.work) as daemon:
         paths = raw_files(t, 3)
-        daemon.add(failing_node(paths[0], "c0", **{"inject-error": [error_rule("write", "enospc", sector=0)]}))
+        daemon.add(
+            failing_node(paths[0], "c0", **{"inject-error": [error_rule("write", "enospc", sector=0)]})
+        )
         daemon.add(file_node(paths[1], **{"node-name": "c1"}))
         daemon.add(quorum_node(["c0", "c1"], 1, **{"read-pattern": "fifo"}))
         with Client(t.work, daemon.export("q"), "q") as client:
             client.write(0, b"n" * 4096)
             check(client.read(0, 4096) == b"n" * 4096, "the old data is back at once")
             t.img("create", "-q", "-f", "qcow2", t.path("overlay"), "1M")
-            daemon.add({"driver": "qcow2", "node-name": "overlay", "backing": None, "file": file_node(t.path("overlay"))})
+            daemon.add(
+                {
+                    "driver": "qcow2",
+                    "node-name": "overlay",
+                    "backing": None,
+                    "file": file_node(t.path("overlay")),
+                }
+            )
             daemon.raw("blockdev-snapshot", {"node": "c0", "overlay": "overlay"})
             check(client.read(0, 4096) == b"n" * 4096, "the old data is back below the snapshot")
             daemon.add(file_node(paths[2], **{"node-name": "new"}))
-            daemon.raw("blockdev-mirror", {"job-id": "m", "device": "q", "target": "new", "sync": "full", "replaces": "overlay"})
+            daemon.raw(
+                "blockdev-mirror",
+                {"job-id": "m", "device": "q", "target": "new", "sync": "full", "replaces": "overlay"},
+            )
             wait_for_job(daemon, "ready")
             daemon.raw("job-complete", {"id": "m"})
             wait_for_job(daemon, "null")
@@ -105,11 +148,12 @@ def child_that_has_missed_a_write_brings_nothing_back_below_a_snapshot_until_a_c
         check(daemon.quit() == 0, daemon.output())
 
 
-# --- a child that has lost its image ------------------------------------------------------------------------------------
+# --- a child that has lost its image ------------------------------------------------------------------------
 
 
 def with_a_corrupt_child(t, daemon, threshold=2, inline=False, damaged=1, **options):
-    """A quorum "q" of three qcow2 images that hold the same, of which the first ones have turned out to be corrupt."""
+    """A quorum "q" of three qcow2 images that hold the same, of which the first ones have turned out to be
+    corrupt."""
     children = []
     for number in range(3):
         path = t.path(f"image{number}")
@@ -121,7 +165,9 @@ def with_a_corrupt_child(t, daemon, threshold=2, inline=False, damaged=1, **opti
         children.append({"driver": "qcow2", "node-name": f"c{number}", "file": file_node(path)})
         if not inline:
             daemon.add(children[-1])
-    daemon.add(quorum_node(children if inline else [child["node-name"] for child in children], threshold, **options))
+    daemon.add(
+        quorum_node(children if inline else [child["node-name"] for child in children], threshold, **options)
+    )
 
 
 def requests_work(client, seed=1):
@@ -184,7 +230,14 @@ def external_snapshot_of_a_quorum_with_a_child_without_image(t):
             with Client(t.work, daemon.export("q", writable=False), "q") as client:
                 client.read(0, 65536)
             t.img("create", "-q", "-f", "qcow2", t.path("overlay"), "8M")
-            daemon.add({"driver": "qcow2", "node-name": "overlay", "backing": None, "file": file_node(t.path("overlay"))})
+            daemon.add(
+                {
+                    "driver": "qcow2",
+                    "node-name": "overlay",
+                    "backing": None,
+                    "file": file_node(t.path("overlay")),
+                }
+            )
             daemon.unexport("q")
             daemon.raw("blockdev-snapshot", {"node": "q", "overlay": "overlay"})
             with Client(t.work, daemon.export("overlay"), "overlay") as client:
@@ -210,12 +263,16 @@ def child_that_has_lost_its_image_is_replaced_by_a_copy(t):
             client.flush()
         check(daemon.quit() == 0, daemon.output())
     with open(t.path("new0"), "rb") as file:
-        check(file.read(12288) == b"\1" * 4096 + bytes(4096) + b"\7" * 4096, "the new child has not got the data")
+        check(
+            file.read(12288) == b"\1" * 4096 + bytes(4096) + b"\7" * 4096,
+            "the new child has not got the data",
+        )
 
 
 @test(core=True)
 def commands_on_a_quorum_with_a_child_without_image_are_answered(t):
-    """Whatever the answer is: QEMU goes through all nodes for many of them, and crashes easily at one that has lost its image."""
+    """Whatever the answer is: QEMU goes through all nodes for many of them, and crashes easily at one that
+    has lost its image."""
     for inline in (False, True):
         with Daemon(ours(t), t.work, "--object", "iothread,id=io") as daemon:
             with_a_corrupt_child(t, daemon, inline=inline, discard="unmap")
@@ -224,17 +281,34 @@ def commands_on_a_quorum_with_a_child_without_image_are_answered(t):
                 client.read(0, 65536)
             daemon.unexport("top")
             t.img("create", "-q", "-f", "qcow2", t.path("overlay"), "8M")
-            daemon.add({"driver": "qcow2", "node-name": "overlay", "backing": "top", "file": file_node(t.path("overlay"))})
+            daemon.add(
+                {
+                    "driver": "qcow2",
+                    "node-name": "overlay",
+                    "backing": "top",
+                    "file": file_node(t.path("overlay")),
+                }
+            )
             refused = []
             for name, arguments in (
-                    ("query-named-block-nodes", {}), ("query-named-block-nodes", {"flat": True}), ("x-debug-query-block-graph", {}),
-                    ("block-dirty-bitmap-add", {"node": "q", "name": "b"}), ("block-dirty-bitmap-remove", {"node": "q", "name": "b"}),
-                    ("x-blockdev-set-iothread", {"node-name": "overlay", "iothread": "io"}),
-                    ("x-blockdev-set-iothread", {"node-name": "overlay", "iothread": None}),
-                    ("blockdev-reopen", {"options": [{"driver": "raw", "node-name": "top", "file": "q", "read-only": True}]}),
-                    ("blockdev-reopen", {"options": [{"driver": "raw", "node-name": "top", "file": "q", "read-only": False}]}),
-                    ("blockdev-snapshot-internal-sync", {"device": "q", "name": "s"}),
-                    ("block_resize", {"node-name": "q", "size": 8 * MIB})):
+                ("query-named-block-nodes", {}),
+                ("query-named-block-nodes", {"flat": True}),
+                ("x-debug-query-block-graph", {}),
+                ("block-dirty-bitmap-add", {"node": "q", "name": "b"}),
+                ("block-dirty-bitmap-remove", {"node": "q", "name": "b"}),
+                ("x-blockdev-set-iothread", {"node-name": "overlay", "iothread": "io"}),
+                ("x-blockdev-set-iothread", {"node-name": "overlay", "iothread": None}),
+                (
+                    "blockdev-reopen",
+                    {"options": [{"driver": "raw", "node-name": "top", "file": "q", "read-only": True}]},
+                ),
+                (
+                    "blockdev-reopen",
+                    {"options": [{"driver": "raw", "node-name": "top", "file": "q", "read-only": False}]},
+                ),
+                ("blockdev-snapshot-internal-sync", {"device": "q", "name": "s"}),
+                ("block_resize", {"node-name": "q", "size": 8 * MIB}),
+            ):
                 said = refusal(daemon, name, arguments)
                 refused += [name] if said else []
             t.note(f"refused: {sorted(set(refused))}")
@@ -278,7 +352,7 @@ def migration_with_a_child_without_image_fails_and_the_guest_goes_on(t):
         check(migrate(t, source) == "completed", source.output())
 
 
-# --- a child that can't be resized --------------------------------------------------------------------------------------
+# --- a child that can't be resized --------------------------------------------------------------------------
 
 
 def sizes(t, count):
@@ -295,9 +369,21 @@ def stubborn(t, daemon, server):
         with open(path, "r+b") as file:
             file.write(b"k" * 4 * MIB)
     server.add(file_node(t.path("child2"), **{"node-name": "r"}))
-    daemon.add({"driver": "nbd", "node-name": "c2", "export": "r",
-                "server": {"type": "unix", "path": t.path(server.export("r"))}})
-    daemon.add(quorum_node([file_node(t.path(f"child{number}"), **{"node-name": f"c{number}"}) for number in range(2)] + ["c2"], 2))
+    daemon.add(
+        {
+            "driver": "nbd",
+            "node-name": "c2",
+            "export": "r",
+            "server": {"type": "unix", "path": t.path(server.export("r"))},
+        }
+    )
+    daemon.add(
+        quorum_node(
+            [file_node(t.path(f"child{number}"), **{"node-name": f"c{number}"}) for number in range(2)]
+            + ["c2"],
+            2,
+        )
+    )
 
 
 @test(core=True)
@@ -327,12 +413,24 @@ def shrink_that_a_child_refuses_loses_nothing(t):
         with Daemon(ours(t), t.work) as daemon:
             stubborn(t, daemon, server)
             check(daemon.quit() == 0, daemon.output())
-        node = "driver=quorum,vote-threshold=2,children.2.driver=nbd,children.2.export=r,children.2.server.type=unix," \
-               f"children.2.server.path={t.path(server.export('r', 'again'))}," \
-               + ",".join(f"children.{number}.driver=file,children.{number}.filename={t.path(f'child{number}')}" for number in range(2))
-        t.fails("qemu-img", "resize", "-q", "--shrink", "--image-opts", node.replace("export=r", "export=again"), "2M")
+        node = (
+            "driver=quorum,vote-threshold=2,children.2.driver=nbd,children.2.export=r,"
+            f"children.2.server.type=unix,children.2.server.path={t.path(server.export('r', 'again'))},"
+            + ",".join(
+                f"children.{number}.driver=file,children.{number}.filename={t.path(f'child{number}')}"
+                for number in range(2)
+            )
+        )
+        t.fails(
+            "qemu-img",
+            "resize",
+            "-q",
+            "--shrink",
+            "--image-opts",
+            node.replace("export=r", "export=again"),
+            "2M",
+        )
         check(server.quit() == 0, server.output())
     for number in range(3):
         with open(t.path(f"child{number}"), "rb") as file:
             check(file.read() == b"k" * 4 * MIB, f"child {number} has lost data")
-

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A quorum over qemu-nbd servers of which several fail at once, or lose their caches: no good data is overwritten."""
+"""A quorum over qemu-nbd servers of which several fail at once, or lose their caches: no good data is
+overwritten."""
 
 import contextlib
 import errno
@@ -33,7 +34,10 @@ def guest_of(t, daemon):
 
 def children(daemon):
     """The report of each child, by the name of its node."""
-    return {child["node-name"]: child for child in daemon.command("qom-get", path="/quorum/q", property="children")}
+    return {
+        child["node-name"]: child
+        for child in daemon.command("qom-get", path="/quorum/q", property="children")
+    }
 
 
 def states(daemon):
@@ -65,7 +69,7 @@ def wait_until_in_sync(daemon):
 
 def fill(guest, data):
     for at in range(0, len(data), MIB):
-        guest.write(at, data[at:at + MIB])
+        guest.write(at, data[at : at + MIB])
     guest.flush()
 
 
@@ -88,7 +92,10 @@ def target_that_crashes_after_its_source_has_failed_does_not_overwrite_the_sourc
             a.start()
             b.start()
             wait_for(lambda: set(states(daemon).values()) <= {"assumed-equal", "stale"}, 120, "the resync")
-            check(all(guest.read(at, MIB) == data[:MIB] for at in range(0, len(data), MIB)), "the guest reads other data")
+            check(
+                all(guest.read(at, MIB) == data[:MIB] for at in range(0, len(data), MIB)),
+                "the guest reads other data",
+            )
         check(a.content().startswith(data) and b.content().startswith(data), "an image lacks flushed data")
 
 
@@ -120,7 +127,7 @@ def blank_disk_and_a_stale_child_do_not_outvote_the_good_one(t):
         check(a.content() == c.content() == blank.content(), "the images differ")
 
 
-# --- servers that lose their caches -------------------------------------------------------------------------------------
+# --- servers that lose their caches -------------------------------------------------------------------------
 
 
 @test(core=True)
@@ -145,7 +152,9 @@ def crash_is_noticed_of_a_server_that_a_mirror_has_put_in_the_place_of_a_file(t)
         for child in (*raw_children(t, 2, 4 * MIB), server.node()):
             daemon.add(child)
         daemon.add(quorum_node(["c0", "c1"], 1, **FIFO))
-        daemon.raw("blockdev-mirror", {"job-id": "m", "device": "q", "target": "n", "sync": "full", "replaces": "c0"})
+        daemon.raw(
+            "blockdev-mirror", {"job-id": "m", "device": "q", "target": "n", "sync": "full", "replaces": "c0"}
+        )
         finish(daemon)
         with guest_of(t, daemon) as guest:
             guest.write(MIB, NEW)
@@ -176,13 +185,28 @@ def qcow2_children_that_fill_their_exports_lose_no_earlier_write(t):
 def reconnect_delay_is_warned_of(t):
     with cluster(t, "abc") as (daemon, a, b, c):
         raw = {"driver": "raw", "node-name": "raw-c", "file": {**c.node(), "reconnect-delay": 1}}
-        daemon.add(quorum_node([{**a.node(), "reconnect-delay": 5}, {**b.node(), "reconnect-delay": 0}, raw], 2))
-        warned = [name for name in ("a", "b", "raw-c") if f"(node '{name}') has a reconnect-delay" in daemon.output()]
+        daemon.add(
+            quorum_node([{**a.node(), "reconnect-delay": 5}, {**b.node(), "reconnect-delay": 0}, raw], 2)
+        )
+        warned = [
+            name
+            for name in ("a", "b", "raw-c")
+            if f"(node '{name}') has a reconnect-delay" in daemon.output()
+        ]
         check_equal(warned, ["a", "raw-c"])
         daemon.remove("q")
-        child = "children.0.driver=nbd,children.0.server.type=inet,children.0.server.host=127.0.0.1,children.0.reconnect-delay=5"
-        options = f"driver=quorum,vote-threshold=1,{child},children.0.server.port={a.node()['server']['port']}"
-        check("has a reconnect-delay" in t.io(options, "read 0 512", options=("--image-opts",), quiet=False).err, "no warning")
+        child = (
+            "children.0.driver=nbd,children.0.server.type=inet,children.0.server.host=127.0.0.1,"
+            "children.0.reconnect-delay=5"
+        )
+        options = (
+            f"driver=quorum,vote-threshold=1,{child},children.0.server.port={a.node()['server']['port']}"
+        )
+        check(
+            "has a reconnect-delay"
+            in t.io(options, "read 0 512", options=("--image-opts",), quiet=False).err,
+            "no warning",
+        )
 
 
 @test()
@@ -193,7 +217,9 @@ def failed_write_leaves_the_old_or_the_new_data(t):
             c.kill()
             guest.write(0, NEW)
             b.kill()
-            check_equal((answer(guest.flush)[0], answer(guest.write, 0, b"f" * 512)[0]), (errno.EIO, errno.EIO))
+            check_equal(
+                (answer(guest.flush)[0], answer(guest.write, 0, b"f" * 512)[0]), (errno.EIO, errno.EIO)
+            )
             b.start()
             wait_for(lambda: states(daemon)["b"] == "assumed-equal", 120, "the second server")
             c.start()
@@ -202,7 +228,7 @@ def failed_write_leaves_the_old_or_the_new_data(t):
         check(a.content() == b.content() == c.content(), "the images differ")
 
 
-# --- replacing a disk ---------------------------------------------------------------------------------------------------
+# --- replacing a disk ---------------------------------------------------------------------------------------
 
 
 @test(core=True)
@@ -235,7 +261,10 @@ def unreadable_sector_of_the_source_keeps_only_itself_from_being_copied(t):
         add_blank(daemon, blank)
         wait_for(lambda: children(daemon)["n"]["missing-bytes"] == 512, 120, "the rest of the resync")
         wait_for_message(daemon, f"can't get 512 bytes at offset {2100 * 512}")
-        check(blank.content() == data[:2100 * 512] + bytes(512) + data[2101 * 512:], "the new disk has other data")
+        check(
+            blank.content() == data[: 2100 * 512] + bytes(512) + data[2101 * 512 :],
+            "the new disk has other data",
+        )
 
 
 @test()
@@ -255,7 +284,7 @@ def two_of_three_is_read_with_one_source_while_a_blank_disk_is_filled(t):
         check(blank.content() == data, "the new disk lacks data")
 
 
-# --- the status ---------------------------------------------------------------------------------------------------------
+# --- the status ---------------------------------------------------------------------------------------------
 
 
 @test()

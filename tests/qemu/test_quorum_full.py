@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Members on thin storage that is full for a while. Linux drops the pages that it can't write, and reports that once."""
+"""Members on thin storage that is full for a while. Linux drops the pages that it can't write, and reports
+that once."""
 
 import contextlib
 import socket
@@ -32,8 +33,16 @@ class ThinServer:
 
     def __init__(self, t, name):
         self._name, self._port, self._server = name, free_port(), None
-        self._holder = t.stock.start("unshare", "--mount", "sh", "-ec", f"mkdir {name}; cd {name}; echo; exec cat",
-                                     cwd=t.work, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self._holder = t.stock.start(
+            "unshare",
+            "--mount",
+            "sh",
+            "-ec",
+            f"mkdir {name}; cd {name}; echo; exec cat",
+            cwd=t.work,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
         self._holder.stdout.readline()
         self._cell = t.stock.behind("nsenter", f"--target={self._holder.pid}", "--mount", "--root", "--wd")
 
@@ -44,8 +53,17 @@ class ThinServer:
 
     def boot(self):
         self.run("mount -o loop pool/disk mnt")
-        self._server = self._cell.start("nbdkit", "-f", "-i", "127.0.0.1", "-p", str(self._port), "file", "mnt/member",
-                                        stderr=subprocess.DEVNULL)
+        self._server = self._cell.start(
+            "nbdkit",
+            "-f",
+            "-i",
+            "127.0.0.1",
+            "-p",
+            str(self._port),
+            "file",
+            "mnt/member",
+            stderr=subprocess.DEVNULL,
+        )
         wait_for(self._is_listening, 60, "nbdkit")
 
     def _is_listening(self):
@@ -67,8 +85,11 @@ class ThinServer:
         return self.run(f"tail -c +{HEADER + offset + 1} mnt/member | head -c {length}").encode()
 
     def node(self):
-        return {"driver": "nbd", "node-name": self._name,
-                "server": {"type": "inet", "host": "127.0.0.1", "port": str(self._port)}}
+        return {
+            "driver": "nbd",
+            "node-name": self._name,
+            "server": {"type": "inet", "host": "127.0.0.1", "port": str(self._port)},
+        }
 
     def close(self):
         self._kill()

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A guest that overwrites its buffers while requests use them: no wrong vote, no wrong report, no wrong repair."""
+"""A guest that overwrites its buffers while requests use them: no wrong vote, no wrong report, no wrong
+repair."""
 
 import random
 
@@ -12,15 +13,21 @@ BLOCK, COUNT = 64 << 10, 384
 
 
 def hostile(t, cell, contents, work, threshold=2, **options):
-    """work(guest) on a quorum of children with these contents, while the guest's buffer changes all the time; events, and the
-    children's contents afterwards."""
+    """work(guest) on a quorum of children with these contents, while the guest's buffer changes all the time;
+    events, and the children's contents afterwards."""
     folder = memory_folder(t)
     paths = [f"{folder}/{number}" for number in range(len(contents))]
     for path, data in zip(paths, contents):
         with open(path, "wb") as file:
             file.write(data)
     with Guest(cell, t.work) as guest:
-        guest.add(quorum_node([file_node(path, **{"node-name": f"c{number}"}) for number, path in enumerate(paths)], threshold, **options))
+        guest.add(
+            quorum_node(
+                [file_node(path, **{"node-name": f"c{number}"}) for number, path in enumerate(paths)],
+                threshold,
+                **options,
+            )
+        )
         guest.plug("q")
         # The device has had a look at the first sectors.
         guest.seconds_pass()
@@ -58,7 +65,7 @@ def base_and_damaged():
 
 
 def blocks_that_differ(one, other):
-    return sum(one[at:at + BLOCK] != other[at:at + BLOCK] for at in range(0, len(one), BLOCK))
+    return sum(one[at : at + BLOCK] != other[at : at + BLOCK] for at in range(0, len(one), BLOCK))
 
 
 @test(core=True, alone=True)
@@ -70,10 +77,15 @@ def repair_writes_what_won_the_vote_and_not_what_the_guest_made_of_it(t):
     events, after = hostile(t, our_cell(t), (base, damaged, base), read_all, **{"rewrite-corrupted": True})
     if not t.c_drivers.missing(("quorum",)):
         _, theirs = hostile(t, t.c_drivers, (base, damaged, base), read_all, **{"rewrite-corrupted": True})
-        t.note(f"blocks of {COUNT} that a repair made worse: ours {blocks_that_differ(base, after[1])}, "
-               f"C driver {blocks_that_differ(base, theirs[1])}")
-    check({data["node-name"] for name, data in events if name == "QUORUM_REPORT_BAD"} == {"c1"} and
-          not [1 for name, _ in events if name == "QUORUM_FAILURE"], events)
+        t.note(
+            f"blocks of {COUNT} that a repair made worse: ours {blocks_that_differ(base, after[1])}, "
+            f"C driver {blocks_that_differ(base, theirs[1])}"
+        )
+    check(
+        {data["node-name"] for name, data in events if name == "QUORUM_REPORT_BAD"} == {"c1"}
+        and not [1 for name, _ in events if name == "QUORUM_FAILURE"],
+        events,
+    )
     # The first block may have been repaired before.
     check(len(events) in (COUNT - 1, COUNT), f"{len(events)} events")
     check(after == [base] * 3, f"wrong blocks: {[blocks_that_differ(base, data) for data in after]}")
@@ -82,7 +94,9 @@ def repair_writes_what_won_the_vote_and_not_what_the_guest_made_of_it(t):
 @test(core=True, alone=True)
 def children_that_agree_are_never_reported_and_never_changed(t):
     base, _ = base_and_damaged()
-    events, after = hostile(t, our_cell(t), (base, base, base), read_all, threshold=3, **{"rewrite-corrupted": True})
+    events, after = hostile(
+        t, our_cell(t), (base, base, base), read_all, threshold=3, **{"rewrite-corrupted": True}
+    )
     check(events == [] and after == [base] * 3, events)
 
 
@@ -95,7 +109,10 @@ def members_get_the_same_bytes(t):
         guest.plug("q")
         with guest.scribbler(BLOCK) as scribbler:
             try:
-                check(not any(guest.write(number * BLOCK, BLOCK) for number in range(COUNT)), "a write has failed")
+                check(
+                    not any(guest.write(number * BLOCK, BLOCK) for number in range(COUNT)),
+                    "a write has failed",
+                )
             finally:
                 scribbler.kill()
         guest.unplug()
@@ -103,4 +120,7 @@ def members_get_the_same_bytes(t):
     for path in paths:
         with open(path, "rb") as file:
             disks.append(file.read()[HEADER:])
-    check(any(disks[0]) and len(set(disks)) == 1, f"blocks that differ: {[blocks_that_differ(disks[0], disk) for disk in disks]}")
+    check(
+        any(disks[0]) and len(set(disks)) == 1,
+        f"blocks that differ: {[blocks_that_differ(disks[0], disk) for disk in disks]}",
+    )

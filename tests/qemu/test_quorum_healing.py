@@ -32,7 +32,10 @@ def servers(t, names, size=4 * MIB):
 
 def children(daemon):
     """The report of each child, by the name of its node."""
-    return {child["node-name"]: child for child in daemon.command("qom-get", path="/quorum/q", property="children")}
+    return {
+        child["node-name"]: child
+        for child in daemon.command("qom-get", path="/quorum/q", property="children")
+    }
 
 
 def states(daemon):
@@ -40,7 +43,14 @@ def states(daemon):
 
 
 def wait_until_whole(daemon, times=1):
-    wait_for(lambda: daemon.output().count("is whole again") >= times and set(states(daemon).values()) == {"assumed-equal"}, 60, "the resync")
+    wait_for(
+        lambda: (
+            daemon.output().count("is whole again") >= times
+            and set(states(daemon).values()) == {"assumed-equal"}
+        ),
+        60,
+        "the resync",
+    )
 
 
 def check_equal_images(all_servers):
@@ -51,7 +61,7 @@ def client_of(t, daemon):
     return Client(t.work, daemon.export("q"), "q")
 
 
-# --- the resync ---------------------------------------------------------------------------------------------------------
+# --- the resync ---------------------------------------------------------------------------------------------
 
 
 @test(core=True)
@@ -64,9 +74,14 @@ def server_that_has_missed_4_kib_gets_little_more_within_seconds(t):
             b.kill()
             client.write(0, NEW)
             client.flush()
-            wait_for(lambda: "is degraded: children.1 (node 'b') has failed" in daemon.output(), 30, "the warning")
+            wait_for(
+                lambda: "is degraded: children.1 (node 'b') has failed" in daemon.output(), 30, "the warning"
+            )
             report = children(daemon)["b"]
-            check((report["child"], report["state"], report["missing-bytes"]) == ("children.1", "failed", 4096), report)
+            check(
+                (report["child"], report["state"], report["missing-bytes"]) == ("children.1", "failed", 4096),
+                report,
+            )
             b.start()
             begin = time.monotonic()
             wait_until_whole(daemon)
@@ -81,7 +96,10 @@ def server_that_has_missed_4_kib_gets_little_more_within_seconds(t):
 @test()
 def resync_in_an_iothread_goes_on_beside_writes_and_drains(t):
     rng = random.Random(31)
-    with servers(t, "abc", 16 * MIB) as (a, b, c), Daemon(ours(t), t.work, "--object", "iothread,id=io") as daemon:
+    with (
+        servers(t, "abc", 16 * MIB) as (a, b, c),
+        Daemon(ours(t), t.work, "--object", "iothread,id=io") as daemon,
+    ):
         expected = bytearray(rng.randbytes(16 * MIB))
         for server in (a, b):
             with open(server.path, "r+b") as file:
@@ -89,14 +107,17 @@ def resync_in_an_iothread_goes_on_beside_writes_and_drains(t):
         daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
         daemon.command("qom-set", path="/quorum/q", property="resync", value="c")
         daemon.raw("nbd-server-start", {"addr": {"type": "unix", "data": {"path": "export"}}})
-        daemon.raw("block-export-add", {"type": "nbd", "id": "e", "node-name": "q", "writable": True, "iothread": "io"})
+        daemon.raw(
+            "block-export-add",
+            {"type": "nbd", "id": "e", "node-name": "q", "writable": True, "iothread": "io"},
+        )
         with Client(t.work, "export", "q") as client:
             end = time.monotonic() + 120
             while states(daemon)["c"] != "assumed-equal":
                 check(time.monotonic() < end, children(daemon))
                 for place in rng.sample(range(256), 8):
                     at, data = place * 65536 + rng.randrange(30000), rng.randbytes(rng.randrange(1, 30000))
-                    expected[at:at + len(data)] = data
+                    expected[at : at + len(data)] = data
                     client.submit(WRITE, at, data=data)
                 # A change of the block graph drains all nodes.
                 daemon.add({"driver": "raw", "node-name": "other", "file": {"driver": "null-co"}})
@@ -110,7 +131,7 @@ def resync_in_an_iothread_goes_on_beside_writes_and_drains(t):
         check(t.cell.version < (10, 0) or daemon.quit() == 0, daemon.output())
 
 
-# --- staleness survives -------------------------------------------------------------------------------------------------
+# --- staleness survives -------------------------------------------------------------------------------------
 
 
 def miss_a_write(t, daemon, server):
@@ -147,7 +168,7 @@ def close_with_a_stale_server_warns(t):
         check("children.0 (node 'a') lacks 4096 bytes at the close" in daemon.output(), daemon.output())
 
 
-# --- the manual's checks ------------------------------------------------------------------------------------------------
+# --- the manual's checks ------------------------------------------------------------------------------------
 
 
 def documented(title):
@@ -203,7 +224,11 @@ def documented_scrub_repairs_a_child_beside_a_guest(t):
 @test()
 def documented_scrub_and_resync_of_two_children_work_beside_a_guest(t):
     with Daemon(ours(t), t.work) as daemon:
-        daemon.add(quorum_node([{**child, "node-name": name} for child, name in zip(raw_children(t, 2), "ab")], 1, **FIFO))
+        daemon.add(
+            quorum_node(
+                [{**child, "node-name": name} for child, name in zip(raw_children(t, 2), "ab")], 1, **FIFO
+            )
+        )
         damage(t, 1)
         with client_of(t, daemon) as client:
             check_equal(documented_scrub(daemon, client), [512, 0, 512, 0])

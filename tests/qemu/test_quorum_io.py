@@ -11,8 +11,20 @@ from lib.harness import Skip, cases, check, test
 from lib.model import Model, compare
 from lib.nbd import FAST_ZERO, Client, NbdError, StatusClient
 from lib.qmp import Daemon
-from lib.quorum import (EVENTS, answer, bad, failure, file_node, is_self, our_cell, plain_events, quorum_node, raw_children, raw_files,
-                        same_with_both)
+from lib.quorum import (
+    EVENTS,
+    answer,
+    bad,
+    failure,
+    file_node,
+    is_self,
+    our_cell,
+    plain_events,
+    quorum_node,
+    raw_children,
+    raw_files,
+    same_with_both,
+)
 
 MIB = 1 << 20
 SEED = int(os.environ.get("QBR_SEED", "20250805"))
@@ -42,7 +54,12 @@ def reads(t, contents, threshold, offset=0, length=4096, **options):
             daemon.add(quorum_node(children, threshold, **options))
             with Client(daemon.work, daemon.export("q"), "q") as client:
                 code, data = answer(client.read, offset, length)
-            return code, data, plain_events(daemon.take_events(*EVENTS)), [child_bytes(t, number) for number in range(len(contents))]
+            return (
+                code,
+                data,
+                plain_events(daemon.take_events(*EVENTS)),
+                [child_bytes(t, number) for number in range(len(contents))],
+            )
 
     return same_with_both(t, work)
 
@@ -84,7 +101,7 @@ def single_byte_at_any_place_of_a_large_read_is_found(t):
     size = MIB + 4099
     base = random.Random(SEED).randbytes(size)
     for at in (0, 1, 4095, 4096, 65535, 65536, MIB - 1, MIB, size - 1):
-        changed = base[:at] + bytes([base[at] ^ 1]) + base[at + 1:]
+        changed = base[:at] + bytes([base[at] ^ 1]) + base[at + 1 :]
 
         def work(cell, _):
             children = raw_children(t, 3, 2 * MIB)
@@ -127,7 +144,9 @@ def blkverify_ends_the_process_and_says_where_the_children_differ(t):
 
 @test()
 def blkverify_reads_what_is_equal(t):
-    check(verified(t, (A, A[:5000] + B[5000:]), 0, 4096) == (A[:4096], [], 0, ""), "an equal range was not read")
+    check(
+        verified(t, (A, A[:5000] + B[5000:]), 0, 4096) == (A[:4096], [], 0, ""), "an equal range was not read"
+    )
 
 
 def mix(t, count, threshold, *daemon_args, iothread=None, **options):
@@ -138,14 +157,25 @@ def mix(t, count, threshold, *daemon_args, iothread=None, **options):
         daemon.add(quorum_node(children, threshold, **options))
         if iothread:
             daemon.raw("nbd-server-start", {"addr": {"type": "unix", "data": {"path": "nbdx"}}})
-            daemon.raw("block-export-add", {"type": "nbd", "id": "e", "node-name": "q", "name": "q", "writable": True, "iothread": iothread})
+            daemon.raw(
+                "block-export-add",
+                {
+                    "type": "nbd",
+                    "id": "e",
+                    "node-name": "q",
+                    "name": "q",
+                    "writable": True,
+                    "iothread": iothread,
+                },
+            )
         with Client(t.work, "nbdx" if iothread else daemon.export("q"), "q") as client:
             slowest = model.run(client, REQUESTS, depth=16)
             model.check_all(client)
             client.flush()
             check(daemon.take_events(*EVENTS) == [], "there were events")
             if iothread and our_cell(t).version < (8, 0):
-                # That NBD server aborts when a client of an export in an iothread leaves, whatever the driver is.
+                # That NBD server aborts when a client of an export in an iothread leaves, whatever the driver
+                # is.
                 daemon.kill()
         t.note(f"seed {model.seed}, {model.counts}, slowest reply {slowest * 1000:.0f} ms")
         if daemon.process.poll() is None:
@@ -158,18 +188,42 @@ def mix(t, count, threshold, *daemon_args, iothread=None, **options):
             compare(bytes(model.data), client.read_all(), "what the C driver reads")
 
 
-cases("quorum_io", [
-    ("random mix with three children", mix, 3, 2),
-    ("random mix with five children", mix, 5, 3),
-    ("random mix with one child", mix, 1, 1),
-    ("random mix in fifo pattern without discard", lambda t: mix(t, 3, 2, discard="ignore", **{"read-pattern": "fifo"}),),
-    ("random mix in fifo pattern", lambda t: mix(t, 3, 2, **{"read-pattern": "fifo"}),),
-    ("random mix with rewrite-corrupted", lambda t: mix(t, 3, 2, **{"rewrite-corrupted": True}),),
-    ("random mix with blkverify", lambda t: mix(t, 2, 2, blkverify=True),),
-    ("random mix in an iothread", lambda t: mix(t, 3, 2, "--object", "iothread,id=io", iothread="io"),),
-    ("random mix with detect-zeroes", lambda t: mix(t, 3, 2, **{"detect-zeroes": "unmap"}),),
-    ("random mix with cache.direct", lambda t: mix(t, 3, 2, cache={"direct": True}),),
-])
+cases(
+    "quorum_io",
+    [
+        ("random mix with three children", mix, 3, 2),
+        ("random mix with five children", mix, 5, 3),
+        ("random mix with one child", mix, 1, 1),
+        (
+            "random mix in fifo pattern without discard",
+            lambda t: mix(t, 3, 2, discard="ignore", **{"read-pattern": "fifo"}),
+        ),
+        (
+            "random mix in fifo pattern",
+            lambda t: mix(t, 3, 2, **{"read-pattern": "fifo"}),
+        ),
+        (
+            "random mix with rewrite-corrupted",
+            lambda t: mix(t, 3, 2, **{"rewrite-corrupted": True}),
+        ),
+        (
+            "random mix with blkverify",
+            lambda t: mix(t, 2, 2, blkverify=True),
+        ),
+        (
+            "random mix in an iothread",
+            lambda t: mix(t, 3, 2, "--object", "iothread,id=io", iothread="io"),
+        ),
+        (
+            "random mix with detect-zeroes",
+            lambda t: mix(t, 3, 2, **{"detect-zeroes": "unmap"}),
+        ),
+        (
+            "random mix with cache.direct",
+            lambda t: mix(t, 3, 2, cache={"direct": True}),
+        ),
+    ],
+)
 
 
 @test(core=True)
@@ -184,12 +238,19 @@ def corruption_under_load_is_repaired_and_never_read(t):
         with Client(t.work, daemon.export("q"), "q") as client:
             for turn in range(15):
                 for _ in range(5):
-                    written(t, turn % 3, chance.randbytes(chance.randrange(1, 70000)), chance.randrange(4 * MIB - 70000))
+                    written(
+                        t,
+                        turn % 3,
+                        chance.randbytes(chance.randrange(1, 70000)),
+                        chance.randrange(4 * MIB - 70000),
+                    )
                 model.run(client, 300)
                 # All of them agree again before the next one is changed: two of three must always be right.
                 compare(bytes(model.data), client.read_all(), "the whole image")
             client.flush()
-        bad_nodes = {data["node-name"] for name, data in daemon.take_events(*EVENTS) if name == "QUORUM_REPORT_BAD"}
+        bad_nodes = {
+            data["node-name"] for name, data in daemon.take_events(*EVENTS) if name == "QUORUM_REPORT_BAD"
+        }
         check(bad_nodes == {"c0", "c1", "c2"}, bad_nodes)
     for number in range(3):
         compare(bytes(model.data), child_bytes(t, number), f"child {number}")
@@ -212,7 +273,12 @@ def zeroes_are_only_told_where_all_children_have_them(t):
         if not flags:
             data.append((at, at + length))
         at += length
-    check(at == MIB and any(a <= 0 and b >= 8192 for a, b in data) and any(a <= 65536 and b >= 69632 for a, b in data), found)
+    check(
+        at == MIB
+        and any(a <= 0 and b >= 8192 for a, b in data)
+        and any(a <= 65536 and b >= 69632 for a, b in data),
+        found,
+    )
     check(sum(b - a for a, b in data) < MIB // 2, found)
 
 
@@ -224,9 +290,22 @@ def write_that_fails_everywhere_gives_the_error_of_most(t):
             for child in children:
                 daemon.add(child)
             rules = ("28", "5", "28")
-            daemon.add(quorum_node([{"driver": "blkdebug", "node-name": f"b{number}", "image": f"c{number}",
-                                     "inject-error": [{"event": "none", "iotype": "write", "errno": int(rules[number])}]}
-                                    for number in range(3)], 1))
+            daemon.add(
+                quorum_node(
+                    [
+                        {
+                            "driver": "blkdebug",
+                            "node-name": f"b{number}",
+                            "image": f"c{number}",
+                            "inject-error": [
+                                {"event": "none", "iotype": "write", "errno": int(rules[number])}
+                            ],
+                        }
+                        for number in range(3)
+                    ],
+                    1,
+                )
+            )
             with Client(t.work, daemon.export("q"), "q") as client:
                 try:
                     client.write(0, b"x" * 512)
@@ -244,15 +323,20 @@ def zeroes_that_have_to_be_quick_reach_a_child_that_has_none(t):
         raise Skip("the C driver leaves the old data there")
     image, (file,) = t.path("image.qcow2"), raw_files(t, 1, MIB)
     t.img("create", "-q", "-f", "qcow2", image, "1M")
-    children = [{"driver": "qcow2", "node-name": "c0", "discard": "unmap", "file": file_node(image)},
-                file_node(file, **{"node-name": "c1"})]
+    children = [
+        {"driver": "qcow2", "node-name": "c0", "discard": "unmap", "file": file_node(image)},
+        file_node(file, **{"node-name": "c1"}),
+    ]
     with Daemon(our_cell(t), t.work) as daemon:
         daemon.add(quorum_node(children, 1, **{"read-pattern": "fifo"}))
         with Client(t.work, daemon.export("q"), "q") as client:
             client.write(0, b"d" * 131072)
             client.zero(4096, 4096, FAST_ZERO)
             # The first child answers.
-            check(client.read(0, 12288) == b"d" * 4096 + bytes(4096) + b"d" * 4096, "the old data is still there")
+            check(
+                client.read(0, 12288) == b"d" * 4096 + bytes(4096) + b"d" * 4096,
+                "the old data is still there",
+            )
             client.flush()
         check(daemon.take_events(*EVENTS) == [], "a child was reported")
         check(daemon.quit() == 0, daemon.output())
@@ -268,7 +352,11 @@ def zeroes_that_have_to_be_quick_are_refused_if_no_child_has_any(t):
     for image in images:
         t.img("create", "-q", "-f", "qcow2", image, "1M")
     with Daemon(our_cell(t), t.work) as daemon:
-        daemon.add(quorum_node([{"driver": "qcow2", "discard": "unmap", "file": file_node(image)} for image in images], 2))
+        daemon.add(
+            quorum_node(
+                [{"driver": "qcow2", "discard": "unmap", "file": file_node(image)} for image in images], 2
+            )
+        )
         with Client(t.work, daemon.export("q"), "q") as client:
             client.write(0, b"d" * 65536)
             code, _ = answer(client.zero, 4096, 4096, FAST_ZERO)
@@ -280,7 +368,8 @@ def zeroes_that_have_to_be_quick_are_refused_if_no_child_has_any(t):
 
 @test(core=True)
 def read_of_children_that_differ_waits_for_no_later_writes(t):
-    """As a mirror reads where a guest writes all the time. One child is slow, so that there is always a write in flight."""
+    """As a mirror reads where a guest writes all the time. One child is slow, so that there is always a write
+    in flight."""
     if is_self():
         raise Skip("the C driver does not wait for writes")
     length, is_over, writers = 64 << 10, threading.Event(), 4
@@ -297,15 +386,22 @@ def read_of_children_that_differ_waits_for_no_later_writes(t):
         daemon.raw("object-add", {"qom-type": "throttle-group", "id": "slow", "limits": {"iops-write": 40}})
         daemon.add(quorum_node([fast, {"driver": "throttle", "throttle-group": "slow", "file": slow}], 1))
         socket = daemon.export("q")
-        clients = [stack.enter_context(Client(daemon.work, socket, "q", timeout=30)) for _ in range(writers + 1)]
+        clients = [
+            stack.enter_context(Client(daemon.work, socket, "q", timeout=30)) for _ in range(writers + 1)
+        ]
         reader = clients.pop()
-        threads = [threading.Thread(target=write, args=(client, byte)) for byte, client in enumerate(clients, 1)]
+        threads = [
+            threading.Thread(target=write, args=(client, byte)) for byte, client in enumerate(clients, 1)
+        ]
         for thread in threads:
             thread.start()
         try:
             have_written.wait()
             for _ in range(10):
-                check(set(reader.read(0, length)) <= set(range(1, writers + 1)), "the read gives what nobody has written")
+                check(
+                    set(reader.read(0, length)) <= set(range(1, writers + 1)),
+                    "the read gives what nobody has written",
+                )
         finally:
             is_over.set()
             for thread in threads:

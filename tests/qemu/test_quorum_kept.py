@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Members whose servers all lose their caches while QEMU lives: no acknowledged write is lost, and no command is needed."""
+"""Members whose servers all lose their caches while QEMU lives: no acknowledged write is lost, and no command
+is needed."""
 
 import contextlib
 import json
@@ -24,7 +25,10 @@ KEPT = 64 * MIB
 @contextlib.contextmanager
 def volatile_members(t, names, threshold, size=16 * MIB, program=Daemon):
     """A daemon, and a set of servers. A kill loses each block that had only zeroes at the last flush."""
-    with cluster(t, names, HEADER + size, program=program, image_format="qcow2", cluster_size=BLOCK) as (daemon, *servers):
+    with cluster(t, names, HEADER + size, program=program, image_format="qcow2", cluster_size=BLOCK) as (
+        daemon,
+        *servers,
+    ):
         act(t, nodes_of(servers), threshold, "create", superblock_size=size)
         yield daemon, *servers
 
@@ -38,12 +42,20 @@ def cut_power(servers):
 
 def when_connected(call, *arguments):
     """Repeats a request until the NBD clients have reconnected; its data."""
-    return wait_for(lambda: (result := answer(call, *arguments))[0] == 0 and result, 120, "a request that succeeds")[1]
+    return wait_for(
+        lambda: (result := answer(call, *arguments))[0] == 0 and result, 120, "a request that succeeds"
+    )[1]
 
 
 def with_qcow2(daemon, size):
     """Creates an image on the quorum. Returns its options: it has room for two L2 tables, of 2 MiB each."""
-    check_equal(daemon.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": size, "cluster-size": BLOCK}}), None)
+    check_equal(
+        daemon.job(
+            "blockdev-create",
+            {"options": {"driver": "qcow2", "file": "q", "size": size, "cluster-size": BLOCK}},
+        ),
+        None,
+    )
     return {**qcow2_on("q"), "l2-cache-size": 2 * BLOCK}
 
 
@@ -57,7 +69,10 @@ def write_that_all_servers_have_lost_is_read_and_flushed_without_a_command(t):
             check(when_connected(guest.read, MIB, BLOCK) == NEW, "the write is gone")
             when_connected(guest.flush)
         wait_until_in_sync(daemon)
-        check(all(server.content()[HEADER + MIB:][:BLOCK] == NEW for server in servers), "a server lacks the write")
+        check(
+            all(server.content()[HEADER + MIB :][:BLOCK] == NEW for server in servers),
+            "a server lacks the write",
+        )
         check("no child is known" not in daemon.output(), daemon.output())
 
 
@@ -98,7 +113,11 @@ def migration_fails_and_quit_ends_while_no_server_has_a_write(t):
             b.kill()
         source.unexport("q")
         source.raw("migrate", {"uri": "exec:cat > /dev/null"})
-        wait_for(lambda: source.command("query-migrate").get("status") == "failed", 60, "the failure of the migration")
+        wait_for(
+            lambda: source.command("query-migrate").get("status") == "failed",
+            60,
+            "the failure of the migration",
+        )
         check_equal(source.quit(), 0)
         check("too few members work to flush the last writes, 4096 bytes" in source.output(), source.output())
 
@@ -106,7 +125,13 @@ def migration_fails_and_quit_ends_while_no_server_has_a_write(t):
 @test(alone=True)
 def guest_that_never_flushes_takes_bounded_memory_and_gives_it_back(t):
     count, depth, size = int(os.environ.get("QBR_UNFLUSHED_MIB", 256)), 8, 32 * MIB
-    act(t, nodes := [file_node(path) for path in raw_files(t, 3, HEADER + size)], 2, "create", superblock_size=size)
+    act(
+        t,
+        nodes := [file_node(path) for path in raw_files(t, 3, HEADER + size)],
+        2,
+        "create",
+        superblock_size=size,
+    )
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(quorum_node(nodes, 2))
         with guest_of(t, daemon) as guest:
@@ -127,15 +152,23 @@ class Writer:
     """A guest with two queues that QEMU pauses at an error, and that knows what each block has."""
 
     def __init__(self, qemu, node, blocks, rng, content):
-        """`content` has the blocks that earlier guests have written, by their offset. It gets the new writes."""
+        """`content` has the blocks that earlier guests have written, by their offset. It gets the new
+        writes."""
         options = {"write-cache": "on", "werror": "stop", "rerror": "stop", **pausing_options(qemu.cell)}
         self._qemu, self._disk, self._rng = qemu, Disk(qemu, 0, node, 2, 8, qemu.iothreads, options), rng
         self._blocks, self._busy, self._unread = blocks, set(), set(content)
         self.content, self.writes, self.pauses = content, 0, 0
 
     def _submit(self, request):
-        wait_for(lambda: self._collect() or any(self._disk.submit(queue, [request]) for queue in self._rng.sample((0, 1), 2)), 120,
-                 "room in a queue", pause=0.005)
+        wait_for(
+            lambda: (
+                self._collect()
+                or any(self._disk.submit(queue, [request]) for queue in self._rng.sample((0, 1), 2))
+            ),
+            120,
+            "room in a queue",
+            pause=0.005,
+        )
 
     def _collect(self):
         for queue in (0, 1):
@@ -143,7 +176,9 @@ class Writer:
                 check(status == 0, f"a request has failed: {self._qemu.output()}")
                 self._busy.discard(request.offset)
                 if request.kind == READ:
-                    check(data == self.content[request.offset], f"the block at {request.offset} has other data")
+                    check(
+                        data == self.content[request.offset], f"the block at {request.offset} has other data"
+                    )
                 elif request.kind == VIRTIO_WRITE:
                     self.content[request.offset] = request.data
                     self._unread.add(request.offset)
@@ -203,7 +238,10 @@ def power_cuts(t, is_at_once, has_qcow2):
         with Daemon(t.cell, t.work) as later:
             later.add(qcow2_on(node) if has_qcow2 else node)
             with Client(t.work, later.export(top), top) as guest:
-                check(all(guest.read(offset, BLOCK) == data for offset, data in writer.content.items()), "a write is gone after the restart")
+                check(
+                    all(guest.read(offset, BLOCK) == data for offset, data in writer.content.items()),
+                    "a write is gone after the restart",
+                )
             check_equal(later.quit(), 0)
         disks = [{"driver": "raw", "offset": HEADER, "file": server.node()} for server in servers]
         for other in disks[1:]:
@@ -215,5 +253,16 @@ def power_cuts(t, is_at_once, has_qcow2):
     t.note(f"seed {seed}: {cuts} power cuts, {writer.writes} writes, {writer.pauses} times cont")
 
 
-cases("quorum_kept", [(f"power cuts of all servers {when} lose no write of a guest {what}", power_cuts, when == "at once", "qcow2" in what)
-                      for when in ("at once", "in turn") for what in ("on a raw disk", "on qcow2")])
+cases(
+    "quorum_kept",
+    [
+        (
+            f"power cuts of all servers {when} lose no write of a guest {what}",
+            power_cuts,
+            when == "at once",
+            "qcow2" in what,
+        )
+        for when in ("at once", "in turn")
+        for what in ("on a raw disk", "on qcow2")
+    ],
+)

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The loader (adapter/qbr-loader.c) in the distribution's programs: who gets our drivers, and what happens if they can't be loaded."""
+"""The loader (adapter/qbr-loader.c) in the distribution's programs: who gets our drivers, and what happens if
+they can't be loaded."""
 
 import os
 import re
@@ -39,7 +40,9 @@ def nobody_gets_our_quorum_unasked(t):
 def emulator_in_a_sandbox_gets_our_quorum(t):
     t.needs_native_qemu("there is no seccomp")
     needs_loader(t)
-    with Machine(t.cell, t.work, "-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny") as machine:
+    with Machine(
+        t.cell, t.work, "-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"
+    ) as machine:
         check(is_ours(t, machine), "QEMU's own quorum is used")
         check(machine.quit() == 0, machine.output())
 
@@ -67,7 +70,8 @@ def qemu_without_modules_ends(t):
 
 
 def ends(t, change, words):
-    """Every program ends with `words` if the replication module is what change(its bytes) gives; None: it is missing."""
+    """Every program ends with `words` if the replication module is what change(its bytes) gives; None: it is
+    missing."""
     needs_loader(t)
     loader = shutil.copy(t.cell.loader(), t.work)
     os.symlink(t.cell.module("quorum"), t.path("block-quorum.so"))
@@ -80,9 +84,17 @@ def ends(t, change, words):
         t.fails(program, "--version", variables={"LD_PRELOAD": loader}, names=[REFUSAL, words])
 
 
-cases("quorum_loader", [
-    ("missing module ends the program", ends, lambda _: None, "has no replication module for this build"),
-    ("empty module ends the program", ends, lambda _: b"", "replication can't be loaded"),
-    ("module of another build ends the program", ends, lambda module: re.sub(rb"(?<=qemu_stamp_)[0-9a-f]{40}", b"0" * 40, module),
-     "does not fit this build"),
-], core=True)
+cases(
+    "quorum_loader",
+    [
+        ("missing module ends the program", ends, lambda _: None, "has no replication module for this build"),
+        ("empty module ends the program", ends, lambda _: b"", "replication can't be loaded"),
+        (
+            "module of another build ends the program",
+            ends,
+            lambda module: re.sub(rb"(?<=qemu_stamp_)[0-9a-f]{40}", b"0" * 40, module),
+            "does not fit this build",
+        ),
+    ],
+    core=True,
+)

@@ -14,7 +14,10 @@ def mapped_modules(t, cell):
         with open(f"/proc/{daemon.pid}/maps", encoding="utf-8") as maps:
             paths = {line.split(None, 5)[5].strip() for line in maps if "block-quorum" in line}
         # A program in a tree has the tree's folder before its paths.
-        return {os.path.realpath(path.removeprefix(os.readlink(f"/proc/{daemon.pid}/root").rstrip("/"))) for path in paths}
+        return {
+            os.path.realpath(path.removeprefix(os.readlink(f"/proc/{daemon.pid}/root").rstrip("/")))
+            for path in paths
+        }
 
 
 @test(core=True)

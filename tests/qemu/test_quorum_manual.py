@@ -25,7 +25,12 @@ class Reader:
     def __init__(self, t):
         self.t, self.port, self.servers, self.vm = t, free_port(), {}, None
         with open(os.path.join(TOP, "docs", "quorum.md"), encoding="utf-8") as page:
-            self.text = page.read().replace("10.0.0.", "127.0.0.").replace("/vm1 ", f":{self.port}/vm1 ").replace("/vm1\n", f":{self.port}/vm1\n")
+            self.text = (
+                page.read()
+                .replace("10.0.0.", "127.0.0.")
+                .replace("/vm1 ", f":{self.port}/vm1 ")
+                .replace("/vm1\n", f":{self.port}/vm1\n")
+            )
         self.text = self.text.replace("10809", str(self.port)).replace("/var/lib/libvirt/images/", "")
 
     def __enter__(self):
@@ -53,7 +58,11 @@ class Reader:
         with open(self.t.path(f"member{number}"), "ab") as file:
             file.truncate(HEADER + 2 * SIZE)
         line = self.block("**1. On each server**", "sh").split("ExecStart=")[1].split("\n")[0]
-        words = line.replace("127.0.0.1", f"127.0.0.{number}").replace("/srv/vm1.member", f"member{number}").split()
+        words = (
+            line.replace("127.0.0.1", f"127.0.0.{number}")
+            .replace("/srv/vm1.member", f"member{number}")
+            .split()
+        )
         self.servers[number] = self.t.cell.start(*words, cwd=self.t.work, stderr=subprocess.DEVNULL)
 
         def is_listening():
@@ -70,7 +79,10 @@ class Reader:
         tool(self.t, *shlex.split(self.block(title, "sh"))[2:], *more)
 
     def start_vm(self):
-        words = [word.get("value") for word in ElementTree.fromstring(self.block("**3. Define the VM**", "xml")).findall(".//{*}arg")]
+        words = [
+            word.get("value")
+            for word in ElementTree.fromstring(self.block("**3. Define the VM**", "xml")).findall(".//{*}arg")
+        ]
         # Only the distribution's emulator is sure to have the machine and its firmware.
         machine = ["-M", "q35", "-S", "-global", "virtio-blk-device.share-rw=on"]
         self.vm = Machine(self.t.cell, self.t.work, *(machine + words if self.t.cell.suite else words[:2]))
@@ -95,13 +107,18 @@ class Reader:
 
     def wait_for_states(self, **wanted):
         def states():
-            return {child["node-name"]: child["state"] for child in self.run_commands("### Monitor the members")}
+            return {
+                child["node-name"]: child["state"] for child in self.run_commands("### Monitor the members")
+            }
 
         wait_for(lambda: wanted.items() <= states().items(), 60, f"the states {wanted}")
         return states()
 
     def check_members(self, numbers, data):
-        check(all(content(self.t, f"member{number}")[HEADER:HEADER + SIZE] == data for number in numbers), "a member has other data")
+        check(
+            all(content(self.t, f"member{number}")[HEADER : HEADER + SIZE] == data for number in numbers),
+            "a member has other data",
+        )
 
 
 @test(core=True)
@@ -157,7 +174,11 @@ def empty_disk_that_the_vm_has_started_with_becomes_the_member(t):
         reader.start_server(2)
         reader.start_vm()
         reader.wait_for_states(b="foreign")
-        old, = [child["member"] for child in reader.run_commands("### Monitor the members") if child["state"] == "missing"]
+        (old,) = [
+            child["member"]
+            for child in reader.run_commands("### Monitor the members")
+            if child["state"] == "missing"
+        ]
         for value in ("new:b", f"lost:{old}"):
             reader.vm.raw("qom-set", {"path": "/quorum/q", "property": "resync", "value": value})
         check_equal(reader.wait_for_states(b="in-sync"), dict.fromkeys("abc", "in-sync"))
@@ -185,7 +206,11 @@ def member_is_scrubbed_overwritten_resized_and_chosen(t):
         reader.run_commands("### Scrub")
         wait_for(lambda: "512 bytes differ, 512 were repaired" in reader.vm.output(), 60, "the scrub")
         reader.run_commands("### Overwrite one child")
-        wait_for(lambda: reader.run_commands("### Monitor the members")[1]["copied-bytes"] >= SIZE, 60, "the resync")
+        wait_for(
+            lambda: reader.run_commands("### Monitor the members")[1]["copied-bytes"] >= SIZE,
+            60,
+            "the resync",
+        )
         reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
         reader.vm.command("block_resize", node_name="q", size=2 * SIZE)
         check(reader.vm.quit() == 0, reader.vm.output())

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Children with a superblock, on qemu-nbd servers and in files: other disks, crashes, missing members, and a format on top."""
+"""Children with a superblock, on qemu-nbd servers and in files: other disks, crashes, missing members, and a
+format on top."""
 
 import contextlib
 import errno
@@ -28,7 +29,9 @@ def act(t, nodes, threshold, action, **more):
     """Opens the nodes for an action of `qemu-block-rs quorum`."""
     if is_self():
         raise Skip("the C driver has no superblocks")
-    node = quorum_node(nodes, threshold, superblock=action, **{key.replace("_", "-"): value for key, value in more.items()})
+    node = quorum_node(
+        nodes, threshold, superblock=action, **{key.replace("_", "-"): value for key, value in more.items()}
+    )
     t.io("json:" + json.dumps(node), "flush", options=(), quiet=False)
 
 
@@ -39,7 +42,10 @@ def nodes_of(servers):
 @contextlib.contextmanager
 def members(t, names, threshold, program=Daemon, **more):
     """A daemon, and servers that are a set with OLD data."""
-    with cluster(t, names, HEADER + SIZE, program=program, content=bytes(HEADER) + OLD, **more) as (daemon, *servers):
+    with cluster(t, names, HEADER + SIZE, program=program, content=bytes(HEADER) + OLD, **more) as (
+        daemon,
+        *servers,
+    ):
         act(t, nodes_of(servers), threshold, "create", superblock_size=SIZE, superblock_chunk_size=MIB)
         yield daemon, *servers
 
@@ -52,7 +58,10 @@ def write(t, daemon, data):
 
 def check_reads(t, daemon, data, node="q"):
     with Client(t.work, daemon.export(node), node) as guest:
-        check(all(guest.read(at, MIB) == data[at:at + MIB] for at in range(0, len(data), MIB)), "the guest reads other data")
+        check(
+            all(guest.read(at, MIB) == data[at : at + MIB] for at in range(0, len(data), MIB)),
+            "the guest reads other data",
+        )
     daemon.unexport(node)
 
 
@@ -62,7 +71,10 @@ def wait_until_in_sync(daemon):
 
 def check_healed(daemon, servers, data):
     wait_until_in_sync(daemon)
-    check(all(server.content()[HEADER:HEADER + len(data)] == data for server in servers), "an image has other data")
+    check(
+        all(server.content()[HEADER : HEADER + len(data)] == data for server in servers),
+        "an image has other data",
+    )
 
 
 def refusal(daemon, node):
@@ -82,7 +94,7 @@ def exchange(server, content=b""):
     server.start()
 
 
-# --- other disks --------------------------------------------------------------------------------------------------------
+# --- other disks --------------------------------------------------------------------------------------------
 
 
 @test(core=True)
@@ -93,7 +105,12 @@ def server_that_returns_with_an_empty_disk_is_not_used_until_the_operator_names_
         write(t, daemon, NEW[:MIB])
         wait_for(lambda: states(daemon)["a"] == "foreign", 120, "the identification")
         check_reads(t, daemon, NEW[:MIB] + OLD[MIB:])
-        check(not any(a.content()) and "resync new:a" in daemon.output() and "whole again" not in daemon.output(), daemon.output())
+        check(
+            not any(a.content())
+            and "resync new:a" in daemon.output()
+            and "whole again" not in daemon.output(),
+            daemon.output(),
+        )
         resync(daemon, "new:a")
         check_healed(daemon, (a, b), NEW[:MIB] + OLD[MIB:])
 
@@ -107,7 +124,10 @@ def blank_disk_beside_an_unreadable_member_is_not_served(t):
         daemon.add(quorum_node(["a", b.node()], 1, **FIFO))
         check("(node 'a') may have a superblock" in daemon.output(), daemon.output())
         with guest_of(t, daemon) as guest:
-            check(answer(guest.read, 0, 4096)[0] != 0 and answer(guest.write, 0, NEW[:4096])[0] != 0, "the blank disk is served")
+            check(
+                answer(guest.read, 0, 4096)[0] != 0 and answer(guest.write, 0, NEW[:4096])[0] != 0,
+                "the blank disk is served",
+            )
         check(not any(b.content()), "the blank disk was written")
 
 
@@ -132,7 +152,9 @@ def server_that_returns_with_a_file_of_no_bytes_does_not_abort_qemu(t):
         write(t, daemon, NEW)
         os.truncate(a.path, 0)
         a.start()
-        wait_for(lambda: children(daemon)["a"].get("error") == os.strerror(errno.ERANGE), 120, "the identification")
+        wait_for(
+            lambda: children(daemon)["a"].get("error") == os.strerror(errno.ERANGE), 120, "the identification"
+        )
         check_reads(t, daemon, NEW)
 
 
@@ -145,8 +167,13 @@ def bad_sector_in_the_header(t, sector):
         check_equal(children(daemon)["a"]["copied-bytes"], 0)
 
 
-cases("quorum_members", [(f"member is used with a bad sector in {part}", bad_sector_in_the_header, sector)
-                         for part, sector in (("its label", 0), ("one record", 128), ("the other record", 271))])
+cases(
+    "quorum_members",
+    [
+        (f"member is used with a bad sector in {part}", bad_sector_in_the_header, sector)
+        for part, sector in (("its label", 0), ("one record", 128), ("the other record", 271))
+    ],
+)
 
 
 @test()
@@ -156,7 +183,9 @@ def sector_that_one_server_cannot_read_is_rewritten(t):
         a.kill()
         a.start(bad_sector=4100, is_lasting=True)
         with guest_of(t, daemon) as guest:
-            wait_for(lambda: guest.read_all() == OLD and children(daemon)["a"]["copied-bytes"], 120, "the rewrite")
+            wait_for(
+                lambda: guest.read_all() == OLD and children(daemon)["a"]["copied-bytes"], 120, "the rewrite"
+            )
         check_equal(children(daemon)["a"]["copied-bytes"] % 4096, 0)
 
 
@@ -167,7 +196,13 @@ def two_empty_disks_do_not_outvote_the_third(t):
         exchange(a)
         exchange(b)
         with guest_of(t, daemon) as guest:
-            wait_for(lambda: answer(guest.read, 0, 4096)[0] and list(states(daemon).values()).count("foreign") == 2, 120, "both disks")
+            wait_for(
+                lambda: (
+                    answer(guest.read, 0, 4096)[0] and list(states(daemon).values()).count("foreign") == 2
+                ),
+                120,
+                "both disks",
+            )
         daemon.unexport("q")
         resync(daemon, "new:a")
         resync(daemon, "new:b")
@@ -236,7 +271,9 @@ def old_command_line_after_a_replacement_gives_no_old_data(t):
         with Daemon(t.cell, t.work) as later:
             later.add(node)
             check_reads(t, later, NEW)
-            check(states(later)["a"] == "foreign" and "is no longer a member" in later.output(), later.output())
+            check(
+                states(later)["a"] == "foreign" and "is no longer a member" in later.output(), later.output()
+            )
 
 
 @test(core=True)
@@ -247,13 +284,18 @@ def split_brain_stops_the_open_and_changes_nothing(t):
         write(t, daemon, NEW)
         daemon.remove("q")
         a.start()
-        check("may have had newer data" in refusal(daemon, alone := quorum_node([a.node()], 1)), "the stale child starts by itself")
+        check(
+            "may have had newer data" in refusal(daemon, alone := quorum_node([a.node()], 1)),
+            "the stale child starts by itself",
+        )
         act(t, [a.node()], 1, "choose")
         daemon.add(alone)
         write(t, daemon, b"s" * MIB)
         daemon.remove("q")
         before = a.content(), b.content()
-        check("split brain" in refusal(daemon, both) and (a.content(), b.content()) == before, daemon.output())
+        check(
+            "split brain" in refusal(daemon, both) and (a.content(), b.content()) == before, daemon.output()
+        )
         act(t, nodes_of((b, a)), 1, "choose")
         daemon.add(both)
         check_healed(daemon, (a, b), NEW)
@@ -299,7 +341,8 @@ def abandoned_write(t, end):
             guest.flush()
         check(link.unsent_bytes() > 0, "the link has dropped nothing")
         end(daemon)
-        # io_uring releases the files of a dead process in the background. Without a reset the kernel would try for minutes.
+        # io_uring releases the files of a dead process in the background. Without a reset the kernel would
+        # try for minutes.
         wait_for(lambda: not link.unsent_bytes(), 5, "the reset")
         daemon.kill()
         link.mend()
@@ -308,11 +351,16 @@ def abandoned_write(t, end):
             check_healed(later, (a, b), b"2" * 4096)
 
 
-cases("quorum_members", [(f"write that a link has dropped is not sent after {name}", abandoned_write, end)
-                         for name, end in (("a quit", Daemon.quit), ("a kill", Daemon.kill))])
+cases(
+    "quorum_members",
+    [
+        (f"write that a link has dropped is not sent after {name}", abandoned_write, end)
+        for name, end in (("a quit", Daemon.quit), ("a kill", Daemon.kill))
+    ],
+)
 
 
-# --- crashes ------------------------------------------------------------------------------------------------------------
+# --- crashes ------------------------------------------------------------------------------------------------
 
 
 @test(core=True)
@@ -399,8 +447,13 @@ def first_member_dies(t, names, threshold, options):
             check_reads(t, last, NEW[:4096] + OLD[4096:])
 
 
-cases("quorum_members", [("first of two members may die in the resync after a kill", first_member_dies, "ab", 1, FIFO),
-                         ("first of three members may die in the resync after a kill", first_member_dies, "abc", 2, REPAIRS)])
+cases(
+    "quorum_members",
+    [
+        ("first of two members may die in the resync after a kill", first_member_dies, "ab", 1, FIFO),
+        ("first of three members may die in the resync after a kill", first_member_dies, "abc", 2, REPAIRS),
+    ],
+)
 
 
 def write_in_flight(t, count):
@@ -427,8 +480,17 @@ def write_in_flight(t, count):
             check(os.pread(file.fileno(), 4096, HEADER + at) == NEW[:4096], f"{path} differs")
 
 
-cases("quorum_members", [(f"write in flight at a kill on a disk of 100 gib is reconciled on {count} members", write_in_flight, count)
-                         for count in (2, 3)])
+cases(
+    "quorum_members",
+    [
+        (
+            f"write in flight at a kill on a disk of 100 gib is reconciled on {count} members",
+            write_in_flight,
+            count,
+        )
+        for count in (2, 3)
+    ],
+)
 
 
 @test()
@@ -443,7 +505,11 @@ def record_is_flushed_on_a_child_without_fua(t):
             sector, sectors, flags = struct.unpack("<QQQ", file.read(512)[:24])
             entries.append("flush" if flags & 1 else "record" if sector < HEADER // 512 else "data")
             file.seek(sectors * 512, os.SEEK_CUR)
-    check("data" in entries and all(after == "flush" for entry, after in zip(entries, entries[1:]) if entry == "record"), entries)
+    check(
+        "data" in entries
+        and all(after == "flush" for entry, after in zip(entries, entries[1:]) if entry == "record"),
+        entries,
+    )
 
 
 def qcow2_on(node):
@@ -469,7 +535,11 @@ def qcow2_on_top_reads_its_tables_from_the_newest_member_after_a_kill(t):
             later.unexport("top")
             check_reads(t, later, NEW, "top")
             wait_until_in_sync(later)
-        t.img("check", "-q", "json:" + json.dumps(qcow2_on({"driver": "raw", "offset": HEADER, "file": a.node()})))
+        t.img(
+            "check",
+            "-q",
+            "json:" + json.dumps(qcow2_on({"driver": "raw", "offset": HEADER, "file": a.node()})),
+        )
 
 
 @test(core=True)
@@ -486,7 +556,14 @@ def discard_takes_no_space_on_servers_that_do_not_unmap(t):
 @test()
 def qcow2_on_top_grows_members_that_are_files(t):
     paths = raw_files(t, 2, HEADER)
-    act(t, nodes := [file_node(path) for path in paths], 1, "create", superblock_size=0, superblock_chunk_size=MIB)
+    act(
+        t,
+        nodes := [file_node(path) for path in paths],
+        1,
+        "create",
+        superblock_size=0,
+        superblock_chunk_size=MIB,
+    )
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(node := quorum_node(nodes, 1))
         daemon.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": 64 * MIB}})
@@ -512,7 +589,9 @@ def resize_survives_a_kill_and_reaches_a_member_that_was_left_out(t):
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(node := quorum_node(nodes, 2))
         wait_until_in_sync(daemon)
-    check_equal(json.loads(t.img("info", "--output=json", "json:" + json.dumps(node)).out)["virtual-size"], 2 * SIZE)
+    check_equal(
+        json.loads(t.img("info", "--output=json", "json:" + json.dumps(node)).out)["virtual-size"], 2 * SIZE
+    )
     with open(paths[0], "rb") as file:
         check(file.read()[HEADER:] == OLD + NEW, "the member that was left out has other data")
 
@@ -532,12 +611,12 @@ def shrink_that_fails_keeps_the_end_of_the_disk(t):
         with guest_of(t, daemon) as guest:
             guest.write(2 * MIB, NEW[:4096])
         daemon.unexport("q")
-        check_reads(t, daemon, OLD[:2 * MIB] + NEW[:4096] + OLD[2 * MIB + 4096:])
+        check_reads(t, daemon, OLD[: 2 * MIB] + NEW[:4096] + OLD[2 * MIB + 4096 :])
 
 
 @test()
 def guest_can_not_make_plain_children_look_like_members(t):
-    path, = raw_files(t, 1, HEADER + SIZE, "member")
+    (path,) = raw_files(t, 1, HEADER + SIZE, "member")
     act(t, [file_node(path)], 1, "create", superblock_size=SIZE)
     with open(path, "rb") as file, Daemon(t.cell, t.work) as daemon:
         daemon.add(quorum_node([file_node(path) for path in raw_files(t, 2, SIZE)], 1))
@@ -551,13 +630,28 @@ def children_that_are_declared_plain_show_the_superblock_of_their_guest(t):
     act(t, [file_node(first)], 1, "create", superblock_size=SIZE)
     shutil.copyfile(first, second)
     node = quorum_node([file_node(first), file_node(second)], 2)
-    done = t.cell.run("qemu-img", "compare", "-F", "raw", "-U", "json:" + json.dumps(node), first, cwd=t.work, variables={"QBR_QUORUM_PLAIN": "q"})
+    done = t.cell.run(
+        "qemu-img",
+        "compare",
+        "-F",
+        "raw",
+        "-U",
+        "json:" + json.dumps(node),
+        first,
+        cwd=t.work,
+        variables={"QBR_QUORUM_PLAIN": "q"},
+    )
     check(done.status == 0 and "mismatch" not in done.out, done)
 
 
 @test()
 def set_of_more_than_16_members_is_not_created(t):
-    node = quorum_node([file_node(path) for path in raw_files(t, 17, HEADER)], 1, superblock="create", **{"superblock-size": 0})
+    node = quorum_node(
+        [file_node(path) for path in raw_files(t, 17, HEADER)],
+        1,
+        superblock="create",
+        **{"superblock-size": 0},
+    )
     t.fails("qemu-io", "-c", "flush", "json:" + json.dumps(node), names=("at most 16 members",))
 
 
@@ -565,7 +659,11 @@ def set_of_more_than_16_members_is_not_created(t):
 def member_that_another_vm_has_locked_is_not_left_out(t):
     paths = raw_files(t, 3, HEADER + SIZE)
     t.img("create", "-q", "-f", "qcow2", paths[0], str(HEADER + SIZE))
-    nodes = [{"driver": "qcow2", "file": file_node(paths[0], locking="on")}, file_node(paths[1]), file_node(paths[2])]
+    nodes = [
+        {"driver": "qcow2", "file": file_node(paths[0], locking="on")},
+        file_node(paths[1]),
+        file_node(paths[2]),
+    ]
     act(t, nodes, 2, "create", superblock_size=SIZE)
     with Daemon(t.cell, t.work) as first, Daemon(t.cell, t.work) as second:
         first.add(node := quorum_node(nodes, 2))
@@ -585,9 +683,19 @@ def formats_of_plain_children_are_probed_as_with_the_c_driver(t):
 def image_is_created_on_a_set_that_the_job_opens(t):
     """QEMU 7.2 opens and closes the node in the job's coroutine."""
     paths = raw_files(t, 2, HEADER)
-    act(t, nodes := [file_node(path) for path in paths], 1, "create", superblock_size=0, superblock_chunk_size=MIB)
+    act(
+        t,
+        nodes := [file_node(path) for path in paths],
+        1,
+        "create",
+        superblock_size=0,
+        superblock_chunk_size=MIB,
+    )
     with Daemon(t.cell, t.work) as daemon:
-        daemon.job("blockdev-create", {"options": {"driver": "qcow2", "file": quorum_node(nodes, 1), "size": 64 * MIB}})
+        daemon.job(
+            "blockdev-create",
+            {"options": {"driver": "qcow2", "file": quorum_node(nodes, 1), "size": 64 * MIB}},
+        )
     t.img("check", "-q", "json:" + json.dumps(qcow2_on(quorum_node(nodes, 1))))
 
 
@@ -610,8 +718,17 @@ def set_in_an_iothread_opens_and_closes(t):
 @test()
 def vm_migrates_with_a_member_missing_which_rejoins_on_the_target(t):
     paths = raw_files(t, 1, HEADER + SIZE, "shared")
-    with cluster(t, "a", HEADER + SIZE, program=Machine) as (source, a), Machine(t.cell, t.work, "-incoming", "defer") as target:
-        act(t, nodes := [a.node(), file_node(paths[0], **{"node-name": "b", "locking": "on"})], 1, "create", superblock_size=SIZE)
+    with (
+        cluster(t, "a", HEADER + SIZE, program=Machine) as (source, a),
+        Machine(t.cell, t.work, "-incoming", "defer") as target,
+    ):
+        act(
+            t,
+            nodes := [a.node(), file_node(paths[0], **{"node-name": "b", "locking": "on"})],
+            1,
+            "create",
+            superblock_size=SIZE,
+        )
         source.add(node := quorum_node(nodes, 1, **FIFO))
         a.kill()
         write(t, source, OLD)
@@ -619,7 +736,9 @@ def vm_migrates_with_a_member_missing_which_rejoins_on_the_target(t):
         write(t, source, NEW)
         target.raw("migrate-incoming", {"uri": "unix:move"})
         source.raw("migrate", {"uri": "unix:move"})
-        wait_for(lambda: target.command("query-status")["status"] != "inmigrate", 60, "the end of the migration")
+        wait_for(
+            lambda: target.command("query-status")["status"] != "inmigrate", 60, "the end of the migration"
+        )
         check(source.quit() == 0, source.output())
         check_reads(t, target, NEW)
         a.start()
@@ -633,10 +752,16 @@ def migrate_to_the_c_driver(t, source, node):
     with Machine(t.cell.with_c_drivers(), t.work, "-incoming", "defer") as target:
         target.add(node)
         for machine in (source, target):
-            machine.raw("migrate-set-capabilities", {"capabilities": [{"capability": "return-path", "state": True}]})
+            machine.raw(
+                "migrate-set-capabilities", {"capabilities": [{"capability": "return-path", "state": True}]}
+            )
         target.raw("migrate-incoming", {"uri": "unix:move"})
         source.raw("migrate", {"uri": "unix:move"})
-        wait_for(lambda: source.command("query-migrate").get("status") in ("completed", "failed"), 60, "the end of the migration")
+        wait_for(
+            lambda: source.command("query-migrate").get("status") in ("completed", "failed"),
+            60,
+            "the end of the migration",
+        )
         return source.command("query-migrate")["status"], target.output()
 
 
@@ -661,9 +786,14 @@ def vm_with_plain_children_migrates_to_the_c_driver(t):
 @test()
 def internal_snapshot_on_a_set_is_loaded_from_a_plain_image_with_the_c_driver(t):
     snapshot = {"tag": "s", "vmstate": "top", "devices": ["top"]}
-    with members(t, "ab", 1, program=Machine) as (vm, a, b), Machine(t.cell.with_c_drivers(), t.work) as later:
+    with (
+        members(t, "ab", 1, program=Machine) as (vm, a, b),
+        Machine(t.cell.with_c_drivers(), t.work) as later,
+    ):
         vm.add(quorum_node(nodes_of((a, b)), 1, **FIFO))
-        check_equal(vm.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": MIB}}), None)
+        check_equal(
+            vm.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": MIB}}), None
+        )
         vm.add(qcow2_on("q"))
         check_equal(vm.job("snapshot-save", snapshot), None)
         check(vm.quit() == 0, vm.output())
@@ -671,7 +801,7 @@ def internal_snapshot_on_a_set_is_loaded_from_a_plain_image_with_the_c_driver(t)
         check(later.job("snapshot-load", snapshot) is None, later.output())
 
 
-# --- random kills -------------------------------------------------------------------------------------------------------
+# --- random kills -------------------------------------------------------------------------------------------
 
 # Each block has a cluster of its own, so a server that is killed loses the first write to it since a flush.
 BLOCKS, STRIDE, BLOCK = 2048, 65536, 4096
@@ -692,7 +822,9 @@ class Writer:
             self.version += 1
             self.durable.setdefault(block, {0}).add(self.version)
             self.acknowledged.setdefault(block, set(self.durable[block])).add(self.version)
-            writes[guest.submit(WRITE, block * STRIDE, data=self.version.to_bytes(8, "big") * (BLOCK // 8))] = block, self.version
+            writes[
+                guest.submit(WRITE, block * STRIDE, data=self.version.to_bytes(8, "big") * (BLOCK // 8))
+            ] = block, self.version
         return writes
 
     def work(self, guest):
@@ -711,7 +843,10 @@ class Writer:
         for block in blocks:
             data = guest.read(block * STRIDE, BLOCK)
             version = int.from_bytes(data[:8], "big")
-            check(data == data[:8] * (BLOCK // 8) and version in self.durable[block], f"block {block} has {version}: {self.durable[block]}")
+            check(
+                data == data[:8] * (BLOCK // 8) and version in self.durable[block],
+                f"block {block} has {version}: {self.durable[block]}",
+            )
             self.lost += version not in self.acknowledged.get(block, {version})
             self.durable[block] = {version}
         self.acknowledged = {}
@@ -729,7 +864,11 @@ def start_vm(t, node, down):
 
 
 def random_kills(t, names, threshold, options):
-    seed, kills, size = int(os.environ.get("QBR_SEED", 1)), int(os.environ.get("QBR_CRASHES", 10)), BLOCKS * STRIDE
+    seed, kills, size = (
+        int(os.environ.get("QBR_SEED", 1)),
+        int(os.environ.get("QBR_CRASHES", 10)),
+        BLOCKS * STRIDE,
+    )
     rng = random.Random(seed)
     writer, down, recent, server_kills = Writer(rng), [], set(), 0
     with cluster(t, names, HEADER + size, image_format="qcow2") as (first, *servers):
@@ -762,11 +901,28 @@ def random_kills(t, names, threshold, options):
         with start_vm(t, node, []) as daemon, guest_of(t, daemon) as guest:
             writer.check(guest, writer.durable)
             wait_until_in_sync(daemon)
-        data = ["json:" + json.dumps({"driver": "raw", "offset": HEADER, "file": server.node()}) for server in servers]
+        data = [
+            "json:" + json.dumps({"driver": "raw", "offset": HEADER, "file": server.node()})
+            for server in servers
+        ]
         for other in data[1:]:
             t.img("compare", "-q", data[0], other)
-    t.note(f"seed {seed}: {kills} kills of QEMU, {server_kills} of servers, {writer.version} writes, {writer.lost} unflushed ones lost")
+    t.note(
+        f"seed {seed}: {kills} kills of QEMU, {server_kills} of servers, {writer.version} writes, "
+        f"{writer.lost} unflushed ones lost"
+    )
 
 
-cases("quorum_members", [("random kills of qemu and servers lose no flushed write with 1 of 2", random_kills, "ab", 1, FIFO),
-                         ("random kills of qemu and servers lose no flushed write with 2 of 3", random_kills, "abc", 2, REPAIRS)])
+cases(
+    "quorum_members",
+    [
+        ("random kills of qemu and servers lose no flushed write with 1 of 2", random_kills, "ab", 1, FIFO),
+        (
+            "random kills of qemu and servers lose no flushed write with 2 of 3",
+            random_kills,
+            "abc",
+            2,
+            REPAIRS,
+        ),
+    ],
+)

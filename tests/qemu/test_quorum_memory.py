@@ -37,7 +37,10 @@ def burst_of_large_reads_stays_within_its_bound_and_gives_the_memory_back(t):
             wait_for(lambda: daemon.memory("VmRSS") << 10 < before + 48 * MIB, 30, "the memory coming back")
             after = daemon.memory("VmRSS") << 10
         check(daemon.quit() == 0, daemon.output())
-    t.note(f"MiB before {before / MIB:.0f}, at most {peak / MIB:.0f}, afterwards {after / MIB:.0f}; bound {limit / MIB:.0f}")
+    t.note(
+        f"MiB before {before / MIB:.0f}, at most {peak / MIB:.0f}, afterwards {after / MIB:.0f}; bound "
+        f"{limit / MIB:.0f}"
+    )
     check(peak <= limit, f"{peak / MIB:.0f} MiB")
 
 

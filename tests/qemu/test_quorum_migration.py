@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A quorum that repairs its children where it must not write: after a migration, and before it is activated."""
+"""A quorum that repairs its children where it must not write: after a migration, and before it is
+activated."""
 
 from lib.harness import Skip, check, test
 from lib.qmp import Machine, migrate

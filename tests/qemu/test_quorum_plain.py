@@ -26,8 +26,19 @@ def copy_waits_for_a_server_that_stalls_for_longer_than_the_timeout_of_members(t
         with Server(t, f"a{name}", len(data)) as a, Server(t, f"b{name}", len(data)) as b:
             node = quorum_node([a.node(), b.node()], 1, **FIFO)
             target = "json:" + json.dumps({"driver": "raw", "file": node})
-            with cell.start("qemu-img", "convert", "-n", "-r", "4M", "-f", "raw", "source", target,
-                            cwd=t.work, variables={"QBR_QUORUM_TIMEOUT": "0.5"}) as copy:
+            with cell.start(
+                "qemu-img",
+                "convert",
+                "-n",
+                "-r",
+                "4M",
+                "-f",
+                "raw",
+                "source",
+                target,
+                cwd=t.work,
+                variables={"QBR_QUORUM_TIMEOUT": "0.5"},
+            ) as copy:
                 wait_for(lambda: a.content().startswith(b"d"), 60, "the first write")
                 a.stop()
                 with contextlib.suppress(subprocess.TimeoutExpired):
@@ -51,9 +62,13 @@ def is_opened(daemon, node):
 def larger_disk_of_another_vm_or_a_larger_blank_disk_is_refused_at_the_open(t):
     def work(cell, _):
         with Daemon(cell, t.work) as daemon:
-            return [is_opened(daemon, node) for node in (
-                quorum_node([a.node(), b.node(), other.node()], 2, **{"rewrite-corrupted": True}),
-                quorum_node([other.node(), a.node()], 1, **FIFO))]
+            return [
+                is_opened(daemon, node)
+                for node in (
+                    quorum_node([a.node(), b.node(), other.node()], 2, **{"rewrite-corrupted": True}),
+                    quorum_node([other.node(), a.node()], 1, **FIFO),
+                )
+            ]
 
     with Server(t, "a", MIB, b"d") as a, Server(t, "b", MIB, b"d") as b, Server(t, "c", 2 * MIB) as other:
         check_equal(same_with_both(t, work), [False, False])
@@ -97,8 +112,11 @@ def only_child_with_a_bad_first_sector_is_read_elsewhere(t):
 @test(core=True)
 def discard_takes_no_space_and_zeroes_free_it_where_the_server_unmaps(t):
     def work(cell, name):
-        with Server(t, f"a{name}", 512 * MIB, discard="ignore") as a, \
-                Server(t, f"b{name}", 512 * MIB) as b, Daemon(cell, t.work) as daemon:
+        with (
+            Server(t, f"a{name}", 512 * MIB, discard="ignore") as a,
+            Server(t, f"b{name}", 512 * MIB) as b,
+            Daemon(cell, t.work) as daemon,
+        ):
             daemon.add(quorum_node([a.node(), b.node()], 2))
             with Client(t.work, daemon.export("q"), "q") as guest:
                 guest.trim(0, 512 * MIB)
@@ -151,9 +169,13 @@ def guest_continues_after_it_has_read_a_bad_sector_of_the_only_child(t):
 @test()
 def server_whose_crash_is_hidden_does_not_overwrite_the_only_copy_of_a_write(t):
     """Both servers are killed. The first keeps the write, and is away for longer than the delay."""
+
     def work(cell, name):
-        with Server(t, f"a{name}", 4 * MIB, b"d") as a, \
-                Server(t, f"b{name}", 4 * MIB, b"d", image_format="qcow2") as b, Daemon(cell, t.work) as daemon:
+        with (
+            Server(t, f"a{name}", 4 * MIB, b"d") as a,
+            Server(t, f"b{name}", 4 * MIB, b"d", image_format="qcow2") as b,
+            Daemon(cell, t.work) as daemon,
+        ):
             daemon.add(quorum_node([{**server.node(), "reconnect-delay": 4} for server in (a, b)], 1, **FIFO))
             with Client(t.work, daemon.export("q"), "q") as guest:
                 guest.write(2 * MIB, b"n" * 4096)
@@ -164,7 +186,7 @@ def server_whose_crash_is_hidden_does_not_overwrite_the_only_copy_of_a_write(t):
                 a.start()
                 wait_for(lambda: name == "c" or "whole again" in daemon.output(), 60, "the first child")
                 wait_for(lambda: answer(guest.read, 2 * MIB, 1) == (0, b"n"), 30, "the write")
-            return a.content()[2 * MIB:2 * MIB + 1]
+            return a.content()[2 * MIB : 2 * MIB + 1]
 
     check_equal(same_with_both(t, work), b"n")
 
@@ -172,8 +194,12 @@ def server_whose_crash_is_hidden_does_not_overwrite_the_only_copy_of_a_write(t):
 @test()
 def children_that_disagree_after_all_have_failed_are_evened_out_by_a_resync(t):
     """The first misses the write, the second loses it in a crash, and the third keeps it."""
-    with Server(t, "a", 4 * MIB, b"d") as a, Server(t, "b", 4 * MIB, b"d", image_format="qcow2") as b, \
-            Server(t, "c", 4 * MIB, b"d") as c, Daemon(our_cell(t), t.work) as daemon:
+    with (
+        Server(t, "a", 4 * MIB, b"d") as a,
+        Server(t, "b", 4 * MIB, b"d", image_format="qcow2") as b,
+        Server(t, "c", 4 * MIB, b"d") as c,
+        Daemon(our_cell(t), t.work) as daemon,
+    ):
         daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
         with Client(t.work, daemon.export("q"), "q") as guest:
             a.kill()

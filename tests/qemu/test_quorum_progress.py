@@ -82,16 +82,28 @@ def drain_of_an_idle_guest(t, silent_count):
         wait_until_in_sync(qemu)
 
 
-cases("quorum_progress", [(f"drain of an idle guest ends, and loses no member, with {count} silent",
-                           drain_of_an_idle_guest, count) for count in (1, 3)])
+cases(
+    "quorum_progress",
+    [
+        (
+            f"drain of an idle guest ends, and loses no member, with {count} silent",
+            drain_of_an_idle_guest,
+            count,
+        )
+        for count in (1, 3)
+    ],
+)
 
 
 @test()
 def vm_migrates_after_the_node_of_a_dead_member_was_deleted(t):
     def migrate():
         source.raw("migrate", {"uri": "exec:cat > /dev/null"})
-        return wait_for(lambda: {source.command("query-migrate").get("status")} & {"failed", "completed"}, 60,
-                        "the end of the migration")
+        return wait_for(
+            lambda: {source.command("query-migrate").get("status")} & {"failed", "completed"},
+            60,
+            "the end of the migration",
+        )
 
     with members(t, "abc", 2, program=Machine) as (source, a, b, c):
         source.add(c.node())
@@ -145,5 +157,16 @@ def power_cuts(t, program, count):
     t.note(f"seed {seed}: the guest continues after {waits} s; {pauses} times cont")
 
 
-cases("quorum_progress", [(f"guest continues when enough of {count} hosts with {program} return from a power cut",
-                           power_cuts, program, count) for program in ("qemu-nbd", "nbdkit") for count in (2, 3)])
+cases(
+    "quorum_progress",
+    [
+        (
+            f"guest continues when enough of {count} hosts with {program} return from a power cut",
+            power_cuts,
+            program,
+            count,
+        )
+        for program in ("qemu-nbd", "nbdkit")
+        for count in (2, 3)
+    ],
+)

@@ -32,7 +32,9 @@ def sizes(t, count):
 
 
 def length_of(daemon):
-    return {node["node-name"]: node["image"]["virtual-size"] for node in daemon.command("query-named-block-nodes")}["q"]
+    return {
+        node["node-name"]: node["image"]["virtual-size"] for node in daemon.command("query-named-block-nodes")
+    }["q"]
 
 
 @test()
@@ -62,21 +64,38 @@ def resized(t, size, **options):
             check(file.read()[-512:] == b"e" * 512, f"child {number}")
 
 
-cases("quorum_resize", [
-    ("grow", resized, 3 * MIB),
-    ("shrink", resized, MIB),
-    ("to the same length", resized, OLD),
-    ("grow in fifo pattern", lambda t: resized(t, 3 * MIB, **{"read-pattern": "fifo"}),),
-    ("grow with rewrite-corrupted", lambda t: resized(t, 3 * MIB, **{"rewrite-corrupted": True}),),
-])
+cases(
+    "quorum_resize",
+    [
+        ("grow", resized, 3 * MIB),
+        ("shrink", resized, MIB),
+        ("to the same length", resized, OLD),
+        (
+            "grow in fifo pattern",
+            lambda t: resized(t, 3 * MIB, **{"read-pattern": "fifo"}),
+        ),
+        (
+            "grow with rewrite-corrupted",
+            lambda t: resized(t, 3 * MIB, **{"rewrite-corrupted": True}),
+        ),
+    ],
+)
 
 
 def mixed(t, daemon, mix):
-    """Add children that can be resized, or not: a raw node of a fixed size refuses, whatever the size. Their names."""
+    """Add children that can be resized, or not: a raw node of a fixed size refuses, whatever the size. Their
+    names."""
     raw_files(t, len(mix), OLD)
     for number, state in enumerate(mix):
         file = file_node(t.path(f"child{number}"))
-        daemon.add({"driver": "raw", "node-name": f"c{number}", "file": file, **({} if state == "ok" else {"size": OLD})})
+        daemon.add(
+            {
+                "driver": "raw",
+                "node-name": f"c{number}",
+                "file": file,
+                **({} if state == "ok" else {"size": OLD}),
+            }
+        )
     with open(t.path("child0"), "r+b") as file:
         file.seek(OLD - 512)
         file.write(b"z" * 512)
@@ -110,7 +129,9 @@ def one_child_that_can_not_be_resized_leaves_all_as_they_were(t):
                     try:
                         resized_or_as_before(t, daemon, mix, size)
                     except Failure as error:
-                        raise Failure(f"{mix}, threshold {threshold}, {pattern}, to {size}: {error}") from error
+                        raise Failure(
+                            f"{mix}, threshold {threshold}, {pattern}, to {size}: {error}"
+                        ) from error
                 daemon.remove("q")
             for child in children:
                 daemon.remove(child)
@@ -120,22 +141,35 @@ def one_child_that_can_not_be_resized_leaves_all_as_they_were(t):
 
 def with_limit(t, work):
     """work(daemon) with a daemon whose files can't be longer than 4 MiB."""
-    with Daemon(ours(t).behind("prlimit", f"--fsize={4 * MIB}", "env", "--ignore-signal=XFSZ"), t.work) as daemon:
+    with Daemon(
+        ours(t).behind("prlimit", f"--fsize={4 * MIB}", "env", "--ignore-signal=XFSZ"), t.work
+    ) as daemon:
         return work(daemon)
 
 
 @test(core=True)
 def child_that_can_not_grow_makes_the_others_go_back(t):
-    """The first child is a qcow2, whose length is only a number; the other one meets the limit on the length of files."""
+    """The first child is a qcow2, whose length is only a number; the other one meets the limit on the length
+    of files."""
     t.img("create", "-q", "-f", "qcow2", t.path("first"), str(OLD))
     raw_files(t, 1, OLD)
 
     def work(daemon):
-        daemon.add(quorum_node([{"driver": "qcow2", "node-name": "c0", "file": file_node(t.path("first"))},
-                                file_node(t.path("child0"), **{"node-name": "c1"})], 1))
+        daemon.add(
+            quorum_node(
+                [
+                    {"driver": "qcow2", "node-name": "c0", "file": file_node(t.path("first"))},
+                    file_node(t.path("child0"), **{"node-name": "c1"}),
+                ],
+                1,
+            )
+        )
         check(resize(daemon, 3 * MIB) is None, "a length below the limit is refused")
         said = resize(daemon, 16 * MIB)
-        lengths = {node["node-name"]: node["image"]["virtual-size"] for node in daemon.command("query-named-block-nodes")}
+        lengths = {
+            node["node-name"]: node["image"]["virtual-size"]
+            for node in daemon.command("query-named-block-nodes")
+        }
         return said, lengths, daemon.quit()
 
     said, lengths, status = with_limit(t, work)
@@ -147,7 +181,9 @@ def child_that_can_not_grow_makes_the_others_go_back(t):
 @test()
 def resize_with_preallocation_reaches_the_children(t):
     children = raw_files(t, 3, OLD)
-    node = "driver=quorum,vote-threshold=2," + ",".join(f"children.{i}.driver=file,children.{i}.filename={path}" for i, path in enumerate(children))
+    node = "driver=quorum,vote-threshold=2," + ",".join(
+        f"children.{i}.driver=file,children.{i}.filename={path}" for i, path in enumerate(children)
+    )
     ours(t)
     t.ok("qemu-img", "resize", "-q", "--image-opts", "--preallocation=falloc", node, "4M", quiet=False)
     check(sizes(t, 3) == [4 * MIB] * 3, sizes(t, 3))
@@ -158,7 +194,9 @@ def resize_with_preallocation_reaches_the_children(t):
 @test()
 def resize_with_an_unknown_preallocation_changes_nothing(t):
     children = raw_files(t, 3, OLD)
-    node = "driver=quorum,vote-threshold=2," + ",".join(f"children.{i}.driver=file,children.{i}.filename={path}" for i, path in enumerate(children))
+    node = "driver=quorum,vote-threshold=2," + ",".join(
+        f"children.{i}.driver=file,children.{i}.filename={path}" for i, path in enumerate(children)
+    )
     ours(t)
     t.fails("qemu-img", "resize", "-q", "--image-opts", "--preallocation=metadata", node, "4M")
     check(sizes(t, 3) == [OLD] * 3, sizes(t, 3))

@@ -32,7 +32,11 @@ def child_is_read_where_it_has_missed_nothing_after_a_long_outage(t):
     if is_self():
         raise Skip("the C driver reads old data from a child that has missed a write")
     old = b"o" * 4096
-    with Server(t, "a", 69 * MIB, old) as a, Server(t, "b", 69 * MIB, old) as b, Daemon(t.cell, t.work) as daemon:
+    with (
+        Server(t, "a", 69 * MIB, old) as a,
+        Server(t, "b", 69 * MIB, old) as b,
+        Daemon(t.cell, t.work) as daemon,
+    ):
         daemon.add(fifo(a, b))
         with Client(t.work, daemon.export("q"), "q") as client:
             a.kill()
@@ -43,10 +47,16 @@ def child_is_read_where_it_has_missed_nothing_after_a_long_outage(t):
             read_when_connected(client, 0, 512)
             write_scattered(client, 70000)
             b.start()
-            check(read_when_connected(client, 1024, 512) == b"n" * 512, "a write that only the first child has missed is gone")
+            check(
+                read_when_connected(client, 1024, 512) == b"n" * 512,
+                "a write that only the first child has missed is gone",
+            )
             a.kill()
             check(client.read(2048, 512) == b"o" * 512, "a place that nobody has written has other data")
-            check(answer(client.read, 1536, 512)[0] != 0, "a write that the second child has missed is read there")
+            check(
+                answer(client.read, 1536, 512)[0] != 0,
+                "a write that the second child has missed is read there",
+            )
 
 
 @test()

@@ -12,8 +12,21 @@ from lib.qmp import Daemon, Machine, QmpError
 from lib.quorum import answer, quorum_node
 from test_quorum_faults import cluster, guest_of, wait_for_message
 from test_quorum_kept import cut_power, when_connected
-from test_quorum_members import (HEADER, MIB, NEW, OLD, REPAIRS, act, check_healed, check_reads, members, nodes_of,
-                                 qcow2_on, wait_until_in_sync, write)
+from test_quorum_members import (
+    HEADER,
+    MIB,
+    NEW,
+    OLD,
+    REPAIRS,
+    act,
+    check_healed,
+    check_reads,
+    members,
+    nodes_of,
+    qcow2_on,
+    wait_until_in_sync,
+    write,
+)
 
 SUPERSEDED = "another process has opened the set"
 
@@ -52,9 +65,17 @@ def old_vm_returns(t, has_lost_connections, has_new_vm_ended):
         check_healed(new, servers, NEW)
 
 
-cases("quorum_sessions", [(f"old VM that {what} changes nothing", old_vm_returns, *flags) for what, *flags in (
-    ("was frozen during a failover", False, False), ("reconnects after a failover", True, False),
-    ("reconnects after the new VM has ended", True, True))])
+cases(
+    "quorum_sessions",
+    [
+        (f"old VM that {what} changes nothing", old_vm_returns, *flags)
+        for what, *flags in (
+            ("was frozen during a failover", False, False),
+            ("reconnects after a failover", True, False),
+            ("reconnects after the new VM has ended", True, True),
+        )
+    ],
+)
 
 
 @test(core=True)
@@ -62,8 +83,19 @@ def qemu_whose_guest_never_runs_takes_nothing(t):
     with members(t, "abc", 2) as (daemon, *servers):
         daemon.add(node := quorum_node(nodes_of(servers), 2, **REPAIRS))
         write(t, daemon, OLD)
-        t.fails("qemu-system-x86_64", "-M", "none", "-nodefaults", "-display", "none", "-blockdev", json.dumps(node),
-                "-device", "no-such-device", names=("no-such-device",))
+        t.fails(
+            "qemu-system-x86_64",
+            "-M",
+            "none",
+            "-nodefaults",
+            "-display",
+            "none",
+            "-blockdev",
+            json.dumps(node),
+            "-device",
+            "no-such-device",
+            names=("no-such-device",),
+        )
         with Machine(t.cell, t.work, "-S", "-blockdev", json.dumps(node)) as paused:
             check_reads(t, paused, OLD)
             check_equal(paused.quit(), 0)
@@ -91,7 +123,9 @@ def paused_vm_takes_the_set_when_it_runs(t):
 def paused_vm_does_not_write_with_the_qcow2_tables_of_before_the_old_vms_last_write(t):
     with members(t, "abc", 2) as (old, *servers):
         old.add(node := quorum_node(nodes_of(servers), 2))
-        check_equal(old.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": MIB}}), None)
+        check_equal(
+            old.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": MIB}}), None
+        )
         old.add(qcow2_on("q"))
         with Machine(t.cell, t.work, "-S", "-blockdev", json.dumps(qcow2_on(node))) as new:
             with Client(t.work, old.export("top"), "top") as guest:
@@ -123,8 +157,10 @@ def new_vm_survives_a_restart_of_all_servers_although_the_old_one_was_marking_ch
         act(t, nodes_of(servers), 2, "create", superblock_size=size, superblock_chunk_size=chunk)
         old.add(node := quorum_node(nodes_of(servers), 2))
         with guest_of(t, old) as guest, ThreadPoolExecutor() as threads:
-            writer = threads.submit(any, (answer(guest.write, offset % size, OLD[:512])[0]
-                                          for offset in itertools.count(0, chunk)))
+            writer = threads.submit(
+                any,
+                (answer(guest.write, offset % size, OLD[:512])[0] for offset in itertools.count(0, chunk)),
+            )
             try:
                 new.add(node)
                 writer.result(60)

@@ -37,11 +37,18 @@ def go_on_without_a_stopped_server(t, variables, timeout):
             check(client.read(0, 4096) == NEW, "the data")
             later = time.monotonic() - begin
             check_equal(states(daemon), {"a": "in-sync", "b": "silent", "c": "in-sync"})
-            wait_for(lambda: "is degraded: children.1 (node 'b') does not answer" in daemon.output(), 30, "the warning")
+            wait_for(
+                lambda: "is degraded: children.1 (node 'b') does not answer" in daemon.output(),
+                30,
+                "the warning",
+            )
             b.go_on()
             begin = time.monotonic()
             wait_until_in_sync(daemon)
-            t.note(f"first write {waited:.1f} s, three later requests {later:.3f} s, whole after {time.monotonic() - begin:.2f} s")
+            t.note(
+                f"first write {waited:.1f} s, three later requests {later:.3f} s, whole after "
+                f"{time.monotonic() - begin:.2f} s"
+            )
             check_equal_images((a, b, c))
             check(b.content()[HEADER:].startswith(NEW), "the late write is on top of the newer one")
         check(daemon.quit() == 0, daemon.output())
@@ -105,7 +112,9 @@ def server_times_out_while_another_one_is_stale(t):
             check_equal(states(daemon)["b"], "silent")
             check(guest.read(0, 4096) == NEW, "the guest reads other data")
             daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"})
-            wait_for(lambda: states(daemon) == {"a": "in-sync", "c": "in-sync", "b": "missing"}, 120, "the resync")
+            wait_for(
+                lambda: states(daemon) == {"a": "in-sync", "c": "in-sync", "b": "missing"}, 120, "the resync"
+            )
         check_equal_images((a, c))
 
 
@@ -135,13 +144,17 @@ def server_that_stalls_again_and_again_is_suspended(t):
             finally:
                 has_ended.set()
                 sick.join()
-            t.note(f"the guest has waited {sum(stall for stall in stalls if stall > 0.1):.1f} s of {begin - end + 12:.1f} s")
+            t.note(
+                f"the guest has waited {sum(stall for stall in stalls if stall > 0.1):.1f} s of "
+                f"{begin - end + 12:.1f} s"
+            )
             wait_until_in_sync(daemon)
         check_equal_images((a, b))
 
 
 def is_freed_by_a_yank(t, daemon, node, server):
-    """Whether a write of 1 MiB to the node ends while a server on a Unix socket stays stopped, and its connection is yanked."""
+    """Whether a write of 1 MiB to the node ends while a server on a Unix socket stays stopped, and its
+    connection is yanked."""
     daemon.add(node)
     with guest_of(t, daemon) as guest:
         # The chunk gets its mark.
@@ -152,7 +165,8 @@ def is_freed_by_a_yank(t, daemon, node, server):
             if node["driver"] == "quorum":
                 guest.receive()
             else:
-                # Nothing tells when the socket is full. A write that has not ended after the quorum's timeout has filled it.
+                # Nothing tells when the socket is full. A write that has not ended after the quorum's timeout
+                # has filled it.
                 check(not guest.has_reply(1), "the stopped server has answered")
                 daemon.raw("yank", {"instances": [{"type": "block-node", "node-name": "q"}]})
             # A change of the block graph drains all nodes.
@@ -164,7 +178,8 @@ def is_freed_by_a_yank(t, daemon, node, server):
 
 @test()
 def yank_frees_a_large_write_on_a_unix_socket_if_it_does_so_without_a_quorum(t):
-    """QEMU's event loop doesn't wake a writer for a hangup, which is all that a full Unix socket reports after a shutdown."""
+    """QEMU's event loop doesn't wake a writer for a hangup, which is all that a full Unix socket reports
+    after a shutdown."""
     with cluster(t, "a", program=Machine, is_unix=True) as (daemon, a):
         plain = is_freed_by_a_yank(t, daemon, {**a.node(), "node-name": "q"}, a)
     with members(t, "bc", 1, variables=QUICK, program=Machine, is_unix=True) as (daemon, b, c):

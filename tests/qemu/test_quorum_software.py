@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""PostgreSQL and fio on three members on NBD servers, with the commands of docs/quorum.md; lib/software.py has the guest."""
+"""PostgreSQL and fio on three members on NBD servers, with the commands of docs/quorum.md; lib/software.py
+has the guest."""
 
 import contextlib
 import itertools
@@ -12,7 +13,8 @@ from lib.software import DEADLINE, SIZE, Vm, prepare, survive
 
 
 class VolatileServer(Server):
-    """When it is killed, it loses each unflushed write that is the first one to its cluster since the server's start."""
+    """When it is killed, it loses each unflushed write that is the first one to its cluster since the
+    server's start."""
 
     def __init__(self, t, name):
         self.name, self._starts = name, itertools.count()
@@ -91,8 +93,12 @@ class Members:
             server.kill()
             server.start()
 
-    OPERATIONS = (server_restarts, dead_member_is_replaced_and_qemu_crashes_in_the_resync, degraded_set_loses_power,
-                  set_is_resized_and_scrubbed_and_loses_power)
+    OPERATIONS = (
+        server_restarts,
+        dead_member_is_replaced_and_qemu_crashes_in_the_resync,
+        degraded_set_loses_power,
+        set_is_resized_and_scrubbed_and_loses_power,
+    )
 
 
 def nothing_is_lost(t):
@@ -107,6 +113,14 @@ def nothing_is_lost(t):
         vm.shut_down()
 
 
-cases("quorum_software", [
-    ("PostgreSQL and fio lose nothing while QEMU and servers are killed and an operator works", nothing_is_lost),
-], alone=True, only_in="debian13")
+cases(
+    "quorum_software",
+    [
+        (
+            "PostgreSQL and fio lose nothing while QEMU and servers are killed and an operator works",
+            nothing_is_lost,
+        ),
+    ],
+    alone=True,
+    only_in="debian13",
+)

@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Every operation with every mix of failing children, every threshold and both read patterns, through our driver and the C
-driver in the same QEMU: result, data, events and the children's bytes must be the same, or as the list of divergences says.
+"""Every operation with every mix of failing children, every threshold and both read patterns, through our
+driver and the C driver in the same QEMU: result, data, events and the children's bytes must be the same, or
+as the list of divergences says.
 
-QBR_QUORUM_TABLE=quick leaves out most of what has five children; QBR_QUORUM_OURS=c compares the C driver with itself.
+QBR_QUORUM_TABLE=quick leaves out most of what has five children; QBR_QUORUM_OURS=c compares the C driver with
+itself.
 """
 
 import collections
@@ -13,7 +15,17 @@ from concurrent.futures import ThreadPoolExecutor
 
 from lib import nbd
 from lib.harness import check, memory_folder, test
-from lib.quorum import (Side, answer, bad, failing_node, failure, plain_events, products, quorum_node, rules_file)
+from lib.quorum import (
+    Side,
+    answer,
+    bad,
+    failing_node,
+    failure,
+    plain_events,
+    products,
+    quorum_node,
+    rules_file,
+)
 
 SLOT = 4096
 SECTORS = SLOT // 512
@@ -23,7 +35,9 @@ IS_FULL = os.environ.get("QBR_QUORUM_TABLE", "full") != "quick"
 IS_SELF = os.environ.get("QBR_QUORUM_OURS") == "c"
 
 # `before` is what the children had in the slot, `stuck` are those that can't be written to.
-Case = collections.namedtuple("Case", "count threshold pattern rewrite operation slot states before stuck", defaults=((), ()))
+Case = collections.namedtuple(
+    "Case", "count threshold pattern rewrite operation slot states before stuck", defaults=((), ())
+)
 Outcome = collections.namedtuple("Outcome", "error data events children space", defaults=((),))
 
 
@@ -40,7 +54,7 @@ def sectors(slot):
     return first, -(-(offset + length) // 512) - first
 
 
-# --- what differs, and what is right instead ---------------------------------------------------------------------------
+# --- what differs, and what is right instead ----------------------------------------------------------------
 
 
 def vote_error(case, failed):
@@ -67,13 +81,14 @@ def in_state(case, *states):
 
 
 def zeroed(case, c, done):
-    """What is right when these children get zeroes that they do not get from the C driver, and only real failures count."""
+    """What is right when these children get zeroes that they do not get from the C driver, and only real
+    failures count."""
     failed = in_state(case, "eio", "enospc")
     children = list(c.children)
     offset, length = shape(case.slot)
     begin = offset % SLOT
     for i in done:
-        children[i] = children[i][:begin] + bytes(length) + children[i][begin + length:]
+        children[i] = children[i][:begin] + bytes(length) + children[i][begin + length :]
     events = [bad(f"c{i}", "write", *sectors(case.slot), case.states[i]) for i in failed]
     error = 0
     if case.count - len(failed) < case.threshold:
@@ -118,9 +133,17 @@ def each_sector_is_voted_on(case, c):
     children = list(case.before)
     for i in losers if case.rewrite else ():
         if i not in case.stuck:
-            children[i] = children[i][:begin] + data + children[i][begin + length:]
-    events = [bad(f"c{i}", "read", *sectors(case.slot), case.states[i]) for i in in_state(case, "eio", "enospc")]
-    return Outcome(0, data, sorted(events + [bad(f"c{i}", "read", *sectors(case.slot)) for i in losers]), tuple(children), c.space)
+            children[i] = children[i][:begin] + data + children[i][begin + length :]
+    events = [
+        bad(f"c{i}", "read", *sectors(case.slot), case.states[i]) for i in in_state(case, "eio", "enospc")
+    ]
+    return Outcome(
+        0,
+        data,
+        sorted(events + [bad(f"c{i}", "read", *sectors(case.slot)) for i in losers]),
+        tuple(children),
+        c.space,
+    )
 
 
 HALVES = {"data": (1, 1), "zero": (0, 0), "short-data": (1, 0), "short-zero": (0, 1)}
@@ -136,7 +159,11 @@ def status_leaves_failed_children_out(case, c):
     extents, events, half = [], [], 0
     while half < 2:
         events += [bad(f"c{i}", "read", case.slot * 16 + half * 8, 16 - half * 8, "eio") for i in failed]
-        runs = [(states[half], 2 - half if states[half] == states[1] else 1) for states in (HALVES.get(state) for state in case.states) if states]
+        runs = [
+            (states[half], 2 - half if states[half] == states[1] else 1)
+            for states in (HALVES.get(state) for state in case.states)
+            if states
+        ]
         data = max((run for is_data, run in runs if is_data), default=0)
         if not is_settled:
             data = 2 - half
@@ -146,11 +173,14 @@ def status_leaves_failed_children_out(case, c):
         else:
             extents.append((run * 4096, 0 if data else 3))
         half += run
-    return Outcome(0, extents[:1] if case.operation.endswith(str(nbd.REQ_ONE)) else extents, sorted(events), ())
+    return Outcome(
+        0, extents[:1] if case.operation.endswith(str(nbd.REQ_ONE)) else extents, sorted(events), ()
+    )
 
 
 def quick_zeroes_reach_all_children_or_are_refused(case, c):
-    """The C driver takes a child that has none for one that has failed, and goes on if there are enough others."""
+    """The C driver takes a child that has none for one that has failed, and goes on if there are enough
+    others."""
     if case.operation != FAST_ZERO:
         return None
     refused = in_state(case, "enotsup")
@@ -162,8 +192,13 @@ def quick_zeroes_reach_all_children_or_are_refused(case, c):
 
 FAST_ZERO = "fast-zero"
 NUMBER = {"eio": 5, "enospc": 28, "enotsup": 95}
-DIVERGENCES = (each_sector_is_voted_on, status_leaves_failed_children_out, fifo_read_of_which_all_children_failed_sends_a_failure,
-               failed_flush_sends_a_failure, quick_zeroes_reach_all_children_or_are_refused)
+DIVERGENCES = (
+    each_sector_is_voted_on,
+    status_leaves_failed_children_out,
+    fifo_read_of_which_all_children_failed_sends_a_failure,
+    failed_flush_sends_a_failure,
+    quick_zeroes_reach_all_children_or_are_refused,
+)
 
 
 def expected(case, c):
@@ -182,14 +217,20 @@ def without_the_resync(case, wanted, found):
     targets = range(case.count) if wanted.error and not is_read else ()
 
     def is_copy(data):
-        return all(any(data[at:at + 512] == source[at:at + 512] for source in wanted.children) for at in range(0, SLOT, 512))
+        return all(
+            any(data[at : at + 512] == source[at : at + 512] for source in wanted.children)
+            for at in range(0, SLOT, 512)
+        )
 
-    children = tuple(own if i in targets and is_copy(data) else data for i, (own, data) in enumerate(zip(wanted.children, found.children)))
+    children = tuple(
+        own if i in targets and is_copy(data) else data
+        for i, (own, data) in enumerate(zip(wanted.children, found.children))
+    )
     # With a threshold of one a write fails only if no child can be written there.
     return found._replace(children=children, space=found.space if case.threshold == 1 else wanted.space)
 
 
-# --- running and comparing ---------------------------------------------------------------------------------------------
+# --- running and comparing ----------------------------------------------------------------------------------
 
 
 class Table:
@@ -201,7 +242,10 @@ class Table:
 
     def __enter__(self):
         cells = [self.t.cell if not IS_SELF else self.t.c_drivers, self.t.c_drivers]
-        self.sides = [Side(cell, self.t.work, os.path.join(self.folder, name)) for cell, name in zip(cells, ("ours", "c"))]
+        self.sides = [
+            Side(cell, self.t.work, os.path.join(self.folder, name))
+            for cell, name in zip(cells, ("ours", "c"))
+        ]
         self.pool = ThreadPoolExecutor(2)
         return self
 
@@ -211,8 +255,10 @@ class Table:
             if kind is None:
                 check(side.machine.quit() == 0, side.machine.output())
             side.machine.kill()
-        self.t.note(f"{self.total} cases, {self.diverged} of them on the list of divergences; seconds: "
-                    f"ours {self.seconds[0]:.1f}, C driver {self.seconds[1]:.1f}")
+        self.t.note(
+            f"{self.total} cases, {self.diverged} of them on the list of divergences; seconds: "
+            f"ours {self.seconds[0]:.1f}, C driver {self.seconds[1]:.1f}"
+        )
 
     def both(self, run):
         """run(side) on both at the same time."""
@@ -260,8 +306,15 @@ def slot_outcomes(length, answers, events, files, space):
     of_slot = collections.defaultdict(list)
     for name, data in events:
         of_slot[data["sector-num"] // SECTORS].append((name, data))
-    return [Outcome(*answers[slot], plain_events(of_slot[slot]), tuple(data[slot * SLOT:(slot + 1) * SLOT] for data in files), space)
-            for slot in range(length)]
+    return [
+        Outcome(
+            *answers[slot],
+            plain_events(of_slot[slot]),
+            tuple(data[slot * SLOT : (slot + 1) * SLOT] for data in files),
+            space,
+        )
+        for slot in range(length)
+    ]
 
 
 def run_slots(side, node, contents, count, mixes, request, watch_space=False):
@@ -277,21 +330,33 @@ def run_slots(side, node, contents, count, mixes, request, watch_space=False):
         return answers
 
     answers = side.with_client(node, work)
-    space = tuple(os.stat(side.path(number)).st_blocks for number in range(count)) if watch_space and side.in_memory() else ()
+    space = (
+        tuple(os.stat(side.path(number)).st_blocks for number in range(count))
+        if watch_space and side.in_memory()
+        else ()
+    )
     return slot_outcomes(len(mixes), answers, side.events(), side.contents(count), space)
 
 
 def children(side, count, name):
-    return [failing_node(side.path(i), f"c{i}", config=side.path(f"{name}-{count}-{i}")) for i in range(count)]
+    return [
+        failing_node(side.path(i), f"c{i}", config=side.path(f"{name}-{count}-{i}")) for i in range(count)
+    ]
 
 
 def plant(table, name, count, mixes, iotypes):
     """The failures of each child, by slot."""
     for side in table.sides:
         for i in range(count):
-            rules_file(side.path(f"{name}-{count}-{i}"),
-                       [(iotype, states[i], slot * SECTORS + 1) for slot, states in enumerate(mixes)
-                        for iotype in iotypes if states[i] in NUMBER])
+            rules_file(
+                side.path(f"{name}-{count}-{i}"),
+                [
+                    (iotype, states[i], slot * SECTORS + 1)
+                    for slot, states in enumerate(mixes)
+                    for iotype in iotypes
+                    if states[i] in NUMBER
+                ],
+            )
 
 
 def flipped(data, at, value):
@@ -315,7 +380,7 @@ def read_contents(count, mixes):
 
 
 def slot_of(contents, slot):
-    return tuple(data[slot * SLOT:(slot + 1) * SLOT] for data in contents)
+    return tuple(data[slot * SLOT : (slot + 1) * SLOT] for data in contents)
 
 
 def reduced(mixes, count):
@@ -333,9 +398,20 @@ def reads(t, counts, pattern, rewrite):
             plant(table, "read", count, mixes, ("read",))
             for threshold in range(1, count + 1):
                 options = {"read-pattern": pattern, "rewrite-corrupted": rewrite}
-                results = table.both(lambda side: run_slots(
-                    side, quorum_node(children(side, count, "read"), threshold, **options), contents, count, mixes, request))
-                cases = [Case(count, threshold, pattern, rewrite, "read", slot, mix, slot_of(contents, slot)) for slot, mix in enumerate(mixes)]
+                results = table.both(
+                    lambda side: run_slots(
+                        side,
+                        quorum_node(children(side, count, "read"), threshold, **options),
+                        contents,
+                        count,
+                        mixes,
+                        request,
+                    )
+                )
+                cases = [
+                    Case(count, threshold, pattern, rewrite, "read", slot, mix, slot_of(contents, slot))
+                    for slot, mix in enumerate(mixes)
+                ]
                 table.compare(cases, *results)
         table.done()
 
@@ -375,18 +451,58 @@ def rewrite_of_a_child_that_fails_is_ignored(t):
             # Every other child refuses writes.
             for side in table.sides:
                 for i in range(count):
-                    rules_file(side.path(f"rewrite-{count}-{i}"),
-                               [("write", "eio", slot * SECTORS + sector) for slot in range(len(mixes)) for sector in range(SECTORS) if i % 2])
+                    rules_file(
+                        side.path(f"rewrite-{count}-{i}"),
+                        [
+                            ("write", "eio", slot * SECTORS + sector)
+                            for slot in range(len(mixes))
+                            for sector in range(SECTORS)
+                            if i % 2
+                        ],
+                    )
             for threshold in range(1, count + 1):
-                results = table.both(lambda side: run_slots(
-                    side, quorum_node(children(side, count, "rewrite"), threshold, **{"rewrite-corrupted": True}),
-                    contents, count, mixes, request))
-                table.compare([Case(count, threshold, "quorum", True, "read", slot, mix, slot_of(contents, slot), range(1, count, 2))
-                               for slot, mix in enumerate(mixes)], *results)
+                results = table.both(
+                    lambda side: run_slots(
+                        side,
+                        quorum_node(
+                            children(side, count, "rewrite"), threshold, **{"rewrite-corrupted": True}
+                        ),
+                        contents,
+                        count,
+                        mixes,
+                        request,
+                    )
+                )
+                table.compare(
+                    [
+                        Case(
+                            count,
+                            threshold,
+                            "quorum",
+                            True,
+                            "read",
+                            slot,
+                            mix,
+                            slot_of(contents, slot),
+                            range(1, count, 2),
+                        )
+                        for slot, mix in enumerate(mixes)
+                    ],
+                    *results,
+                )
         table.done()
 
 
-def changes(t, operation, iotypes, request, states=("ok", "eio", "enospc"), counts=COUNTS, patterns=("quorum", "fifo"), **options):
+def changes(
+    t,
+    operation,
+    iotypes,
+    request,
+    states=("ok", "eio", "enospc"),
+    counts=COUNTS,
+    patterns=("quorum", "fifo"),
+    **options,
+):
     with Table(t) as table:
         for count in counts:
             mixes = reduced(products(states, count), count)
@@ -394,10 +510,29 @@ def changes(t, operation, iotypes, request, states=("ok", "eio", "enospc"), coun
             plant(table, operation, count, mixes, iotypes)
             for threshold in range(1, count + 1):
                 for pattern in patterns:
-                    results = table.both(lambda side: run_slots(
-                        side, quorum_node(children(side, count, operation), threshold, **{"read-pattern": pattern}, **options),
-                        contents, count, mixes, request, operation != "discard"))
-                    table.compare([Case(count, threshold, pattern, False, operation, slot, mix) for slot, mix in enumerate(mixes)], *results)
+                    results = table.both(
+                        lambda side: run_slots(
+                            side,
+                            quorum_node(
+                                children(side, count, operation),
+                                threshold,
+                                **{"read-pattern": pattern},
+                                **options,
+                            ),
+                            contents,
+                            count,
+                            mixes,
+                            request,
+                            operation != "discard",
+                        )
+                    )
+                    table.compare(
+                        [
+                            Case(count, threshold, pattern, False, operation, slot, mix)
+                            for slot, mix in enumerate(mixes)
+                        ],
+                        *results,
+                    )
         table.done()
 
 
@@ -408,13 +543,26 @@ def write(t):
 
 @test(core=True)
 def write_with_fua(t):
-    changes(t, "write", ("write",), lambda client, offset, length: client.write(offset, b"w" * length, nbd.FUA), counts=COUNTS[:3])
+    changes(
+        t,
+        "write",
+        ("write",),
+        lambda client, offset, length: client.write(offset, b"w" * length, nbd.FUA),
+        counts=COUNTS[:3],
+    )
 
 
 @test(core=True)
 def write_with_rewrite_corrupted(t):
-    changes(t, "write", ("write",), lambda client, offset, length: client.write(offset, b"w" * length), counts=COUNTS[:3],
-            patterns=("quorum",), **{"rewrite-corrupted": True})
+    changes(
+        t,
+        "write",
+        ("write",),
+        lambda client, offset, length: client.write(offset, b"w" * length),
+        counts=COUNTS[:3],
+        patterns=("quorum",),
+        **{"rewrite-corrupted": True},
+    )
 
 
 FALLIBLE = ("ok", "eio", "enospc", "enotsup")
@@ -422,41 +570,78 @@ FALLIBLE = ("ok", "eio", "enospc", "enotsup")
 
 @test(core=True)
 def write_zeroes(t):
-    changes(t, "write-zeroes", ("write-zeroes",), lambda client, offset, length: client.zero(offset, length, nbd.NO_HOLE),
-            FALLIBLE, COUNTS[:3])
+    changes(
+        t,
+        "write-zeroes",
+        ("write-zeroes",),
+        lambda client, offset, length: client.zero(offset, length, nbd.NO_HOLE),
+        FALLIBLE,
+        COUNTS[:3],
+    )
 
 
 @test(core=True)
 def write_zeroes_with_unmap(t):
-    changes(t, "write-zeroes", ("write-zeroes",), lambda client, offset, length: client.zero(offset, length), FALLIBLE,
-            patterns=("quorum",))
+    changes(
+        t,
+        "write-zeroes",
+        ("write-zeroes",),
+        lambda client, offset, length: client.zero(offset, length),
+        FALLIBLE,
+        patterns=("quorum",),
+    )
 
 
 @test(core=True)
 def write_zeroes_without_fallback(t):
-    changes(t, FAST_ZERO, ("write-zeroes",), lambda client, offset, length: client.zero(offset, length, nbd.FAST_ZERO),
-            FALLIBLE, COUNTS[:3])
+    changes(
+        t,
+        FAST_ZERO,
+        ("write-zeroes",),
+        lambda client, offset, length: client.zero(offset, length, nbd.FAST_ZERO),
+        FALLIBLE,
+        COUNTS[:3],
+    )
 
 
 @test(core=True)
 def write_zeroes_with_unmap_where_unmap_is_off(t):
-    changes(t, "write-zeroes", ("write-zeroes",), lambda client, offset, length: client.zero(offset, length), FALLIBLE, COUNTS[:3],
-            patterns=("quorum",), discard="ignore")
+    changes(
+        t,
+        "write-zeroes",
+        ("write-zeroes",),
+        lambda client, offset, length: client.zero(offset, length),
+        FALLIBLE,
+        COUNTS[:3],
+        patterns=("quorum",),
+        discard="ignore",
+    )
 
 
 @test(core=True)
 def discard(t):
-    changes(t, "discard", ("discard", "write-zeroes"), lambda client, offset, length: client.trim(offset, length), FALLIBLE)
+    changes(
+        t,
+        "discard",
+        ("discard", "write-zeroes"),
+        lambda client, offset, length: client.trim(offset, length),
+        FALLIBLE,
+    )
 
 
 def flush_rules(path, states):
-    """blkdebug's configuration for a child whose n-th flush ends as the n-th state says. Each write before it is what leads to the next state."""
+    """blkdebug's configuration for a child whose n-th flush ends as the n-th state says. Each write before it
+    is what leads to the next state."""
     with open(path, "w", encoding="ascii") as file:
         for number, state in enumerate(states, 1):
-            # A rule stays until another one takes its place: where nothing is to fail, one for requests that nobody sends.
+            # A rule stays until another one takes its place: where nothing is to fail, one for requests that
+            # nobody sends.
             kind, code = ("discard", NUMBER["eio"]) if state == "ok" else ("flush", NUMBER[state])
-            file.write(f'[set-state]\nevent = "write_aio"\nstate = "{number}"\nnew_state = "{number + 1}"\n\n'
-                       f'[inject-error]\nevent = "write_aio"\nstate = "{number}"\niotype = "{kind}"\nerrno = "{code}"\n\n')
+            file.write(
+                f'[set-state]\nevent = "write_aio"\nstate = "{number}"\nnew_state = "{number + 1}"\n\n'
+                f'[inject-error]\nevent = "write_aio"\nstate = "{number}"\niotype = "{kind}"\nerrno = '
+                f'"{code}"\n\n'
+            )
 
 
 @test(core=True)
@@ -464,14 +649,21 @@ def flush(t):
     def run(side, count, threshold, mixes, pattern):
         side.fill([bytes(SLOT)] * count)
         # blkdebug is told of the writes by the node above it.
-        children = [{"driver": "raw", "node-name": f"c{i}", "file": failing_node(side.path(i), f"f{i}", config=side.path(f"flush-{count}-{i}"))}
-                    for i in range(count)]
+        children = [
+            {
+                "driver": "raw",
+                "node-name": f"c{i}",
+                "file": failing_node(side.path(i), f"f{i}", config=side.path(f"flush-{count}-{i}")),
+            }
+            for i in range(count)
+        ]
 
         def work(client):
             answers = []
             for _ in mixes:
-                # A node that nobody has written to is not flushed. The resync's probe of a child may fail during the first write, by the
-                # rule of the last mix. That child may then have lost the write, so the write is repeated.
+                # A node that nobody has written to is not flushed. The resync's probe of a child may fail
+                # during the first write, by the rule of the last mix. That child may then have lost the
+                # write, so the write is repeated.
                 for _ in range(2):
                     client.write(0, b"w" * 512)
                 code, _ = answer(client.flush)
@@ -495,7 +687,13 @@ def flush(t):
             for pattern in ("quorum", "fifo"):
                 for threshold in range(1, count + 1):
                     results = table.both(lambda side: run(side, count, threshold, mixes, pattern))
-                    table.compare([Case(count, threshold, pattern, False, "flush", slot, mix) for slot, mix in enumerate(mixes)], *results)
+                    table.compare(
+                        [
+                            Case(count, threshold, pattern, False, "flush", slot, mix)
+                            for slot, mix in enumerate(mixes)
+                        ],
+                        *results,
+                    )
         table.done()
 
 
@@ -508,7 +706,8 @@ def block_status(t):
             file.truncate(len(slots) * begin)
             for slot, state in enumerate(slots):
                 at = slot * begin
-                # Data all over, none, in the second half only, in the first half only; a child that fails has data.
+                # Data all over, none, in the second half only, in the first half only; a child that fails has
+                # data.
                 if state in ("data", "eio", "short-data"):
                     file.seek(at)
                     file.write(page)
@@ -538,12 +737,24 @@ def block_status(t):
             for side in table.sides:
                 for i in range(count):
                     write_sparse(side.path(i), [mix[i] for mix in mixes])
-                    rules_file(side.path(f"status-{count}-{i}"), [("block-status", "eio", slot * begin // 512 + sector)
-                                                                  for slot, mix in enumerate(mixes) if mix[i] == "eio" for sector in (0, 8)])
+                    rules_file(
+                        side.path(f"status-{count}-{i}"),
+                        [
+                            ("block-status", "eio", slot * begin // 512 + sector)
+                            for slot, mix in enumerate(mixes)
+                            if mix[i] == "eio"
+                            for sector in (0, 8)
+                        ],
+                    )
             for threshold in range(1, count + 1) if count < 4 else (count,):
                 for pattern in ("quorum", "fifo") if count < 4 else ("quorum",):
                     for flags in (0, nbd.REQ_ONE):
                         results = table.both(lambda side: run(side, count, threshold, mixes, pattern, flags))
-                        table.compare([Case(count, threshold, pattern, False, f"block-status {flags}", slot, mix)
-                                       for slot, mix in enumerate(mixes)], *results)
+                        table.compare(
+                            [
+                                Case(count, threshold, pattern, False, f"block-status {flags}", slot, mix)
+                                for slot, mix in enumerate(mixes)
+                            ],
+                            *results,
+                        )
         table.done()

@@ -31,7 +31,7 @@ def create(t, *members):
 
 
 def disk_of(t, name):
-    return content(t, name)[HEADER:HEADER + SIZE]
+    return content(t, name)[HEADER : HEADER + SIZE]
 
 
 def node_of(names, threshold):
@@ -49,8 +49,12 @@ def set_is_created_from_an_image_and_exported_again(t):
     with Server(t, "server", 2 * SIZE) as server:
         members = ("a,1", "qcow2:b", server.uri())
         done = tool(t, "create", "--from", "qcow2:disk.qcow2", *members)
-        check("copying: 100%" in done.err and "The set is healthy: 3 members, vote-threshold 2, a disk of 2 MiB" in done.out, done)
-        check(disk_of(t, "a,1") == DATA == server.content()[HEADER:HEADER + SIZE], "the members")
+        check(
+            "copying: 100%" in done.err
+            and "The set is healthy: 3 members, vote-threshold 2, a disk of 2 MiB" in done.out,
+            done,
+        )
+        check(disk_of(t, "a,1") == DATA == server.content()[HEADER : HEADER + SIZE], "the members")
         tool(t, "export", "--to", "qcow2:out", *members[1:])
     t.img("compare", "-q", "-s", "-f", "qcow2", "-F", "qcow2", "disk.qcow2", "out")
     check_equal({os.stat(t.path(name)).st_mode & 0o777 for name in ("a,1", "b", "out")}, {0o600})
@@ -100,7 +104,10 @@ def root_becomes_the_user_who_controls_a_file(t):
     t.img("create", "-q", "-f", "qcow2", "-b", "../secret", "-F", "raw", "theirs/overlay")
     for words in (("--force", "--size", "1M", "theirs/link"), ("--from", "qcow2:theirs/overlay", "theirs/a")):
         refused(t, "Permission denied", "create", *words, "theirs/b")
-    check(content(t, "secret") == DATA and not os.path.exists(t.path("theirs/a")), "the file of root was written or copied")
+    check(
+        content(t, "secret") == DATA and not os.path.exists(t.path("theirs/a")),
+        "the file of root was written or copied",
+    )
     tool(t, "create", "--size", "1M", "theirs/a", "theirs/b")
     tool(t, "add", "--new", "theirs/c", "theirs/a", "theirs/b")
     check_equal({os.stat(t.path(f"theirs/{name}")).st_uid for name in "abc"}, {NOBODY})
@@ -135,7 +142,7 @@ def formats_are_never_guessed(t):
     refused(t, "formats are not guessed", "create", "--size", "1M", "a.qcow2", "b")
     refused(t, 'with a "driver"', "examine", 'json:{"file": {"filename": "disk"}}')
     tool(t, "create", "--from", "raw:disk", "a", 'json:{"driver": "null-co", "read-zeroes": true}', status=1)
-    check_equal(content(t, "a")[HEADER:HEADER + 3], b"QFI")
+    check_equal(content(t, "a")[HEADER : HEADER + 3], b"QFI")
 
 
 @test()
@@ -150,7 +157,9 @@ def copy_whose_flush_fails_gets_no_superblock(t):
     write(t, "disk", DATA)
     write(t, "b", bytes(2 * SIZE))
     rule = {"event": "none", "iotype": "flush", "errno": 5}
-    failing = "json:" + json.dumps({"driver": "blkdebug", "image": {"driver": "file", "filename": "b"}, "inject-error": [rule]})
+    failing = "json:" + json.dumps(
+        {"driver": "blkdebug", "image": {"driver": "file", "filename": "b"}, "inject-error": [rule]}
+    )
     refused(t, "the copy has failed", "create", "--from", "raw:disk", "a", failing)
     check_equal(examine(t, "a", "b", status=4)["verdict"], "plain")
 
@@ -160,7 +169,12 @@ def members_of_a_running_vm_are_only_examined(t):
     create(t, "a", "b")
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(node_of("ab", 1))
-        for command in (("create", "--force", "--size", "1M"), ("add", "--new", "c"), ("choose", "--force"), ("export", "--to", "out")):
+        for command in (
+            ("create", "--force", "--size", "1M"),
+            ("add", "--new", "c"),
+            ("choose", "--force"),
+            ("export", "--to", "out"),
+        ):
             refused(t, "lock", *command, "a", "b")
         check_equal(examine(t, "a", "b")["children"], ["current", "current"])
     check(disk_of(t, "a") == DATA, "the member")
@@ -176,7 +190,12 @@ def remote_set_that_was_not_closed_needs_the_operators_word(t):
                 client.write(0, NEW)
                 client.flush()
                 daemon.kill()
-        for command in (("create", "--force", "--size", "1M"), ("add", "--new", "c"), ("choose", "--force"), ("export", "--to", "out")):
+        for command in (
+            ("create", "--force", "--size", "1M"),
+            ("add", "--new", "c"),
+            ("choose", "--force"),
+            ("export", "--to", "out"),
+        ):
             refused(t, "--not-in-use", *command, a.uri(), b.uri())
         tool(t, "add", "--not-in-use", "--new", "c", a.uri(), b.uri())
     check(disk_of(t, "c") == NEW + DATA[4096:], "the new member")
@@ -226,7 +245,9 @@ def lost_member_is_replaced(t):
     found = examine(t, "a", "b", "c", status=3)
     check((found["children"], len(found["missing"])) == (["current", "unreadable", "current"], 1), found)
     done = tool(t, "replace", "--new", "b", "a", "c")
-    check("resyncing: 100%" in done.err and "The set is healthy: 3 members, vote-threshold 2" in done.out, done)
+    check(
+        "resyncing: 100%" in done.err and "The set is healthy: 3 members, vote-threshold 2" in done.out, done
+    )
     check(disk_of(t, "b") == DATA, "the new member")
 
 
@@ -239,9 +260,12 @@ def members_are_added_replaced_and_removed(t):
     refused(t, "name the member with --old", "replace", "--new", "d", "a", "b", "c")
     with Server(t, "server", 2 * SIZE) as server:
         tool(t, "replace", "--old", "a", "--new", server.uri(), "b", "c")
-        check_equal(examine(t, "a", "b", "c", server.uri(), status=3)["children"], ["foreign", "current", "current", "current"])
+        check_equal(
+            examine(t, "a", "b", "c", server.uri(), status=3)["children"],
+            ["foreign", "current", "current", "current"],
+        )
         tool(t, "remove", "--old", "b", "b", "c", server.uri())
-        check(disk_of(t, "c") == DATA == server.content()[HEADER:HEADER + SIZE], "the new members")
+        check(disk_of(t, "c") == DATA == server.content()[HEADER : HEADER + SIZE], "the new members")
         uuid = examine(t, "c", server.uri())["superblocks"][1]["member"]
         tool(t, "remove", "--old", uuid, "c", server.uri())
     check_equal(len(examine(t, "c")["superblocks"][0]["members"]), 1)
@@ -252,26 +276,41 @@ def stale_member_that_is_added_again_gets_what_it_lacks(t):
     create(t, "a", "b", "c")
     guest(t, "ab", 2, "write -P 0x6e 0 4k")
     check_equal(examine(t, "a", "b", "c", status=3)["children"], ["current", "current", "stale"])
-    check("3 members" in tool(t, "add", "--new", "c", "a", "b").out and disk_of(t, "c") == NEW + DATA[4096:], "the member")
+    check(
+        "3 members" in tool(t, "add", "--new", "c", "a", "b").out and disk_of(t, "c") == NEW + DATA[4096:],
+        "the member",
+    )
 
 
 @test()
 def interrupted_replacement_is_continued_and_leaves_no_process(t):
     create(t, "a", "b", "c")
     write(t, "d", bytes(2 * SIZE))
-    slow = "json:" + json.dumps({"driver": "throttle", "throttle-group": "slow", "file": {"driver": "file", "filename": "d"}})
+    slow = "json:" + json.dumps(
+        {"driver": "throttle", "throttle-group": "slow", "file": {"driver": "file", "filename": "d"}}
+    )
     limit = ("--object", "throttle-group,id=slow,x-bps-write=200000")
-    process = start_tool(t, "replace", *limit, "--new", slow, "a", "c", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    process = start_tool(
+        t, "replace", *limit, "--new", slow, "a", "c", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
     wait_for(lambda: any(content(t, "d")[:512]), 60, "the label")
     process.kill()
     process.wait()
 
     def is_unused(name):
         """Unlike a raw node, a quorum tolerates no other writer."""
-        return "Failed to get" not in t.cell.run("qemu-io", "-r", "-c", "length", "json:" + json.dumps(node_of([name], 1)), cwd=t.work).err
+        return (
+            "Failed to get"
+            not in t.cell.run(
+                "qemu-io", "-r", "-c", "length", "json:" + json.dumps(node_of([name], 1)), cwd=t.work
+            ).err
+        )
 
     wait_for(lambda: all(map(is_unused, "acd")), 60, "the end of the locks")
-    check("The set is healthy: 3 members" in tool(t, "replace", "--force", "--new", "d", "a", "c").out, "the set")
+    check(
+        "The set is healthy: 3 members" in tool(t, "replace", "--force", "--new", "d", "a", "c").out,
+        "the set",
+    )
     check(disk_of(t, "d") == DATA, "the new member")
 
 
@@ -280,8 +319,12 @@ def source_is_not_overwritten_under_another_name(t):
     write(t, "disk", DATA)
     with Server(t, "served", HEADER + SIZE, DATA) as server:
         port = server.node()["server"]["port"]
-        for source, name in (("raw:disk", "file:disk"), ("raw:disk", 'json:{"driver": "file", "filename": "./disk"}'),
-                             (f"raw:{server.uri()}", f"nbd:localhost:{port}"), (f"raw:{server.uri()}", "json:" + json.dumps(server.node()))):
+        for source, name in (
+            ("raw:disk", "file:disk"),
+            ("raw:disk", 'json:{"driver": "file", "filename": "./disk"}'),
+            (f"raw:{server.uri()}", f"nbd:localhost:{port}"),
+            (f"raw:{server.uri()}", "json:" + json.dumps(server.node())),
+        ):
             refused(t, "are the same image", "create", "--force", "--from", source, "a", name)
         check(content(t, "disk") == DATA and server.content().startswith(DATA), "a source was changed")
 
@@ -300,7 +343,7 @@ def split_brain_ends_with_the_chosen_member(t):
     create(t, "a", "b")
     refused(t, "nothing to choose", "choose", "a", "b")
     refused(t, "qemu-block-rs quorum choose", "export", "--to", "out", "a")
-    for name, pattern in (("a", 0x61), ("b", 0x6e)):
+    for name, pattern in (("a", 0x61), ("b", 0x6E)):
         tool(t, "choose", name)
         guest(t, name, 1, f"write -P {pattern} 0 4k")
     check("split brain" in examine(t, "a", "b", status=4)["reason"], "the verdict")
@@ -338,7 +381,8 @@ def last_survivor_of_three_is_chosen_and_gets_two_new_members(t):
 
 @test()
 def choice_among_two_of_four_members_can_be_opened(t):
-    """The two missing members could reach the vote-threshold by themselves, as when the new disk fails during a replacement."""
+    """The two missing members could reach the vote-threshold by themselves, as when the new disk fails during
+    a replacement."""
     create(t, "a", "b", "c")
     tool(t, "add", "--new", "d", "a", "b", "c")
     examine(t, "a", "b", status=4)
@@ -356,8 +400,13 @@ def choice_among_two_of_four_members_can_be_opened(t):
 def keys_appear_in_no_message(t):
     key = "AQBzZWNyZXRzZWNyZXRzZWNyZXQxMg=="
     names = (f"rbd:pool/image:conf=/nowhere:key={key}", f"https://user:{key}@127.0.0.1:1/disk")
-    for arguments, status in ((("examine", *names), 4), (("examine", "--json", *names), 4), (("create", "--size", "1M", *names), 1),
-                              (("examine", "--wrong", "a", f"--to={names[0]}"), 2), (("examine", "--object", f"secret,id=,data={key}", "a"), 1)):
+    for arguments, status in (
+        (("examine", *names), 4),
+        (("examine", "--json", *names), 4),
+        (("create", "--size", "1M", *names), 1),
+        (("examine", "--wrong", "a", f"--to={names[0]}"), 2),
+        (("examine", "--object", f"secret,id=,data={key}", "a"), 1),
+    ):
         done = tool(t, *arguments, status=status)
         check(key not in done.out + done.err, done)
 

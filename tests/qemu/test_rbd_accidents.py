@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Three accidents, each with a VM whose guest checks its data: a second VM on the disk, a full pool, and a blocklisting by mistake."""
+"""Three accidents, each with a VM whose guest checks its data: a second VM on the disk, a full pool, and a
+blocklisting by mistake."""
 
 import contextlib
 import os
@@ -15,7 +16,22 @@ from lib.model import compare
 from lib.nbd import READ as NBD_READ
 from lib.nbd import Client, NbdError
 from lib.qmp import Daemon, QmpError
-from lib.rbd import BITS, MIB, POOL, Served, c_cell, exported, features, info, make, node, plain, some_bytes, spec, url
+from lib.rbd import (
+    BITS,
+    MIB,
+    POOL,
+    Served,
+    c_cell,
+    exported,
+    features,
+    info,
+    make,
+    node,
+    plain,
+    some_bytes,
+    spec,
+    url,
+)
 from lib.rbd_lock import DEFAULT, check_map
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, librbd
 from lib.virtio import BUFFER, FLUSH, READ, WRITE, Disk, QueueGuest, Request, pausing_options
@@ -28,7 +44,8 @@ CACHES = {"none": {"cache": {"direct": True}}, "writeback": {}}
 
 
 class Vm(QueueGuest):
-    """A VM with the node "r". Its guest writes, reads and flushes, and must never see an error or a wrong byte."""
+    """A VM with the node "r". Its guest writes, reads and flushes, and must never see an error or a wrong
+    byte."""
 
     def __init__(self, t, options, *args, content=bytes(SIZE), cell=None):
         super().__init__(cell or t.cell, t.work, 0, *args)
@@ -44,7 +61,9 @@ class Vm(QueueGuest):
         super().__exit__(*exception)
 
     def attach(self, **policies):
-        self.drive = Disk(self, 0, "r", 1, 8, None, {"write-cache": "on", **pausing_options(self.cell), **policies})
+        self.drive = Disk(
+            self, 0, "r", 1, 8, None, {"write-cache": "on", **pausing_options(self.cell), **policies}
+        )
         return self
 
     def start(self):
@@ -62,10 +81,16 @@ class Vm(QueueGuest):
 
     def _next(self):
         kind = self._random.choice("wwwWWrrrf")
-        number = self._random.choice([number for number in range(SIZE // OBJECT) if number not in self._busy.values()])
+        number = self._random.choice(
+            [number for number in range(SIZE // OBJECT) if number not in self._busy.values()]
+        )
         length = OBJECT if kind in "Wr" else BLOCK
         offset = number * OBJECT + self._random.randrange((OBJECT - length) // BLOCK + 1) * BLOCK
-        request = Request(READ, offset, length) if kind == "r" else Request(FLUSH if kind == "f" else WRITE, offset, data=self._random.randbytes(length))
+        request = (
+            Request(READ, offset, length)
+            if kind == "r"
+            else Request(FLUSH if kind == "f" else WRITE, offset, data=self._random.randbytes(length))
+        )
         self._busy[request] = number
         return request
 
@@ -80,7 +105,8 @@ class Vm(QueueGuest):
                 self.content[place] = request.data
 
     def send(self, requests):
-        """Submit so many requests, or fewer if the VM pauses. Some are still in flight. Returns the VM's status."""
+        """Submit so many requests, or fewer if the VM pauses. Some are still in flight. Returns the VM's
+        status."""
         end = time.monotonic() + 120
         while requests > 0 and self.status() == "running":
             check(time.monotonic() < end, f"the guest's requests hang: {self.output()}")
@@ -132,6 +158,7 @@ def refusal(action):
 
 # --- one writer ---
 
+
 @test(core=True)
 def second_qemu_does_not_start_and_names_the_owner_that_has_not_written_yet(t):
     make_disk(t, "exclusive")
@@ -162,10 +189,14 @@ def of_two_vms_that_start_at_the_same_moment_one_runs(t):
     for round_ in range(5):
         name = f"round{round_}"
         make(t, name, SIZE, wanted=DEFAULT)
-        options = node(t, name, conf=plain(t).with_settings(t.path("host.conf"), rbd_default_map_options="exclusive"))
+        options = node(
+            t, name, conf=plain(t).with_settings(t.path("host.conf"), rbd_default_map_options="exclusive")
+        )
         with Vm(t, options) as one, Vm(t, options) as other, ThreadPoolExecutor(2) as pool:
             errors = list(pool.map(refusal, (one.start, other.start)))
-            check(errors.count(None) == 1 and any("keeps the lock" in (error or "") for error in errors), errors)
+            check(
+                errors.count(None) == 1 and any("keeps the lock" in (error or "") for error in errors), errors
+            )
             compare(bytes((one, other)[errors.index(None)].works().content), exported(t, name), "the image")
 
 
@@ -216,11 +247,19 @@ def one_writer_continues_after_a_cancelled_migration_and_is_still_protected(t):
         wait_for(lambda: not plain(t).rbd_json("lock", "ls", spec(t)), 60, "the release of the lock")
         source.command("migrate_cancel")
         # With a return path QEMU may call the result a failure.
-        wait_for(lambda: source.command("query-migrate")["status"] in ("cancelled", "failed"), 60, "the end of the migration")
+        wait_for(
+            lambda: source.command("query-migrate")["status"] in ("cancelled", "failed"),
+            60,
+            "the end of the migration",
+        )
         target.kill()
         wait_for(lambda: source.status() == "running", 60, "the source")
         compare(bytes(source.works().content), exported(t), "the image")
-        check("keeps the lock" in t.cell.run("qemu-io", "-f", "raw", "-c", "write 0 4k", url(t), cwd=t.work).err, "no refusal")
+        check(
+            "keeps the lock"
+            in t.cell.run("qemu-io", "-f", "raw", "-c", "write 0 4k", url(t), cwd=t.work).err,
+            "no refusal",
+        )
 
 
 @test()
@@ -235,7 +274,7 @@ def source_survives_a_failed_migration_during_which_a_second_writer_has_started(
             target.kill()
             wait_for(lambda: source.status() == "running", 60, "the source")
             source.drive.submit(0, [Request(WRITE, 0, data=b"x" * BLOCK)])
-            (_, status, _), = wait_for(lambda: list(source.drive.done(0)), 60, "the end of the write")
+            ((_, status, _),) = wait_for(lambda: list(source.drive.done(0)), 60, "the end of the write")
             check(status != 0, "the source has written")
         compare(bytes(source.content), exported(t), "the image")
 
@@ -252,6 +291,7 @@ def one_writer_starts_again_after_it_was_killed(t):
 
 # --- a full pool ---
 
+
 def vm_pauses_at_a_quota(t, kind, cache):
     ceph, pool, features = t.clusters.killable(), "quota-pauses", sum(BITS[name] for name in DEFAULT)
     ceph.pool(pool)
@@ -261,7 +301,15 @@ def vm_pauses_at_a_quota(t, kind, cache):
         content = some_bytes(SIZE)
         ceph.load(spec(t, "parent"), content, "--object-size", f"{OBJECT}B")
         ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
-        ceph.rbd("clone", "--rbd-default-clone-format", "2", "--rbd-default-features", str(features), spec(t, "parent") + "@s", image)
+        ceph.rbd(
+            "clone",
+            "--rbd-default-clone-format",
+            "2",
+            "--rbd-default-features",
+            str(features),
+            spec(t, "parent") + "@s",
+            image,
+        )
     elif kind == "fully written":
         # An OSD takes overwrites in a full pool, although they need space after a snapshot.
         content = some_bytes(SIZE)
@@ -272,7 +320,10 @@ def vm_pauses_at_a_quota(t, kind, cache):
         if key:
             ceph.rbd("resize", "--no-progress", "-s", f"{SIZE + other('encrypt', t.image('a'), key)}B", image)
         options = node(t, ceph=ceph, pool=pool, **cache, **({"encrypt": WITH_KEY["encrypt"]} if key else {}))
-        with Vm(t, options, *(WITH_KEY["daemon_args"] if key else ()), content=content) as vm, ThreadPoolExecutor(1) as operator:
+        with (
+            Vm(t, options, *(WITH_KEY["daemon_args"] if key else ()), content=content) as vm,
+            ThreadPoolExecutor(1) as operator,
+        ):
             vm.attach().works()
             ceph.rbd("snap", "create", "--no-progress", f"{image}@s")
             filling = operator.submit(make_full, ceph, pool)
@@ -292,14 +343,24 @@ def vm_pauses_at_a_quota(t, kind, cache):
             check(vm.quit() == 0 and "its pool is full" in vm.output(), vm.output())
         found = other("checksums", t.image("a"), key)
     for number, checksum in enumerate(found):
-        block = vm.content[number * BLOCK:(number + 1) * BLOCK]
+        block = vm.content[number * BLOCK : (number + 1) * BLOCK]
         # librbd reads garbage where nobody has written to an encrypted image.
-        check(checksum == zlib.crc32(block) or key and not any(block), f"librbd reads another block at {number * BLOCK}")
+        check(
+            checksum == zlib.crc32(block) or key and not any(block),
+            f"librbd reads another block at {number * BLOCK}",
+        )
     check_equal((len(found), info(t, pool=pool, ceph=ceph)["flags"]), (SIZE // BLOCK, []))
 
 
-cases("rbd_accidents", [(f"vm pauses at a quota and continues, {kind}, cache={name}", vm_pauses_at_a_quota, kind, cache)
-                        for kind in ("plain", "fully written", "cloned", "encrypted", "journaled") for name, cache in CACHES.items()], alone=True)
+cases(
+    "rbd_accidents",
+    [
+        (f"vm pauses at a quota and continues, {kind}, cache={name}", vm_pauses_at_a_quota, kind, cache)
+        for kind in ("plain", "fully written", "cloned", "encrypted", "journaled")
+        for name, cache in CACHES.items()
+    ],
+    alone=True,
+)
 
 
 @test(alone=True)
@@ -320,6 +381,7 @@ def vm_that_is_paused_at_a_quota_quits_at_once(t):
 
 
 # --- a blocklisting ---
+
 
 @contextlib.contextmanager
 def blocklisted(t, wanted=DEFAULT, **cache):
@@ -348,15 +410,29 @@ def vm_continues_after_a_blocklisting(t, wanted, cache):
         remove_entry()
         vm.command("cont")
         compare(bytes(vm.works().content), exported(t), "the image")
-        check(owner(t)["locker"] == locker and "no other client has had its exclusive lock" in vm.output(), vm.output())
+        check(
+            owner(t)["locker"] == locker and "no other client has had its exclusive lock" in vm.output(),
+            vm.output(),
+        )
         # Notifications arrive again.
         plain(t).rbd("snap", "create", "--no-progress", spec(t) + "@s")
         check(owner(t)["locker"] == locker and vm.works().quit() == 0, vm.output())
     check_map(t, plain(t), spec(t))
 
 
-cases("rbd_accidents", [(f"blocklisted vm continues with all its writes, {kind}, cache={name}", vm_continues_after_a_blocklisting, wanted, cache)
-                        for kind, wanted in (("plain", DEFAULT), ("journaled", (*DEFAULT, "journaling"))) for name, cache in CACHES.items()])
+cases(
+    "rbd_accidents",
+    [
+        (
+            f"blocklisted vm continues with all its writes, {kind}, cache={name}",
+            vm_continues_after_a_blocklisting,
+            wanted,
+            cache,
+        )
+        for kind, wanted in (("plain", DEFAULT), ("journaled", (*DEFAULT, "journaling")))
+        for name, cache in CACHES.items()
+    ],
+)
 
 
 def reads_work_after_a_blocklisting(t, wanted, is_read_only):
@@ -377,8 +453,18 @@ def reads_work_after_a_blocklisting(t, wanted, is_read_only):
             compare(content, client.read_all(), "the disk")
 
 
-cases("rbd_accidents", [("a read-only disk reads again after a blocklisting", reads_work_after_a_blocklisting, DEFAULT, True),
-                        ("a writable disk without exclusive-lock reads again after a blocklisting", reads_work_after_a_blocklisting, ("layering",), False)])
+cases(
+    "rbd_accidents",
+    [
+        ("a read-only disk reads again after a blocklisting", reads_work_after_a_blocklisting, DEFAULT, True),
+        (
+            "a writable disk without exclusive-lock reads again after a blocklisting",
+            reads_work_after_a_blocklisting,
+            ("layering",),
+            False,
+        ),
+    ],
+)
 
 
 def vm_stays_down(t, take_over):
@@ -403,5 +489,10 @@ def write_with_librbd(t):
         client.write(0, b"x" * BLOCK)
 
 
-cases("rbd_accidents", [("blocklisted vm writes nothing after its lock was removed", vm_stays_down, remove_the_lock),
-                        ("blocklisted vm writes nothing after another client has written", vm_stays_down, write_with_librbd)])
+cases(
+    "rbd_accidents",
+    [
+        ("blocklisted vm writes nothing after its lock was removed", vm_stays_down, remove_the_lock),
+        ("blocklisted vm writes nothing after another client has written", vm_stays_down, write_with_librbd),
+    ],
+)

@@ -13,7 +13,17 @@ from concurrent.futures import ThreadPoolExecutor
 
 from lib.ceph import quick_keys
 from lib.costs import operations
-from lib.harness import LONG_PAUSE, Environment, Skip, cases, check, check_equal, check_latency, test, wait_for
+from lib.harness import (
+    LONG_PAUSE,
+    Environment,
+    Skip,
+    cases,
+    check,
+    check_equal,
+    check_latency,
+    test,
+    wait_for,
+)
 from lib.model import compare
 from lib.nbd import READ, WRITE, StatusClient
 from lib.rbd import MIB, Served, c_cell, info, make, plain, snapshots, some_bytes, spec
@@ -38,6 +48,7 @@ def lockers(t, name):
 
 def boot(t, cell, name, guest):
     """Small reads without a pause, until our driver has acquired the lock for them."""
+
     def read():
         for number in range(16):
             guest.read(number * BLOCK, BLOCK)
@@ -81,8 +92,14 @@ def add_overlay(t, name, guest):
     """An external snapshot, but for its last command."""
     t.img("create", "-q", "-f", "qcow2", t.path(name), str(guest.size))
     guest.daemon.unexport("r")
-    guest.daemon.add({"driver": "qcow2", "node-name": "top", "backing": None,
-                      "file": {"driver": "file", "filename": t.path(name)}})
+    guest.daemon.add(
+        {
+            "driver": "qcow2",
+            "node-name": "top",
+            "backing": None,
+            "file": {"driver": "file", "filename": t.path(name)},
+        }
+    )
 
 
 def status_client(t, guest):
@@ -143,7 +160,9 @@ def queries_come_at_once(t, cell, name):
         clients = [stack.enter_context(status_client(t, guest)) for _ in range(4)]
         before = operations(plain(t))
         with ThreadPoolExecutor(4) as threads:
-            list(threads.map(lambda number: clients[number].status(number * 2048 * MIB, 2048 * MIB), range(4)))
+            list(
+                threads.map(lambda number: clients[number].status(number * 2048 * MIB, 2048 * MIB), range(4))
+            )
         cost = operations(plain(t)) - before
         check(cost <= 20, f"{cost} operations")
 
@@ -199,8 +218,15 @@ def reader_without_the_key_meets_a_resize(t, cell, name):
 
 def reader_with_the_key_meets_a_resize(t, cell, name, before):
     make_encrypted(t, name)
-    with Served(t, name, cell=cell, daemon_args=("--object", f"secret,id=k,data={PASSPHRASE}"),
-                encrypt={"format": "luks", "key-secret": "k"}, **DIRECT, **{"auto-read-only": False}) as guest:
+    with Served(
+        t,
+        name,
+        cell=cell,
+        daemon_args=("--object", f"secret,id=k,data={PASSPHRASE}"),
+        encrypt={"format": "luks", "key-secret": "k"},
+        **DIRECT,
+        **{"auto-read-only": False},
+    ) as guest:
         before(t, name, guest)
         check_shrink(t, name)
 
@@ -253,31 +279,68 @@ def signal_comes_while_the_close_hangs(t, cell, name):
             check_latency(time.monotonic() - begin < 2, "the process outlives the signal")
 
 
-cases("rbd_beside_c", [
-    ("qemu-img changes the disk of a VM with the C driver", with_both, tool_changes_a_disk_in_use, True),
-    ("qemu-img changes the disk of a VM with our driver", with_both, tool_changes_a_disk_in_use, False),
-    ("a write waits for a user's lock", with_both, user_holds_a_lock),
-    ("a reader without the key does no resize", with_both, reader_without_the_key_meets_a_resize),
-    ("a backing image with the key does a resize", with_both, reader_with_the_key_meets_a_resize,
-     become_a_backing_image),
-    ("a backing image is not rolled back", with_both, rollback_is_refused, become_a_backing_image),
-], core=True)
-cases("rbd_beside_c", [
-    ("an idle reader survives a freeze", with_both, idle_reader_is_frozen),
-    ("the source of a copy with the key does a resize", with_both, reader_with_the_key_meets_a_resize,
-     ask_for_status),
-    ("the source of a copy is not rolled back", with_both, rollback_is_refused, stay_idle_after_status),
-    ("the source of a failed migration is not rolled back", with_both, rollback_is_refused, fail_a_migration),
-    ("a disk that was flushed after a handover is not rolled back", with_both, rollback_is_refused,
-     flush_after_a_tool_has_had_the_lock),
-])
-cases("rbd_beside_c", [
-    ("a reader that is cut off waits for a hole", with_both, reader_is_cut_off, False),
-    ("a reader that is cut off waits for a hole beside its first write", with_both, reader_is_cut_off, True),
-    ("concurrent queries of block status share one attempt for the lock", with_both, queries_come_at_once),
-    ("an external snapshot needs no OSD", with_both, overlay_is_added_while_the_osd_hangs),
-    ("SIGTERM ends a process whose close hangs", with_both, signal_comes_while_the_close_hangs),
-], alone=True)
+cases(
+    "rbd_beside_c",
+    [
+        ("qemu-img changes the disk of a VM with the C driver", with_both, tool_changes_a_disk_in_use, True),
+        ("qemu-img changes the disk of a VM with our driver", with_both, tool_changes_a_disk_in_use, False),
+        ("a write waits for a user's lock", with_both, user_holds_a_lock),
+        ("a reader without the key does no resize", with_both, reader_without_the_key_meets_a_resize),
+        (
+            "a backing image with the key does a resize",
+            with_both,
+            reader_with_the_key_meets_a_resize,
+            become_a_backing_image,
+        ),
+        ("a backing image is not rolled back", with_both, rollback_is_refused, become_a_backing_image),
+    ],
+    core=True,
+)
+cases(
+    "rbd_beside_c",
+    [
+        ("an idle reader survives a freeze", with_both, idle_reader_is_frozen),
+        (
+            "the source of a copy with the key does a resize",
+            with_both,
+            reader_with_the_key_meets_a_resize,
+            ask_for_status,
+        ),
+        ("the source of a copy is not rolled back", with_both, rollback_is_refused, stay_idle_after_status),
+        (
+            "the source of a failed migration is not rolled back",
+            with_both,
+            rollback_is_refused,
+            fail_a_migration,
+        ),
+        (
+            "a disk that was flushed after a handover is not rolled back",
+            with_both,
+            rollback_is_refused,
+            flush_after_a_tool_has_had_the_lock,
+        ),
+    ],
+)
+cases(
+    "rbd_beside_c",
+    [
+        ("a reader that is cut off waits for a hole", with_both, reader_is_cut_off, False),
+        (
+            "a reader that is cut off waits for a hole beside its first write",
+            with_both,
+            reader_is_cut_off,
+            True,
+        ),
+        (
+            "concurrent queries of block status share one attempt for the lock",
+            with_both,
+            queries_come_at_once,
+        ),
+        ("an external snapshot needs no OSD", with_both, overlay_is_added_while_the_osd_hangs),
+        ("SIGTERM ends a process whose close hangs", with_both, signal_comes_while_the_close_hangs),
+    ],
+    alone=True,
+)
 
 
 @test(alone=True)
@@ -299,8 +362,11 @@ def open_waits_for_a_busy_monitor(t):
 def last_looks(pid):
     """When each node's statistics were last read."""
     paths = [entry.path for entry in os.scandir(f"/proc/{pid}/fd")]
-    return [os.stat(path).st_atime_ns for path in paths
-            if os.path.exists(path) and "memfd:qemu-block-rs" in os.readlink(path)]
+    return [
+        os.stat(path).st_atime_ns
+        for path in paths
+        if os.path.exists(path) and "memfd:qemu-block-rs" in os.readlink(path)
+    ]
 
 
 @test(alone=True)
@@ -323,7 +389,7 @@ def read_that_waits_for_an_inactive_pool_costs_the_cluster_next_to_nothing(t):
                 costs.append((operations(ceph) - before[0], ceph.monitor_commands() - before[1]))
             finally:
                 ceph.set_pool("parents", "min_size", 1)
-            compare(content[MIB // 2:], guest.receive()[2], "the read")
+            compare(content[MIB // 2 :], guest.receive()[2], "the read")
             if last_looks(guest.daemon.pid) != looks:
                 raise Environment("another test has run top, which reads all processes")
             check(cell is not t.cell or "too few OSDs" in guest.daemon.output(), guest.daemon.output())

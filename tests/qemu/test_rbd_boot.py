@@ -12,7 +12,13 @@ from lib.rbd import exported, plain, spec, url
 
 def guest_files(suite):
     """Kernel, initrd and disk of a small guest."""
-    done = subprocess.run([os.path.join(TOP, "scripts", "test", "guest.sh"), suite], capture_output=True, text=True, timeout=600, check=False)
+    done = subprocess.run(
+        [os.path.join(TOP, "scripts", "test", "guest.sh"), suite],
+        capture_output=True,
+        text=True,
+        timeout=600,
+        check=False,
+    )
     check(done.returncode == 0, done.stderr[-1500:])
     return done.stdout.strip()
 
@@ -24,10 +30,32 @@ class Boot:
         self.console = t.path(name)
         # The kernel's own messages about the disk belong to the test: an I/O error is one.
         self.process = t.cell.start(
-            "qemu-system-x86_64", "-M", "pc", "-m", "256", "-display", "none", "-nodefaults", "-no-reboot", "-accel", "tcg",
-            "-serial", f"file:{self.console}", "-kernel", f"{files}/vmlinuz", "-initrd", f"{files}/initrd",
-            "-append", "console=ttyS0 panic=-1", "-drive", f"file={disk},format=raw,if=virtio,cache=none",
-            cwd=t.work, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+            "qemu-system-x86_64",
+            "-M",
+            "pc",
+            "-m",
+            "256",
+            "-display",
+            "none",
+            "-nodefaults",
+            "-no-reboot",
+            "-accel",
+            "tcg",
+            "-serial",
+            f"file:{self.console}",
+            "-kernel",
+            f"{files}/vmlinuz",
+            "-initrd",
+            f"{files}/initrd",
+            "-append",
+            "console=ttyS0 panic=-1",
+            "-drive",
+            f"file={disk},format=raw,if=virtio,cache=none",
+            cwd=t.work,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+        )
 
     def text(self):
         try:

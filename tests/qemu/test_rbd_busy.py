@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Long maintenance beside a busy guest: it ends, the guest does not wait for it, and it takes no longer than with the C driver.
+"""Long maintenance beside a busy guest: it ends, the guest does not wait for it, and it takes no longer than
+with the C driver.
 
 QBR_MAINTENANCE_ROUNDS is how often each driver is timed.
 """
@@ -25,7 +26,7 @@ START_JITTER = 0.2
 
 
 def checksums(data):
-    return [zlib.crc32(data[at:at + BLOCK]) for at in range(0, len(data), BLOCK)]
+    return [zlib.crc32(data[at : at + BLOCK]) for at in range(0, len(data), BLOCK)]
 
 
 def make_parent(t, other, size, pieces):
@@ -52,6 +53,7 @@ def check_flattened(t, other, content):
 
 
 # --- backup agents ---
+
 
 @test(core=True)
 def client_that_has_made_a_snapshot_can_not_roll_the_disk_back(t):
@@ -83,6 +85,7 @@ def guest_does_not_wait_for_a_client_that_was_killed_after_its_snapshot(t):
 
 # --- a flatten, and what happens meanwhile ---
 
+
 @test(core=True)
 def flatten_shows_its_progress_and_does_not_stall_the_guest(t):
     with librbd(t) as other:
@@ -95,7 +98,8 @@ def flatten_shows_its_progress_and_does_not_stall_the_guest(t):
 
 
 def in_the_middle_of_a_flatten(t, meanwhile):
-    """`meanwhile` gets the tool and the daemon, and returns the bytes by which it has made the image longer."""
+    """`meanwhile` gets the tool and the daemon, and returns the bytes by which it has made the image
+    longer."""
     with librbd(t) as other:
         content = make_clone(t, other, 32 * MIB)
         with Served(t, cell=far_away(t, 0.02)) as client, Guest(client, 0, content[:LENGTH]) as guest:
@@ -125,18 +129,38 @@ def snapshots_come_and_go(t, tool, daemon):
     # The snapshot needs the parent no more.
     plain(t).rbd("snap", "purge", "--no-progress", spec(t, "parent"))
     plain(t).rbd("rm", "--no-progress", spec(t, "parent"))
-    check(exported(t, "a@two")[LENGTH:32 * MIB] == some_bytes(32 * MIB)[LENGTH:], "the snapshot has wrong data")
+    check(
+        exported(t, "a@two")[LENGTH : 32 * MIB] == some_bytes(32 * MIB)[LENGTH:],
+        "the snapshot has wrong data",
+    )
 
 
 def other_long_operations_run(t, tool, _):
-    others = [Tool(t, *words, spec(t)) for words in (["object-map", "rebuild"], ["sparsify"], ["resize", "-s", "33M"])]
+    others = [
+        Tool(t, *words, spec(t))
+        for words in (["object-map", "rebuild"], ["sparsify"], ["resize", "-s", "33M"])
+    ]
     for one in (tool, *others):
         one.succeed()
     return bytes(MIB)
 
 
-cases("rbd_busy", [(f"flatten ends right if meanwhile {function.__name__.replace('_', ' ')}", in_the_middle_of_a_flatten, function)
-                   for function in (tool_is_killed, second_flatten_begins, snapshots_come_and_go, other_long_operations_run)])
+cases(
+    "rbd_busy",
+    [
+        (
+            f"flatten ends right if meanwhile {function.__name__.replace('_', ' ')}",
+            in_the_middle_of_a_flatten,
+            function,
+        )
+        for function in (
+            tool_is_killed,
+            second_flatten_begins,
+            snapshots_come_and_go,
+            other_long_operations_run,
+        )
+    ],
+)
 
 
 @test()
@@ -158,7 +182,7 @@ def interrupted_without_a_key(t, is_closed):
         raise Skip("librbd 16 gives a clone no key of its own")
     with librbd(t) as other:
         content = make_clone(t, other, 32 * MIB)
-        content = content[:-other("encrypt", t.image("a"), PASSPHRASE)]
+        content = content[: -other("encrypt", t.image("a"), PASSPHRASE)]
         with Served(t, cell=far_away(t, 0.02), **WITH_KEY) as client:
             client.write(0, content[:BLOCK])
             tool = Tool(t, "flatten", spec(t)).wait_progress()
@@ -166,18 +190,32 @@ def interrupted_without_a_key(t, is_closed):
                 Tool(t, "object-map", "check", spec(t)).succeed()
                 tool.process.wait()
         done = tool.wait()
-        check(other("checksums", t.image("a"), PASSPHRASE) == checksums(content), f"the image is destroyed: {done}")
+        check(
+            other("checksums", t.image("a"), PASSPHRASE) == checksums(content),
+            f"the image is destroyed: {done}",
+        )
         check_equal(done.status, errno.ECANCELED)
 
 
-cases("rbd_busy", [(f"flatten of an encrypted clone is not left to the tool when {what}", interrupted_without_a_key, is_closed)
-                   for what, is_closed in (("the machine stops", True), ("the lock is requested", False))])
+cases(
+    "rbd_busy",
+    [
+        (
+            f"flatten of an encrypted clone is not left to the tool when {what}",
+            interrupted_without_a_key,
+            is_closed,
+        )
+        for what, is_closed in (("the machine stops", True), ("the lock is requested", False))
+    ],
+)
 
 
 # --- times ---
 
+
 def timed(t, cell, name, content, commands):
-    """Run the commands on an image beside a busy guest. Of each: its time, the guest's longest request, and the percentages shown."""
+    """Run the commands on an image beside a busy guest. Of each: its time, the guest's longest request, and
+    the percentages shown."""
     found = []
     with Served(t, name, cell=cell) as client, Guest(client, 0, content) as guest:
         for words in commands:
@@ -194,7 +232,8 @@ def timed(t, cell, name, content, commands):
 
 
 def race(t, make, content, *commands):
-    """The drivers take turns, so that both meet the same load. Of each the best time counts, and the longest request."""
+    """The drivers take turns, so that both meet the same load. Of each the best time counts, and the longest
+    request."""
     runs = {"C driver": [], "ours": []}
     for number in range(ROUNDS):
         for driver, cell in (("C driver", c_cell(t)), ("ours", t.cell)):
@@ -203,33 +242,79 @@ def race(t, make, content, *commands):
             runs[driver].append(timed(t, cell, name, content, [command.split() for command in commands]))
     wrong = []
     for command, c, ours in zip(commands, zip(*runs["C driver"]), zip(*runs["ours"])):
-        (c_time, c_wait), (time, wait) = ((min(run[0] for run in side), max(run[1] for run in side)) for side in (c, ours))
-        t.note(f"{command}: {time:.2f} s, longest request {wait:.2f} s; C driver: {c_time:.2f} s, {c_wait:.2f} s")
+        (c_time, c_wait), (time, wait) = (
+            (min(run[0] for run in side), max(run[1] for run in side)) for side in (c, ours)
+        )
+        t.note(
+            f"{command}: {time:.2f} s, longest request {wait:.2f} s; C driver: {c_time:.2f} s, {c_wait:.2f} s"
+        )
         if time > 1.5 * c_time + START_JITTER or wait >= PATIENCE:
             wrong.append(f"{command} is too slow, or stalls the guest")
-        wrong += [f"{command} shows no progress in {seconds:.1f} s" for seconds, _, shown in ours if seconds > 2 and len(set(shown)) < 2]
+        wrong += [
+            f"{command} shows no progress in {seconds:.1f} s"
+            for seconds, _, shown in ours
+            if seconds > 2 and len(set(shown)) < 2
+        ]
     check_latency(not wrong, wrong)
 
 
 def flatten_race(t, size, pieces):
     with librbd(t) as other:
         make_parent(t, other, size, pieces)
-        race(t, lambda name: other("clone", t.image("parent"), name, 0, FEATURES), some_bytes(pieces[0][1])[:LENGTH], "flatten IMAGE")
+        race(
+            t,
+            lambda name: other("clone", t.image("parent"), name, 0, FEATURES),
+            some_bytes(pieces[0][1])[:LENGTH],
+            "flatten IMAGE",
+        )
     plain(t).rbd("snap", "purge", "--no-progress", spec(t, "parent"))
     plain(t).rbd("rm", "--no-progress", spec(t, "parent"))
 
 
 def space_race(t, size, pieces, order):
     with librbd(t) as other:
-        race(t, lambda name: other("create", name, size, BITS["layering"] | BITS["exclusive-lock"], pieces, None, order),
-             some_bytes(pieces[0][1])[:LENGTH], "feature enable IMAGE object-map fast-diff", "object-map rebuild IMAGE", "sparsify IMAGE",
-             f"resize --allow-shrink -s {size // 20}B IMAGE")
+        race(
+            t,
+            lambda name: other(
+                "create", name, size, BITS["layering"] | BITS["exclusive-lock"], pieces, None, order
+            ),
+            some_bytes(pieces[0][1])[:LENGTH],
+            "feature enable IMAGE object-map fast-diff",
+            "object-map rebuild IMAGE",
+            "sparsify IMAGE",
+            f"resize --allow-shrink -s {size // 20}B IMAGE",
+        )
 
 
-cases("rbd_busy", [
-    ("flatten of a full clone takes no longer than with the C driver", flatten_race, 128 * MIB, [(0, 128 * MIB, 1)]),
-    ("flatten of a thin clone takes no longer than with the C driver", flatten_race, 512 * MIB, [(0, 4 * MIB, 1)]),
-    ("rebuild, sparsify and shrink of a thin image take no longer than with the C driver", space_race, 20 * GIB, [(0, LENGTH, 1)], 22),
-    ("rebuild, sparsify and shrink of a full image take no longer than with the C driver", space_race, 80 * MIB,
-     [(0, 40 * MIB, 1), (40 * MIB, 40 * MIB, None)], 16),
-], alone=True)
+cases(
+    "rbd_busy",
+    [
+        (
+            "flatten of a full clone takes no longer than with the C driver",
+            flatten_race,
+            128 * MIB,
+            [(0, 128 * MIB, 1)],
+        ),
+        (
+            "flatten of a thin clone takes no longer than with the C driver",
+            flatten_race,
+            512 * MIB,
+            [(0, 4 * MIB, 1)],
+        ),
+        (
+            "rebuild, sparsify and shrink of a thin image take no longer than with the C driver",
+            space_race,
+            20 * GIB,
+            [(0, LENGTH, 1)],
+            22,
+        ),
+        (
+            "rebuild, sparsify and shrink of a full image take no longer than with the C driver",
+            space_race,
+            80 * MIB,
+            [(0, 40 * MIB, 1), (40 * MIB, 40 * MIB, None)],
+            16,
+        ),
+    ],
+    alone=True,
+)

@@ -20,16 +20,35 @@ SETTINGS = [
 def write_and_die(t, case):
     settings, flushes, is_cached = case
     make(t, "a", MIB, wanted=["layering"])
-    commands = [f"write -P 1 0 {BLOCK}", *(["flush"] if flushes else []), f"write -P 2 0 {BLOCK}", "sigraise 9"]
-    done = t.cell.run("qemu-io", "-f", "raw", "-t", "writeback", *(word for command in commands for word in ("-c", command)),
-                      url(t, rbd_cache_max_dirty_age=1000, **settings), cwd=t.work)
+    commands = [
+        f"write -P 1 0 {BLOCK}",
+        *(["flush"] if flushes else []),
+        f"write -P 2 0 {BLOCK}",
+        "sigraise 9",
+    ]
+    done = t.cell.run(
+        "qemu-io",
+        "-f",
+        "raw",
+        "-t",
+        "writeback",
+        *(word for command in commands for word in ("-c", command)),
+        url(t, rbd_cache_max_dirty_age=1000, **settings),
+        cwd=t.work,
+    )
     check(done.out.count("wrote") == 2, done)
-    check((exported(t)[:BLOCK] != bytes([2]) * BLOCK) == is_cached, "the write is durable" if is_cached else "the write is lost")
+    check(
+        (exported(t)[:BLOCK] != bytes([2]) * BLOCK) == is_cached,
+        "the write is durable" if is_cached else "the write is lost",
+    )
 
 
 def title(settings, flushes, is_cached):
     words = " ".join(f"{key}={value}" for key, value in settings.items()) or "no settings"
-    return f"write {'after' if flushes else 'before'} the first flush is {'cached' if is_cached else 'durable'} with {words}"
+    return (
+        f"write {'after' if flushes else 'before'} the first flush is "
+        f"{'cached' if is_cached else 'durable'} with {words}"
+    )
 
 
 cases("rbd_cache", [(title(*case), write_and_die, case) for case in SETTINGS])
@@ -39,8 +58,12 @@ cases("rbd_cache", [(title(*case), write_and_die, case) for case in SETTINGS])
 def memory_of_cached_writes_is_bounded_and_given_back(t):
     size, piece = 256 * MIB, bytes([1]) * (256 << 10)
     make(t, "a", size)
-    # glibc keeps up to 16 MiB at the top of a thread's arena, whatever the driver does, unless this limit is fixed.
-    with Served(t, cell=t.cell.behind("env", f"MALLOC_TRIM_THRESHOLD_={MIB}", f"MALLOC_MMAP_THRESHOLD_={32 * MIB}")) as client:
+    # glibc keeps up to 16 MiB at the top of a thread's arena, whatever the driver does, unless this limit is
+    # fixed.
+    with Served(
+        t, cell=t.cell.behind("env", f"MALLOC_TRIM_THRESHOLD_={MIB}", f"MALLOC_MMAP_THRESHOLD_={32 * MIB}")
+    ) as client:
+
         def memory(kind):
             return client.daemon.memory(kind) << 10
 
@@ -53,4 +76,6 @@ def memory_of_cached_writes_is_bounded_and_given_back(t):
         # The cache has 24 MiB, and librados has a copy of what is in flight.
         check(peak < before + 80 * MIB, f"{(peak - before) / MIB:.0f} MiB more than before")
         wait_for(lambda: memory("VmRSS") < before + 8 * MIB, 30, "the memory coming back")
-        t.note(f"MiB before {before / MIB:.0f}, at most {peak / MIB:.0f}, afterwards {memory('VmRSS') / MIB:.0f}")
+        t.note(
+            f"MiB before {before / MIB:.0f}, at most {peak / MIB:.0f}, afterwards {memory('VmRSS') / MIB:.0f}"
+        )

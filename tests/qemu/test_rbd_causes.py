@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The table of causes: on a real cluster, `qemu-block-rs top` gives the right cause or none in every sample, and the right one in ten seconds.
+"""The table of causes: on a real cluster, `qemu-block-rs top` gives the right cause or none in every sample,
+and the right one in ten seconds.
 
-To add a cause, write a *scene*, and give it a row in TABLE. A scene is a generator that gets the test and the row's arguments. It starts
-a process on the image `spec(t)`, begins the trouble, and yields once. `top` is then watched for twelve seconds, or for QBR_CAUSE_SECONDS.
+To add a cause, write a *scene*, and give it a row in TABLE. A scene is a generator that gets the test and the
+row's arguments. It starts a process on the image `spec(t)`, begins the trouble, and yields once. `top` is
+then watched for twelve seconds, or for QBR_CAUSE_SECONDS.
 """
 
 import contextlib
@@ -45,11 +47,31 @@ def guest(t, ceph, options, **more):
 
 @contextlib.contextmanager
 def bench(t, ceph, *options, depth, size, prefix=()):
-    """A process that always has `depth` requests of `size` bytes in flight, each on another object. An NBD client gets only 16."""
-    process = t.cell.behind(*prefix).start("qemu-img", "bench", "-f", "raw", "-t", "none", "-c", "1000000000", "-d", str(depth), "-s", str(size),
-                                           "-S", str(7 * MIB // 4), *options, url(t, ceph=ceph, id="vm"), stdout=subprocess.DEVNULL)
+    """A process that always has `depth` requests of `size` bytes in flight, each on another object. An NBD
+    client gets only 16."""
+    process = t.cell.behind(*prefix).start(
+        "qemu-img",
+        "bench",
+        "-f",
+        "raw",
+        "-t",
+        "none",
+        "-c",
+        "1000000000",
+        "-d",
+        str(depth),
+        "-s",
+        str(size),
+        "-S",
+        str(7 * MIB // 4),
+        *options,
+        url(t, ceph=ceph, id="vm"),
+        stdout=subprocess.DEVNULL,
+    )
     try:
-        wait_for(lambda: (disk := top.of_image(spec(t))) and disk["in_flight"]["count"], 60, "the load", LONG_PAUSE)
+        wait_for(
+            lambda: (disk := top.of_image(spec(t))) and disk["in_flight"]["count"], 60, "the load", LONG_PAUSE
+        )
         yield process
         check_equal(process.poll(), None)
     finally:
@@ -59,7 +81,10 @@ def bench(t, ceph, *options, depth, size, prefix=()):
 
 def network(t, **variables):
     """The words for `env` that give a client the network of tests/backends/latency/latency.c."""
-    return [f"{name}={value}" for name, value in {"LD_PRELOAD": Tree.get(t.cell.suite).library("latency"), **variables}.items()]
+    return [
+        f"{name}={value}"
+        for name, value in {"LD_PRELOAD": Tree.get(t.cell.suite).library("latency"), **variables}.items()
+    ]
 
 
 @contextlib.contextmanager
@@ -95,10 +120,13 @@ def stopping(pid, stop, run):
 @contextlib.contextmanager
 def delayed(ceph, osds, seconds):
     """Within it these OSDs take so much longer for each message, also as replicas."""
+
     def delay(probability):
         for osd in osds:
             for name, value in (("duration", seconds), ("probability", probability)):
-                ceph.command("config set", osd, var=f"osd_debug_inject_dispatch_delay_{name}", val=[str(value)])
+                ceph.command(
+                    "config set", osd, var=f"osd_debug_inject_dispatch_delay_{name}", val=[str(value)]
+                )
 
     delay(1)
     try:
@@ -107,7 +135,7 @@ def delayed(ceph, osds, seconds):
         delay(0)
 
 
-# --- Scenes ---------------------------------------------------------------------------------------------------------------------
+# --- Scenes -------------------------------------------------------------------------------------------------
 
 
 def osd_hangs_again_and_again(t, cache):
@@ -133,7 +161,11 @@ def answers_of_one_osd_take_150_ms(t):
 
 def osds_work_slowly(t, osds, seconds, reads):
     ceph = filled(t, t.clusters.wide())
-    with guest(t, ceph, DIRECT) as client, delayed(ceph, osds, seconds), Load(client, SIZE, depth=4, reads=reads):
+    with (
+        guest(t, ceph, DIRECT) as client,
+        delayed(ceph, osds, seconds),
+        Load(client, SIZE, depth=4, reads=reads),
+    ):
         yield
 
 
@@ -142,13 +174,21 @@ def qos_limit(t, cache, prefix=()):
     with guest(t, plain(t), cache, cell=t.cell.behind(*prefix)) as client, Load(client, SIZE):
         yield
         disk = top.of_image(spec(t))
-        iops = sum(disk["recent"]["requests"][name]["count"] for name in ("read", "write")) / disk["recent"]["seconds"]
+        iops = (
+            sum(disk["recent"]["requests"][name]["count"] for name in ("read", "write"))
+            / disk["recent"]["seconds"]
+        )
         check(25 < iops < 60 and disk["in_flight"]["oldest_seconds"] < 10, disk)
 
 
 def second_client_takes_the_lock_in_turn(t, cache):
     filled(t, plain(t))
-    with Served(t, **cache) as client, Served(t, cell=t.stock, **cache) as other, Load(client, SIZE), Load(other, SIZE):
+    with (
+        Served(t, **cache) as client,
+        Served(t, cell=t.stock, **cache) as other,
+        Load(client, SIZE),
+        Load(other, SIZE),
+    ):
         yield
 
 
@@ -173,14 +213,17 @@ def two_of_four_osds_are_down(t):
 
 
 def osd_hangs_under_first_writes_to_a_clone(t, has_object_map):
-    """The writes wait in a copyup, or for the object map if the OSD has a replica of it. Neither wait is temporary."""
+    """The writes wait in a copyup, or for the object map if the OSD has a replica of it. Neither wait is
+    temporary."""
     ceph = t.clusters.wide()
     ceph.load(spec(t, "parent"), some_bytes(MIB) * (SIZE // MIB), "--object-size", "256K")
     ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
 
     def is_placed():
         ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
-        osds = ceph.command("osd map", pool=POOL, object=f"rbd_object_map.{info(t, ceph=ceph)['id']}")["acting"]
+        osds = ceph.command("osd map", pool=POOL, object=f"rbd_object_map.{info(t, ceph=ceph)['id']}")[
+            "acting"
+        ]
         if 3 in osds[1:] if has_object_map else 3 not in osds:
             return True
         ceph.rbd("rm", "--no-progress", spec(t))
@@ -198,7 +241,8 @@ def osd_hangs_under_first_writes_to_a_clone(t, has_object_map):
 
 
 def osd_that_is_no_primary_works_slowly(t):
-    """The operator has set its primary affinity to 0. So reads are fast, and each slow write has a healthy primary."""
+    """The operator has set its primary affinity to 0. So reads are fast, and each slow write has a healthy
+    primary."""
     ceph = filled(t, t.clusters.wide())
     ceph.command("osd primary-affinity", id=2, weight=0.0)
     try:
@@ -211,14 +255,22 @@ def osd_that_is_no_primary_works_slowly(t):
 
 
 def cluster_is_paused(t, cache, length):
-    """After `ceph osd pause` librados holds writes back, as for a full pool. They are first writes, and large ones also fill the cache."""
+    """After `ceph osd pause` librados holds writes back, as for a full pool. They are first writes, and large
+    ones also fill the cache."""
     ceph = t.clusters.wide()
     make(t, "a", SIZE, ceph=ceph)
     with guest(t, ceph, cache) as client:
         ceph.command("osd pause")
         try:
             # The client learns of the flag from the reply to a request.
-            wait_for(lambda: client.submit(WRITE, 0, data=b"x" * 512, flags=FUA) and (not client.has_reply(1) or client.receive()[1]), 30, "the pause")
+            wait_for(
+                lambda: (
+                    client.submit(WRITE, 0, data=b"x" * 512, flags=FUA)
+                    and (not client.has_reply(1) or client.receive()[1])
+                ),
+                30,
+                "the pause",
+            )
             for number in range(1, 13):
                 client.submit(WRITE, number * 4 * MIB, data=b"x" * length)
             yield
@@ -230,14 +282,27 @@ def cluster_is_paused(t, cache, length):
 
 def check_alert(t):
     """The series of the alert QemuDiskFailing is 1."""
-    series = f'qemu_block_rs_disk_failing{{vm="qemu-storage-daemon",pid="{top.of_image(spec(t, pool=""))["pid"]}",node="r",driver="rbd"}} 1'
+    series = (
+        'qemu_block_rs_disk_failing{vm="qemu-storage-daemon",'
+        f'pid="{top.of_image(spec(t, pool=""))["pid"]}",node="r",driver="rbd"}} 1'
+    )
     check(series in top.command("metrics").splitlines(), series)
 
 
 def check_recovery(t, client, pool):
     """The guest continues, and the disk fails no more."""
-    wait_for(lambda: client.submit(WRITE, 0, data=b"x" * 512) and not client.receive()[1], 60, "the end of the failures", LONG_PAUSE)
-    wait_for(lambda: not (disk := top.of_image(spec(t, pool=pool)))["failed"] and not disk["blocklisted"], 10, "the end of the state", LONG_PAUSE)
+    wait_for(
+        lambda: client.submit(WRITE, 0, data=b"x" * 512) and not client.receive()[1],
+        60,
+        "the end of the failures",
+        LONG_PAUSE,
+    )
+    wait_for(
+        lambda: not (disk := top.of_image(spec(t, pool=pool)))["failed"] and not disk["blocklisted"],
+        10,
+        "the end of the state",
+        LONG_PAUSE,
+    )
 
 
 def client_is_blocklisted_and_its_guest_is_paused(t):
@@ -262,7 +327,14 @@ def pool_is_full(t, options):
         try:
             # The client learns of the flag from the reply to a request.
             client.read(0, 512)
-            wait_for(lambda: client.submit(WRITE, 0, data=b"x" * 512) and (not client.has_reply(1) or client.receive()[1]), 30, "a write without space")
+            wait_for(
+                lambda: (
+                    client.submit(WRITE, 0, data=b"x" * 512)
+                    and (not client.has_reply(1) or client.receive()[1])
+                ),
+                30,
+                "a write without space",
+            )
             yield
             if options == "abort_on_full":
                 check_alert(t)
@@ -282,11 +354,20 @@ def main_loop_hangs_after_the_cluster_has_answered(t):
         with stopped(ceph.osd_pid(0)):
             client.submit(READ, SIZE // 2, 4096)
             wait_for(lambda: top.of_image(spec(t))["in_flight"]["count"], 30, "the read")
-            for command in ({"execute": "qmp_capabilities"},
-                            {"execute": "blockdev-add", "arguments": {"driver": "file", "node-name": "f", "filename": fifo, "read-only": True}}):
+            for command in (
+                {"execute": "qmp_capabilities"},
+                {
+                    "execute": "blockdev-add",
+                    "arguments": {"driver": "file", "node-name": "f", "filename": fifo, "read-only": True},
+                },
+            ):
                 second.sendall(json.dumps(command).encode())
             with open(f"/proc/{client.daemon.pid}/wchan", "rb", 0) as place:
-                wait_for(lambda: os.pread(place.fileno(), 64, 0) in (b"wait_for_partner", b"fifo_open"), 30, "the hang")
+                wait_for(
+                    lambda: os.pread(place.fileno(), 64, 0) in (b"wait_for_partner", b"fifo_open"),
+                    30,
+                    "the hang",
+                )
         try:
             yield
         finally:
@@ -303,7 +384,14 @@ def process_runs_for_50_of_each_650_ms(t):
 
 def large_requests_fill_the_link(t, *options):
     ceph = filled(t, t.clusters.wide())
-    with bench(t, ceph, *options, depth=48, size=256 << 10, prefix=("env", *network(t, LATENCY_US=0, LINK_BYTES_PER_SECOND=12000000))):
+    with bench(
+        t,
+        ceph,
+        *options,
+        depth=48,
+        size=256 << 10,
+        prefix=("env", *network(t, LATENCY_US=0, LINK_BYTES_PER_SECOND=12000000)),
+    ):
         yield
 
 
@@ -320,7 +408,14 @@ def all_osds_hang_under_one_read(t):
 def throttle_of_qemu(t):
     ceph = filled(t, plain(t))
     with Daemon(t.cell, t.work, "--object", "throttle-group,id=slow,x-iops-total=20") as daemon:
-        daemon.add({"driver": "throttle", "node-name": "t", "throttle-group": "slow", "file": ceph.node(t.image("a"))})
+        daemon.add(
+            {
+                "driver": "throttle",
+                "node-name": "t",
+                "throttle-group": "slow",
+                "file": ceph.node(t.image("a")),
+            }
+        )
         with Client(t.work, daemon.export("t"), "t") as client, Load(client, SIZE):
             yield
 
@@ -336,9 +431,25 @@ TABLE = [
     ("an OSD hangs again and again, cache=writeback", r"osd\.1", osd_hangs_again_and_again, CACHED),
     ("a QoS limit, cache=none", "QoS limit", qos_limit, DIRECT),
     ("a QoS limit, cache=writeback", "QoS limit", qos_limit, CACHED),
-    ("a QoS limit in a time namespace", "QoS limit", qos_limit, DIRECT, ("unshare", "--time", "--monotonic=1000", "--kill-child")),
-    ("a second client takes the lock in turn, cache=none", "exclusive lock", second_client_takes_the_lock_in_turn, DIRECT),
-    ("a second client takes the lock in turn, cache=writeback", "exclusive lock", second_client_takes_the_lock_in_turn, CACHED),
+    (
+        "a QoS limit in a time namespace",
+        "QoS limit",
+        qos_limit,
+        DIRECT,
+        ("unshare", "--time", "--monotonic=1000", "--kill-child"),
+    ),
+    (
+        "a second client takes the lock in turn, cache=none",
+        "exclusive lock",
+        second_client_takes_the_lock_in_turn,
+        DIRECT,
+    ),
+    (
+        "a second client takes the lock in turn, cache=writeback",
+        "exclusive lock",
+        second_client_takes_the_lock_in_turn,
+        CACHED,
+    ),
     ("first writes to a clone, cache=none", "copyup", first_writes_to_a_clone, DIRECT),
     ("first writes to a clone, cache=writeback", "copyup", first_writes_to_a_clone, CACHED),
     ("an OSD hangs under writes", r"osd\.3", osd_hangs_under_writes),
@@ -347,12 +458,21 @@ TABLE = [
     ("all OSDs work slowly", NOTHING, osds_work_slowly, [0, 1, 2, 3], 0.15, 0.5),
     ("an OSD that is no primary works slowly", r"osd\.2", osd_that_is_no_primary_works_slowly),
     ("an OSD hangs under first writes to a clone", r"osd\.3", osd_hangs_under_first_writes_to_a_clone, False),
-    ("an OSD of the object map hangs under first writes to a clone", r"osd\.3", osd_hangs_under_first_writes_to_a_clone, True),
+    (
+        "an OSD of the object map hangs under first writes to a clone",
+        r"osd\.3",
+        osd_hangs_under_first_writes_to_a_clone,
+        True,
+    ),
     ("the cluster is paused, cache=none", NOTHING, cluster_is_paused, DIRECT, 4096),
     ("the cluster is paused, cache=writeback", NOTHING, cluster_is_paused, CACHED, 3 * MIB),
     ("two of four OSDs are down", r"pg \S+: only 1 OSD up", two_of_four_osds_are_down),
     ("all OSDs hang under one read", NOTHING, all_osds_hang_under_one_read),
-    ("the client is blocklisted", "blocklisted|write fails: ESHUTDOWN", client_is_blocklisted_and_its_guest_is_paused),
+    (
+        "the client is blocklisted",
+        "blocklisted|write fails: ESHUTDOWN",
+        client_is_blocklisted_and_its_guest_is_paused,
+    ),
     ("a write waits in a full pool", "full pool", pool_is_full, "rw"),
     ("the VM is paused in a full pool", "full pool|write fails: ENOSPC", pool_is_full, "abort_on_full"),
     ("the main loop hangs", "QEMU's event loop", main_loop_hangs_after_the_cluster_has_answered),

@@ -1,12 +1,29 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Clones: what librbd and ours read and write of them, with parents of all kinds, snapshots, and a flatten."""
+"""Clones: what librbd and ours read and write of them, with parents of all kinds, snapshots, and a
+flatten."""
 
 import random
 
 from lib.harness import cases, check, test
 from lib.model import compare
 from lib.nbd import WRITE
-from lib.rbd import DATA_POOL, MIB, POOL, SPACE, Served, c_cell, exported, features, fill, make, plain, read, some_bytes, spec, url
+from lib.rbd import (
+    DATA_POOL,
+    MIB,
+    POOL,
+    SPACE,
+    Served,
+    c_cell,
+    exported,
+    features,
+    fill,
+    make,
+    plain,
+    read,
+    some_bytes,
+    spec,
+    url,
+)
 from lib.virtio import UNIT, Mix, storm
 from test_rbd_failures import Chaos
 from test_rbd_threads import attach, guest
@@ -17,9 +34,27 @@ KINDS = {
     "the second kind": ([], ["--rbd-default-clone-format", "2"], POOL, POOL),
     "a parent in another pool": ([], ["--rbd-default-clone-format", "2"], DATA_POOL, POOL),
     "a parent in a namespace": ([], ["--rbd-default-clone-format", "2"], f"{POOL}/{SPACE}", POOL),
-    "larger objects than the parent's": (["--object-size", "64K"], ["--rbd-default-clone-format", "2", "--object-size", "1M"], POOL, POOL),
-    "striping": (["--object-size", "64K", "--stripe-unit", "4K", "--stripe-count", "3"],
-                 ["--rbd-default-clone-format", "2", "--object-size", "256K", "--stripe-unit", "16K", "--stripe-count", "2"], POOL, POOL),
+    "larger objects than the parent's": (
+        ["--object-size", "64K"],
+        ["--rbd-default-clone-format", "2", "--object-size", "1M"],
+        POOL,
+        POOL,
+    ),
+    "striping": (
+        ["--object-size", "64K", "--stripe-unit", "4K", "--stripe-count", "3"],
+        [
+            "--rbd-default-clone-format",
+            "2",
+            "--object-size",
+            "256K",
+            "--stripe-unit",
+            "16K",
+            "--stripe-count",
+            "2",
+        ],
+        POOL,
+        POOL,
+    ),
 }
 SIZE = 9 * MIB
 
@@ -51,7 +86,7 @@ def write(t, name, content, offset, bytes_):
     with open(t.path("piece"), "wb") as file:
         file.write(data)
     t.io(name, f"write -q -s {t.path('piece')} {offset} {bytes_}")
-    return content[:offset] + data + content[offset + bytes_:]
+    return content[:offset] + data + content[offset + bytes_ :]
 
 
 def both_ways(t, kind):
@@ -108,7 +143,7 @@ def discarded_and_cut_parts_of_a_clone_stay_zero(t):
     t.io(name, f"discard -q 0 {4 * MIB}")
     t.img("resize", "-q", "--shrink", "-f", "raw", name, "8M")
     t.img("resize", "-q", "-f", "raw", name, "9M")
-    content = bytes(4 * MIB) + content[4 * MIB:8 * MIB] + bytes(MIB)
+    content = bytes(4 * MIB) + content[4 * MIB : 8 * MIB] + bytes(MIB)
     compare(content, read(t, name), "ours")
     compare(content, exported(t), "librbd")
 
@@ -140,7 +175,15 @@ def fresh_clone(t, ceph, size, name="a"):
     make(t, parent, size, "--object-size", "64K", ceph=ceph)
     fill(t, content, where=parent, ceph=ceph)
     ceph.rbd("snap", "create", "--no-progress", f"{spec(t, parent)}@golden")
-    ceph.rbd("clone", "--rbd-default-clone-format", "2", "--object-size", "64K", f"{spec(t, parent)}@golden", spec(t, name))
+    ceph.rbd(
+        "clone",
+        "--rbd-default-clone-format",
+        "2",
+        "--object-size",
+        "64K",
+        f"{spec(t, parent)}@golden",
+        spec(t, name),
+    )
     return content
 
 
@@ -149,7 +192,7 @@ def first_writes_of_four_threads_agree_with_a_model_while_osds_are_killed(t):
     ceph, size = t.clusters.killable(), 4 * MIB
     content = fresh_clone(t, ceph, size)
     mix = Mix(5, size // UNIT, kinds="wwwwwwrrz")
-    mix.data = {unit: content[unit * UNIT:][:UNIT] for unit in mix.data}
+    mix.data = {unit: content[unit * UNIT :][:UNIT] for unit in mix.data}
 
     def kill_osds():
         for number in (0, 1, 2):
@@ -193,7 +236,7 @@ def first_writes_in_flight_when_the_client_is_killed_are_whole_or_not_there(t):
             served.daemon.kill()
         found = exported(t, name)
         for at in range(size // block):
-            data, old = found[at * block:][:block], content[at * block:][:block]
+            data, old = found[at * block :][:block], content[at * block :][:block]
             wanted = [new[at]] if at in written else [old, new[at]] if at in sent.values() else [old]
             check(data in wanted, f"round {round_}: block {at} is neither the parent's nor what was written")
 

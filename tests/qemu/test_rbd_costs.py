@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The table of costs: what guests, libvirt and qemu-img cost the cluster, with QEMU's C driver as the judge.
 
-A row is a piece of work, and a column is a kind of image. Both drivers do the work of each cell, and ours may cost FACTOR times as much,
-plus SLACK. docs/rbd.md has the reasons of EXCEPTIONS.
+A row is a piece of work, and a column is a kind of image. Both drivers do the work of each cell, and ours may
+cost FACTOR times as much, plus SLACK. docs/rbd.md has the reasons of EXCEPTIONS.
 """
 
 import contextlib
@@ -20,7 +20,8 @@ from lib.qmp import Machine
 from lib.rbd import MIB, c_cell
 
 FACTOR, SLACK = 1.3, Cost(operations=10, bytes=512 * KIB, rounds=5)
-# Seconds. A loaded host makes concurrent requests look like a chain, so a cell with too many round trips is repeated at a greater distance.
+# Seconds. A loaded host makes concurrent requests look like a chain, so a cell with too many round trips is
+# repeated at a greater distance.
 ROUND_TRIPS = (0.002, 0.01, 0.05, 0.25)
 PAGE = 8 * KIB
 CONTENTS = {"a full": FULL, "an empty": EMPTY, "a scattered": SCATTERED}
@@ -28,6 +29,7 @@ CONTENTS = {"a full": FULL, "an empty": EMPTY, "a scattered": SCATTERED}
 
 def run(client, requests, depth=1, pause=0):
     """Sends requests, each (kind, offset, length) and perhaps flags, with `depth` of them in flight."""
+
     def receive():
         _, code, _ = client.receive()
         check(not code, f"a request fails with {code}")
@@ -42,6 +44,7 @@ def run(client, requests, depth=1, pause=0):
 
 
 # --- the life of a disk ---
+
 
 def opening(trial):
     image = trial.shared_image(SCATTERED)
@@ -99,17 +102,24 @@ def resize(trial, content, size):
 
 
 def migration(trial, disks, until_written):
-    """From the moment at which the VM has stopped until it runs again, or until it has written to each disk."""
+    """From the moment at which the VM has stopped until it runs again, or until it has written to each
+    disk."""
     images = [trial.image(EMPTY) for _ in range(disks)]
     with contextlib.ExitStack() as stack:
-        source, target = (stack.enter_context(Machine(trial.cell, trial.t.work, *args)) for args in ((), ("-incoming", "defer")))
+        source, target = (
+            stack.enter_context(Machine(trial.cell, trial.t.work, *args))
+            for args in ((), ("-incoming", "defer"))
+        )
         clients = {source: [], target: []}
         for host, its_clients in clients.items():
             host.raw("nbd-server-start", {"addr": {"type": "unix", "data": {"path": f"nbd{host.tag}"}}})
             for image in images:
                 name = f"r{len(its_clients)}"
                 host.add(trial.node(image, name))
-                host.raw("block-export-add", {"type": "nbd", "id": name, "node-name": name, "writable": True, "allow-inactive": True})
+                host.raw(
+                    "block-export-add",
+                    {"type": "nbd", "id": name, "node-name": name, "writable": True, "allow-inactive": True},
+                )
                 its_clients.append(stack.enter_context(Client(trial.t.work, f"nbd{host.tag}", name)))
 
         def write(host):
@@ -128,6 +138,7 @@ def migration(trial, disks, until_written):
 
 # --- reads ---
 
+
 def places(count, length, seed=1):
     chance = random.Random(seed)
     return [chance.randrange(DENSE.size // length) * length for _ in range(count)]
@@ -142,7 +153,11 @@ def scattered_reads(count, length, seed=1):
 
 
 def streams(count, length, step):
-    return [request for turn in zip(*(stream(number * (DENSE.size // count), length, step) for number in range(count))) for request in turn]
+    return [
+        request
+        for turn in zip(*(stream(number * (DENSE.size // count), length, step) for number in range(count)))
+        for request in turn
+    ]
 
 
 def files(size):
@@ -151,7 +166,11 @@ def files(size):
 
 def database():
     turns = enumerate(places(8, 32 * PAGE))
-    return [request for turn, start in turns for request in stream(start, 32 * PAGE, PAGE) + scattered_reads(32, PAGE, 10 + turn)]
+    return [
+        request
+        for turn, start in turns
+        for request in stream(start, 32 * PAGE, PAGE) + scattered_reads(32, PAGE, 10 + turn)
+    ]
 
 
 def some_pages():
@@ -188,10 +207,14 @@ def reads_of_a_snapshot(trial):
 
 # --- changes ---
 
+
 def small_writes(count, objects):
     """Near the beginnings of the objects, as memstore allocates what lies before a write."""
     chance = random.Random(1)
-    return [(WRITE, chance.randrange(objects) * OBJECT + chance.randrange(16) * 4 * KIB, 4 * KIB) for _ in range(count)]
+    return [
+        (WRITE, chance.randrange(objects) * OBJECT + chance.randrange(16) * 4 * KIB, 4 * KIB)
+        for _ in range(count)
+    ]
 
 
 def changes(trial, content, requests, depth=1, is_cached=False, is_repeated=False):
@@ -209,13 +232,18 @@ def overwrites(trial, requests, depth=1, is_cached=False):
 
 
 def with_flushes(requests, each):
-    return [one for at in range(0, len(requests), each) for one in (*requests[at:at + each], (FLUSH, 0, 0))]
+    return [one for at in range(0, len(requests), each) for one in (*requests[at : at + each], (FLUSH, 0, 0))]
 
 
 # --- block status, and what is built on it ---
 
+
 def block_status(trial, content):
-    with trial.guest(trial.shared_image(content)) as guest, StatusClient(trial.t.work, f"nbd{guest.daemon.tag}", "r") as client, trial.counted():
+    with (
+        trial.guest(trial.shared_image(content)) as guest,
+        StatusClient(trial.t.work, f"nbd{guest.daemon.tag}", "r") as client,
+        trial.counted(),
+    ):
         at = 0
         while at < content.size:
             at += sum(length for length, _ in client.status(at, content.size - at))
@@ -232,7 +260,10 @@ def export(trial, content, requests, depth, is_running=False):
     image = trial.shared_image(content)
     with perhaps_running(trial, image, is_running), trial.daemon() as daemon:
         daemon.add(trial.node(image, **{"read-only": True}))
-        with StructuredClient(trial.t.work, daemon.export("r", writable=False), "r") as client, trial.counted():
+        with (
+            StructuredClient(trial.t.work, daemon.export("r", writable=False), "r") as client,
+            trial.counted(),
+        ):
             run(client, requests, depth)
 
 
@@ -257,8 +288,14 @@ def job_without_the_lock(trial, command):
     trial.img("create", "-q", "-f", "qcow2", overlay, str(EMPTY.size))
     with trial.daemon() as daemon:
         daemon.add(trial.node(image, **{"read-only": command == "block-stream"}))
-        daemon.add({"driver": "qcow2", "node-name": "top", "backing": "r" if command == "block-stream" else None,
-                    "file": {"driver": "file", "filename": overlay}})
+        daemon.add(
+            {
+                "driver": "qcow2",
+                "node-name": "top",
+                "backing": "r" if command == "block-stream" else None,
+                "file": {"driver": "file", "filename": overlay},
+            }
+        )
         with trial.counted():
             if command == "block-stream":
                 daemon.raw(command, {"job-id": "j", "device": "top"})
@@ -309,9 +346,11 @@ ROWS = [
     ("snapshot by the operator", snapshot_of_the_operator),
     ("resize to twice the size", resize, FULL, 2 * GIB),
     *((f"resize of {name} disk to a half", resize, content, GIB // 2) for name, content in CONTENTS.items()),
-    *((f"migration with {name}, {end}", migration, disks, until_written) for name, disks in (("1 disk", 1), ("12 disks", 12))
-      for end, until_written in (("the downtime", False), ("until each disk is written", True))),
-
+    *(
+        (f"migration with {name}, {end}", migration, disks, until_written)
+        for name, disks in (("1 disk", 1), ("12 disks", 12))
+        for end, until_written in (("the downtime", False), ("until each disk is written", True))
+    ),
     ("reads: random 4 KiB", reads, scattered_reads(300, 4 * KIB)),
     ("reads: random 4 KiB before a write", reads, scattered_reads(300, 4 * KIB), 1, 0, False),
     ("reads: random 4 KiB at depth 32", reads, scattered_reads(1600, 4 * KIB), 32),
@@ -324,50 +363,93 @@ ROWS = [
     ("reads: 15 % of the pages", reads, some_pages()),
     ("reads: ten a second", reads, streams(1, 5 * MIB, 128 * KIB), 1, 0.1),
     ("reads: a database, with a read-ahead of 4 MiB", reads_with_a_large_read_ahead, database()),
-    ("reads: random 4 KiB, with a read-ahead of 4 MiB", reads_with_a_large_read_ahead, scattered_reads(300, 4 * KIB)),
+    (
+        "reads: random 4 KiB, with a read-ahead of 4 MiB",
+        reads_with_a_large_read_ahead,
+        scattered_reads(300, 4 * KIB),
+    ),
     ("reads: holes before a write", reads_of_holes, False),
     ("reads: holes after a write", reads_of_holes, True),
     ("reads: a scattered snapshot", reads_of_a_snapshot),
-
-    *((f"writes: first ones to {name} disk", changes, content, [(WRITE, number * OBJECT, 4 * KIB) for number in range(1, 41)])
-      for name, content in CONTENTS.items()),
+    *(
+        (
+            f"writes: first ones to {name} disk",
+            changes,
+            content,
+            [(WRITE, number * OBJECT, 4 * KIB) for number in range(1, 41)],
+        )
+        for name, content in CONTENTS.items()
+    ),
     ("writes: random 4 KiB", overwrites, small_writes(200, 32)),
     ("writes: random 4 KiB at depth 32", overwrites, small_writes(960, 32), 32),
     ("writes: random 4 KiB, cached", overwrites, small_writes(960, 32), 1, True),
     ("writes: sequential 1 MiB", overwrites, [(WRITE, at * MIB, MIB) for at in range(16)]),
-    ("writes: sequential 64 KiB, cached", overwrites, [(WRITE, at * 64 * KIB, 64 * KIB) for at in range(256)], 1, True),
+    (
+        "writes: sequential 64 KiB, cached",
+        overwrites,
+        [(WRITE, at * 64 * KIB, 64 * KIB) for at in range(256)],
+        1,
+        True,
+    ),
     ("flushes: after each write", overwrites, with_flushes(small_writes(100, 32), 1)),
     ("flushes: after each cached write", overwrites, with_flushes(small_writes(100, 32), 1), 1, True),
     ("flushes: after 64 cached writes", overwrites, with_flushes(small_writes(960, 128), 64), 1, True),
-    *((f"{work} of {name} disk", changes, content, [(kind, 0, GIB // 2)])
-      for work, kind in (("discard", TRIM), ("zeroes", ZEROES)) for name, content in CONTENTS.items()),
-    *((f"{work} of 1 MiB on {name} disk", changes, content, [(kind, number * OBJECT, MIB, flags) for number in range(1, 33)])
-      for work, kind, flags in (("discards", TRIM, 0), ("allocated zeroes", ZEROES, NO_HOLE)) for name, content in CONTENTS.items()),
-
+    *(
+        (f"{work} of {name} disk", changes, content, [(kind, 0, GIB // 2)])
+        for work, kind in (("discard", TRIM), ("zeroes", ZEROES))
+        for name, content in CONTENTS.items()
+    ),
+    *(
+        (
+            f"{work} of 1 MiB on {name} disk",
+            changes,
+            content,
+            [(kind, number * OBJECT, MIB, flags) for number in range(1, 33)],
+        )
+        for work, kind, flags in (("discards", TRIM, 0), ("allocated zeroes", ZEROES, NO_HOLE))
+        for name, content in CONTENTS.items()
+    ),
     *((f"block status of {name} disk", block_status, content) for name, content in CONTENTS.items()),
     ("export: random 4 KiB", export, FULL, scattered_reads(300, 4 * KIB), 1),
     ("export: random 4 KiB at depth 16", export, FULL, scattered_reads(800, 4 * KIB), 16),
-    *((f"export: a scattered disk {vm}", export, SCATTERED, stream(0, 128 * MIB, 512 * KIB), 1, is_running) for is_running, vm in VM.items()),
-    *((f"{work} of a scattered disk", job_from, f"blockdev-{work}", SCATTERED) for work in ("mirror", "backup")),
-    *((f"{command} of a thin disk without the lock", job_without_the_lock, command) for command in ("block-stream", "blockdev-backup")),
+    *(
+        (f"export: a scattered disk {vm}", export, SCATTERED, stream(0, 128 * MIB, 512 * KIB), 1, is_running)
+        for is_running, vm in VM.items()
+    ),
+    *(
+        (f"{work} of a scattered disk", job_from, f"blockdev-{work}", SCATTERED)
+        for work in ("mirror", "backup")
+    ),
+    *(
+        (f"{command} of a thin disk without the lock", job_without_the_lock, command)
+        for command in ("block-stream", "blockdev-backup")
+    ),
     *((f"{work} to an image", job_to, f"blockdev-{work}") for work in ("mirror", "backup")),
-    *((f"{words[0]} of {name} disk {vm}", tool, words, content, is_running) for words in (CONVERT, MEASURE)
-      for name, content in (("a thin", THIN), ("a scattered", SCATTERED)) for is_running, vm in VM.items()),
+    *(
+        (f"{words[0]} of {name} disk {vm}", tool, words, content, is_running)
+        for words in (CONVERT, MEASURE)
+        for name, content in (("a thin", THIN), ("a scattered", SCATTERED))
+        for is_running, vm in VM.items()
+    ),
     ("info", tool, ("info",), SCATTERED, False),
     ("convert to an image", convert_to),
 ]
 
-# For each row of the manual's table: the cells that it excuses, and the operations and round trips that they may cost in addition.
+# For each row of the manual's table: the cells that it excuses, and the operations and round trips that they
+# may cost in addition.
 EXCEPTIONS = {
     "the first change of an object in a clone with snapshots": [
         (r"(writes: first|discards|allocated zeroes) .* (full|scattered) disk \[clone", 4 * 40, 4 * 40),
-        (r"(discard|zeroes|resize) of a (full|scattered) disk.* \[clone", 2 * 128, 64)],
+        (r"(discard|zeroes|resize) of a (full|scattered) disk.* \[clone", 2 * 128, 64),
+    ],
     "reads that a removal by another client would falsify": [
         (r"reads: ten a second \[clone", 2 * 40, 0),
-        (r"reads: a scattered snapshot \[layering", 2 * 100, 2 * 100)],
+        (r"reads: a scattered snapshot \[layering", 2 * 100, 2 * 100),
+    ],
     "the downtime of a live migration": [
         (r"migration with 12 disks, (the downtime|until each disk is written \[layering)", 10 * 12, 5),
-        (r"migration with 1 disk, the downtime", 0, 3)],
+        (r"migration with 1 disk, the downtime", 0, 3),
+    ],
 }
 
 
@@ -386,10 +468,17 @@ def judge(t, slack, column, work, *arguments):
 
     for round_trip in ROUND_TRIPS:
         c, ours = cost(c_cell(t), round_trip), cost(t.cell, round_trip)
-        above = [name for name, theirs, own, more in zip(Cost._fields, c, ours, slack) if own > FACTOR * theirs + more]
+        above = [
+            name
+            for name, theirs, own, more in zip(Cost._fields, c, ours, slack)
+            if own > FACTOR * theirs + more
+        ]
         if above != ["rounds"]:
             break
-    t.note(f"C, ours: {c.operations}, {ours.operations} operations; {c.bytes // KIB}, {ours.bytes // KIB} KiB; {c.rounds}, {ours.rounds} round trips")
+    t.note(
+        f"C, ours: {c.operations}, {ours.operations} operations; {c.bytes // KIB}, {ours.bytes // KIB} KiB; "
+        f"{c.rounds}, {ours.rounds} round trips"
+    )
     check(not above, f"too many {' and '.join(above)}")
 
 
@@ -400,9 +489,21 @@ def manual_has_the_exceptions(_):
     check(len(EXCEPTIONS) <= 3, "there are more than three exceptions")
 
 
-# Without an object map both drivers read all of a thin disk, which takes minutes. The scattered disk shows the same.
-CELLS = [(f"{row} [{column}]", column, *work) for row, *work in ROWS for column in COLUMNS
-         if not (row.startswith("convert of a thin disk") and column == "layering")]
+# Without an object map both drivers read all of a thin disk, which takes minutes. The scattered disk shows
+# the same.
+CELLS = [
+    (f"{row} [{column}]", column, *work)
+    for row, *work in ROWS
+    for column in COLUMNS
+    if not (row.startswith("convert of a thin disk") and column == "layering")
+]
 CELLS.append(("an idle minute [all]", None, idle_minute))
-cases("rbd_costs", [("the manual has the exceptions", manual_has_the_exceptions),
-                    *((cell, judge, slack_of(cell), *rest) for cell, *rest in CELLS)], alone=True, only_in=NO_CELL)
+cases(
+    "rbd_costs",
+    [
+        ("the manual has the exceptions", manual_has_the_exceptions),
+        *((cell, judge, slack_of(cell), *rest) for cell, *rest in CELLS),
+    ],
+    alone=True,
+    only_in=NO_CELL,
+)

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Programs that are killed while they have writes in memory: what was flushed is there, and nothing that was never written.
+"""Programs that are killed while they have writes in memory: what was flushed is there, and nothing that was
+never written.
 
 QBR_CRASHES is how many programs are killed in all.
 """
@@ -36,7 +37,8 @@ def content(number, sector):
 
 
 class Versions:
-    """What each sector may have after a crash: what was durable last, and everything that was written since."""
+    """What each sector may have after a crash: what was durable last, and everything that was written
+    since."""
 
     def __init__(self, seed):
         self.random = random.Random(seed)
@@ -87,20 +89,25 @@ class Versions:
             for sector in durable_sectors:
                 # A flush that ends late may find a newer one's work done.
                 if durable_number in self._possible[sector]:
-                    del self._possible[sector][:self._possible[sector].index(durable_number)]
+                    del self._possible[sector][: self._possible[sector].index(durable_number)]
         if durable:
             done = {durable_number for durable_number, _ in durable}
             self._acknowledged = [one for one in self._acknowledged if one[0] not in done]
 
     def check(self, data):
-        """Compare with an image, whose content is the only possible one from then on; how many sectors have something newer than what was durable."""
+        """Compare with an image, whose content is the only possible one from then on; how many sectors have
+        something newer than what was durable."""
         check(len(data) == SIZE, len(data))
         newer = 0
         for sector, possible in enumerate(self._possible):
-            found = data[sector * SECTOR:(sector + 1) * SECTOR]
-            fitting = [n for n in possible if found == (bytes(SECTOR) if n in self._zeroes else content(n, sector))]
+            found = data[sector * SECTOR : (sector + 1) * SECTOR]
+            fitting = [
+                n for n in possible if found == (bytes(SECTOR) if n in self._zeroes else content(n, sector))
+            ]
             if not fitting:
-                raise Failure(f"sector {sector} has {found[:16].hex()}, not what one of the writes {possible} put there")
+                raise Failure(
+                    f"sector {sector} has {found[:16].hex()}, not what one of the writes {possible} put there"
+                )
             newer += fitting[-1] != possible[0]
             possible[:] = fitting[-1:]
         self._pending, self._acknowledged = {}, []
@@ -126,7 +133,9 @@ def crash(t, ceph, name, versions, conf, options, locks_first):
                 versions.submit(client)
             daemon.kill()
     path = t.path("read")
-    done = c_cell(t).run("qemu-img", "convert", "-f", "raw", "-O", "raw", url(t, name, ceph=ceph), path, cwd=t.work)
+    done = c_cell(t).run(
+        "qemu-img", "convert", "-f", "raw", "-O", "raw", url(t, name, ceph=ceph), path, cwd=t.work
+    )
     check(done.status == 0, done)
     with open(path, "rb") as file:
         data = file.read()
@@ -144,11 +153,19 @@ def crashes(t, kind, ceph=None, locks_first=False):
             newer += crash(t, ceph, f"a{seed}", Versions(f"{kind} {seed}"), conf, options, locks_first) > 0
         except (Failure, OSError) as error:
             raise Failure(f"QBR_SEED={seed}: {error}") from error
-    t.note(f"{count} programs killed; after {newer} of them there was something newer than what had to be there")
+    t.note(
+        f"{count} programs killed; after {newer} of them there was something newer than what had to be there"
+    )
 
 
-cases("rbd_crash", [(f"flushed writes survive a crash, and nothing else is there, on images {kind}", crashes, kind) for kind in KINDS],
-      core=True)
+cases(
+    "rbd_crash",
+    [
+        (f"flushed writes survive a crash, and nothing else is there, on images {kind}", crashes, kind)
+        for kind in KINDS
+    ],
+    core=True,
+)
 
 
 @test(alone=True)
@@ -167,7 +184,8 @@ def flushed_writes_survive_a_crash_while_osds_are_killed(t):
 
     with Chaos(kill_osds):
         try:
-            # The C driver takes a lock that is free. Beside the watch of a dead client it then hangs as long as OSDs are restarted.
+            # The C driver takes a lock that is free. Beside the watch of a dead client it then hangs as long
+            # as OSDs are restarted.
             crashes(t, "as they are by default", ceph, locks_first=True)
         finally:
             ended.set()

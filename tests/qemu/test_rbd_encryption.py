@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Images that librbd encrypts: made, read and written by either side; keys and formats that are wrong; clones with keys of their own."""
+"""Images that librbd encrypts: made, read and written by either side; keys and formats that are wrong; clones
+with keys of their own."""
 
 import json
 import os
@@ -9,7 +10,21 @@ from lib.ceph import quick_keys
 from lib.harness import Skip, cases, check, check_equal, test
 from lib.model import Model, compare, overlap
 from lib.nbd import Client
-from lib.rbd import MIB, POOL, Served, both_fail, c_cell, exported, info, listing, make, node, plain, some_bytes, spec
+from lib.rbd import (
+    MIB,
+    POOL,
+    Served,
+    both_fail,
+    c_cell,
+    exported,
+    info,
+    listing,
+    make,
+    node,
+    plain,
+    some_bytes,
+    spec,
+)
 from lib.qmp import Daemon
 
 PASSPHRASE, OTHER = "correct horse", "battery staple"
@@ -23,7 +38,11 @@ DEADLINE = 600
 
 def options(t, name, layers):
     """Options of an image, with a format and a passphrase for it and for each of its parents."""
-    words, objects, prefix = [f"driver=rbd,pool={POOL},image={t.image(name)},conf={plain(t).conf}"], [], "encrypt."
+    words, objects, prefix = (
+        [f"driver=rbd,pool={POOL},image={t.image(name)},conf={plain(t).conf}"],
+        [],
+        "encrypt.",
+    )
     for number, (kind, passphrase) in enumerate(layers):
         words.append(f"{prefix}format={kind},{prefix}key-secret=k{number}")
         objects += ["--object", f"secret,id=k{number},data={passphrase}"]
@@ -34,7 +53,15 @@ def options(t, name, layers):
 def io(t, cell, name, layers, *commands):
     """qemu-io with commands that succeed; what it prints."""
     objects, image = options(t, name, layers)
-    done = cell.run("qemu-io", *objects, "--image-opts", image, *(word for command in commands for word in ("-c", command)), cwd=t.work, timeout=DEADLINE)
+    done = cell.run(
+        "qemu-io",
+        *objects,
+        "--image-opts",
+        image,
+        *(word for command in commands for word in ("-c", command)),
+        cwd=t.work,
+        timeout=DEADLINE,
+    )
     check(done.status == 0 and "failed" not in done.out and "rror" not in done.err, done)
     return done.out
 
@@ -42,7 +69,18 @@ def io(t, cell, name, layers, *commands):
 def read(t, cell, name, layers):
     """All bytes of an image, with its block status."""
     objects, image = options(t, name, layers)
-    done = cell.run("qemu-img", "convert", *objects, "--image-opts", "-O", "raw", image, "read", cwd=t.work, timeout=DEADLINE)
+    done = cell.run(
+        "qemu-img",
+        "convert",
+        *objects,
+        "--image-opts",
+        "-O",
+        "raw",
+        image,
+        "read",
+        cwd=t.work,
+        timeout=DEADLINE,
+    )
     check(done.status == 0, done)
     with open(t.path("read"), "rb") as file:
         return file.read()
@@ -56,7 +94,7 @@ def writes(t, content, pieces):
         with open(t.path(f"w{offset}"), "wb") as file:
             file.write(data)
         commands.append(f"write -q -s {t.path(f'w{offset}')} {offset} {length}")
-        content = content[:offset] + data + content[offset + length:]
+        content = content[:offset] + data + content[offset + length :]
     return commands, content
 
 
@@ -68,19 +106,44 @@ def passphrase_file(t, passphrase=PASSPHRASE):
 
 def encrypt(t, name, kind, passphrase=PASSPHRASE):
     """What `rbd encryption format` does."""
-    plain(t).rbd("encryption", "format", spec(t, name), FORMATS[kind][0], passphrase_file(t, passphrase), variables=quick_keys())
+    plain(t).rbd(
+        "encryption",
+        "format",
+        spec(t, name),
+        FORMATS[kind][0],
+        passphrase_file(t, passphrase),
+        variables=quick_keys(),
+    )
 
 
 def create(t, kind, **more):
     """The same with our driver, for a disk of SIZE bytes."""
     objects, _ = options(t, "a", [(kind, PASSPHRASE)])
-    t.img("create", "-q", "-f", "raw", *objects, "-o", f"encrypt.format={kind},encrypt.key-secret=k0", plain(t).url(spec(t)), str(SIZE), **more)
+    t.img(
+        "create",
+        "-q",
+        "-f",
+        "raw",
+        *objects,
+        "-o",
+        f"encrypt.format={kind},encrypt.key-secret=k0",
+        plain(t).url(spec(t)),
+        str(SIZE),
+        **more,
+    )
 
 
-# The first fills what will exist: in an object that it has made librbd reads garbage where nobody has written.
+# The first fills what will exist: in an object that it has made librbd reads garbage where nobody has
+# written.
 FILL = [(0, FULL)]
 # Whole sectors, parts of them, and what crosses objects.
-PIECES = [(MIB, 8192), (2 * MIB + 512, 512), (2 * MIB + 3000, 5000), (4 * MIB - 700, 1400), (8 * MIB - 4096, 12288)]
+PIECES = [
+    (MIB, 8192),
+    (2 * MIB + 512, 512),
+    (2 * MIB + 3000, 5000),
+    (4 * MIB - 700, 1400),
+    (8 * MIB - 4096, 12288),
+]
 
 
 def both_ways(t, kind, maker):
@@ -97,19 +160,36 @@ def both_ways(t, kind, maker):
     commands, content = writes(t, content, PIECES)
     # Zeroes are encrypted ones, whoever reads them.
     io(t, t.cell, "a", key, *commands, f"write -q -z -u {5 * MIB} {MIB}", f"write -q -z {6 * MIB + 512} 512")
-    content = content[:5 * MIB] + bytes(MIB) + content[6 * MIB:6 * MIB + 512] + bytes(512) + content[6 * MIB + 1024:]
+    content = (
+        content[: 5 * MIB]
+        + bytes(MIB)
+        + content[6 * MIB : 6 * MIB + 512]
+        + bytes(512)
+        + content[6 * MIB + 1024 :]
+    )
     compare(content, read(t, c_cell(t), "a", key), "librbd reads what ours has written")
     compare(content, read(t, t.cell, "a", key), "ours reads it")
 
 
-cases("rbd_encryption", [(f"{kind} image of {maker} is read and written by both sides", both_ways, kind, maker)
-                         for kind in FORMATS for maker in ("librbd", "ours")], core=True)
+cases(
+    "rbd_encryption",
+    [
+        (f"{kind} image of {maker} is read and written by both sides", both_ways, kind, maker)
+        for kind in FORMATS
+        for maker in ("librbd", "ours")
+    ],
+    core=True,
+)
 
 
 def cost(t, kind):
     """What the key costs to derive: iterations, or KiB of memory."""
-    header = exported(t)[:FORMATS[kind][1]]
-    return int.from_bytes(header[212:216], "big") if kind == "luks" else int(re.search(rb'"memory":(\d+)', header)[1])
+    header = exported(t)[: FORMATS[kind][1]]
+    return (
+        int.from_bytes(header[212:216], "big")
+        if kind == "luks"
+        else int(re.search(rb'"memory":(\d+)', header)[1])
+    )
 
 
 def usual_key(t, kind):
@@ -121,7 +201,13 @@ def usual_key(t, kind):
         io(t, cell, "a", [(kind, PASSPHRASE)], f"write -q 0 {MIB}")
 
 
-cases("rbd_encryption", [(f"{kind} image whose key costs as much as usual is opened by both sides", usual_key, kind) for kind in FORMATS])
+cases(
+    "rbd_encryption",
+    [
+        (f"{kind} image whose key costs as much as usual is opened by both sides", usual_key, kind)
+        for kind in FORMATS
+    ],
+)
 
 
 def refused(t, name, layers, *words):
@@ -149,10 +235,30 @@ def create_that_fails_leaves_no_header(t):
     make(t, size=MIB)
     before = set(listing(POOL, plain(t)))
     objects, _ = options(t, "a", [("luks", PASSPHRASE)])
-    t.fails("qemu-img", "create", "-f", "raw", *objects, "-o", "encrypt.format=luks,encrypt.key-secret=k0", plain(t).url(spec(t)), "1M")
+    t.fails(
+        "qemu-img",
+        "create",
+        "-f",
+        "raw",
+        *objects,
+        "-o",
+        "encrypt.format=luks,encrypt.key-secret=k0",
+        plain(t).url(spec(t)),
+        "1M",
+    )
     conf = plain(t).with_settings(t.path("j.conf"), rbd_default_features=69)
-    t.fails("qemu-img", "create", "-f", "raw", *objects, "-o", "encrypt.format=luks,encrypt.key-secret=k0",
-            f"rbd:{spec(t, 'b')}:conf={conf}", "1M", names=("journal",))
+    t.fails(
+        "qemu-img",
+        "create",
+        "-f",
+        "raw",
+        *objects,
+        "-o",
+        "encrypt.format=luks,encrypt.key-secret=k0",
+        f"rbd:{spec(t, 'b')}:conf={conf}",
+        "1M",
+        names=("journal",),
+    )
     left = [line for line in set(listing(POOL, plain(t))) - before if t.image("") in line]
     check(not left, left)
 
@@ -165,13 +271,26 @@ def encrypted_image_is_resized_discarded_and_goes_back_to_a_snapshot(t):
     fill, content = writes(t, bytes(SIZE), FILL)
     io(t, t.cell, "a", key, *fill)
     objects, image = options(t, "a", key)
-    done = t.cell.run("qemu-img", "snapshot", *objects, "--image-opts", "-c", "one", image, cwd=t.work, timeout=DEADLINE)
+    done = t.cell.run(
+        "qemu-img", "snapshot", *objects, "--image-opts", "-c", "one", image, cwd=t.work, timeout=DEADLINE
+    )
     check(done.status == 0, done)
     commands, _ = writes(t, content, PIECES)
-    io(t, t.cell, "a", key, *commands, f"discard {4 * MIB} {4 * MIB}", f"truncate {7 * MIB}", f"truncate {30 * MIB}")
+    io(
+        t,
+        t.cell,
+        "a",
+        key,
+        *commands,
+        f"discard {4 * MIB} {4 * MIB}",
+        f"truncate {7 * MIB}",
+        f"truncate {30 * MIB}",
+    )
     now = read(t, t.cell, "a", key)
-    check(len(now) == 30 * MIB and not any(now[4 * MIB:]), "a disk that has shrunk and grown has old data")
-    done = t.cell.run("qemu-img", "snapshot", *objects, "--image-opts", "-a", "one", image, cwd=t.work, timeout=DEADLINE)
+    check(len(now) == 30 * MIB and not any(now[4 * MIB :]), "a disk that has shrunk and grown has old data")
+    done = t.cell.run(
+        "qemu-img", "snapshot", *objects, "--image-opts", "-a", "one", image, cwd=t.work, timeout=DEADLINE
+    )
     check(done.status == 0, done)
     compare(content, read(t, t.cell, "a", key), "ours after going back")
     compare(content, read(t, c_cell(t), "a", key), "librbd after going back")
@@ -183,7 +302,8 @@ def clone(t, parent, name):
 
 
 def layered(t, parent, own):
-    """A clone of a parent of that format (or none), encrypted anew, or with the parent's key; written by ours, and read by both."""
+    """A clone of a parent of that format (or none), encrypted anew, or with the parent's key; written by
+    ours, and read by both."""
     if own and t.cell.servers == "bookworm":
         raise Skip("librbd 16 has no clones with keys of their own")
     start = FORMATS[parent][1] if parent else 0
@@ -209,12 +329,15 @@ def layered(t, parent, own):
         compare(content, read(t, c_cell(t), "a", key), "librbd reads it")
 
 
-cases("rbd_encryption", [
-    ("clone has its parent's key", layered, "luks2", None),
-    ("clone has a key of its own over a plain parent", layered, None, "luks"),
-    ("clone has a key of its own over an encrypted parent", layered, "luks", "luks2"),
-    ("clone has a shorter header than its parent", layered, "luks2", "luks"),
-])
+cases(
+    "rbd_encryption",
+    [
+        ("clone has its parent's key", layered, "luks2", None),
+        ("clone has a key of its own over a plain parent", layered, None, "luks"),
+        ("clone has a key of its own over an encrypted parent", layered, "luks", "luks2"),
+        ("clone has a shorter header than its parent", layered, "luks2", "luks"),
+    ],
+)
 
 
 def older_snapshot(t, is_migrated):
@@ -226,19 +349,41 @@ def older_snapshot(t, is_migrated):
     encrypt(t, name, "luks")
     plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@old")
     if is_migrated:
-        plain(t).rbd("migration", "prepare", "--rbd-default-clone-format", "2", "--flatten", spec(t, name), spec(t))
-    with Served(t, daemon_args=("--object", f"secret,id=k,data={PASSPHRASE}"), encrypt={"format": "luks", "key-secret": "k"}) as client:
+        plain(t).rbd(
+            "migration", "prepare", "--rbd-default-clone-format", "2", "--flatten", spec(t, name), spec(t)
+        )
+    with Served(
+        t,
+        daemon_args=("--object", f"secret,id=k,data={PASSPHRASE}"),
+        encrypt={"format": "luks", "key-secret": "k"},
+    ) as client:
         client.write(0, b"x" * 4096)
         plain(t).rbd(*(("migration", "execute") if is_migrated else ("flatten",)), "--no-progress", spec(t))
     if is_migrated:
         plain(t).rbd("migration", "commit", "--no-progress", spec(t))
     io(t, t.cell, "a", [("luks", PASSPHRASE)], f"read -P {ord('x')} 0 4k")
     objects, image = options(t, "a", [("luks", PASSPHRASE)])
-    both_fail(t, "info", *objects, "--image-opts", f"{image},snapshot=old", names=["the snapshot is older than the flatten"])
+    both_fail(
+        t,
+        "info",
+        *objects,
+        "--image-opts",
+        f"{image},snapshot=old",
+        names=["the snapshot is older than the flatten"],
+    )
 
 
-cases("rbd_encryption", [("snapshot from before a flatten is refused by both, and ours says why", older_snapshot, False),
-                         ("snapshot from before a migration that flattens is refused by both, and ours says why", older_snapshot, True)])
+cases(
+    "rbd_encryption",
+    [
+        ("snapshot from before a flatten is refused by both, and ours says why", older_snapshot, False),
+        (
+            "snapshot from before a migration that flattens is refused by both, and ours says why",
+            older_snapshot,
+            True,
+        ),
+    ],
+)
 
 
 SEED = int(os.environ.get("QBR_SEED", "20261221"))
@@ -247,8 +392,8 @@ REQUESTS = int(os.environ.get("QBR_REQUESTS", "400"))
 
 def check_hidden(plain_bytes, stored, what):
     """No sector that somebody has written is in the cluster as it is."""
-    starts = {plain_bytes[at:at + 32] for at in range(0, len(plain_bytes), 512)} - {bytes(32)}
-    found = [at for at in range(0, len(stored), 512) if stored[at:at + 32] in starts]
+    starts = {plain_bytes[at : at + 32] for at in range(0, len(plain_bytes), 512)} - {bytes(32)}
+    found = [at for at in range(0, len(stored), 512) if stored[at : at + 32] in starts]
     check(not found, f"{what}: {len(found)} sectors are not encrypted, the first one at {found[:1]}")
 
 
@@ -299,12 +444,27 @@ def random_mix(t, kind, is_clone, trims):
         compare(kept[""], read(t, c_cell(t), "a", key), "librbd reads it")
 
 
-cases("rbd_encryption", [
-    ("random mix on a luks image is what librbd reads, and is hidden", random_mix, "luks", False, False),
-    ("random mix on a luks2 image is what librbd reads, and is hidden", random_mix, "luks2", False, False),
-    ("random mix with discards on a luks2 image is hidden", random_mix, "luks2", False, True),
-    ("random mix on a clone with a key of its own is what librbd reads, and is hidden", random_mix, "luks2", True, False),
-])
+cases(
+    "rbd_encryption",
+    [
+        ("random mix on a luks image is what librbd reads, and is hidden", random_mix, "luks", False, False),
+        (
+            "random mix on a luks2 image is what librbd reads, and is hidden",
+            random_mix,
+            "luks2",
+            False,
+            False,
+        ),
+        ("random mix with discards on a luks2 image is hidden", random_mix, "luks2", False, True),
+        (
+            "random mix on a clone with a key of its own is what librbd reads, and is hidden",
+            random_mix,
+            "luks2",
+            True,
+            False,
+        ),
+    ],
+)
 
 
 def overlapping(t, is_direct, above):
@@ -318,11 +478,20 @@ def overlapping(t, is_direct, above):
         check(daemon.quit() == 0, daemon.output())
 
 
-cases("rbd_encryption", [
-    ("overlapping parts of sectors are all written", overlapping, True, {"driver": "raw"}),
-    ("overlapping parts of sectors are all cached", overlapping, False, {"driver": "raw"}),
-    ("overlapping parts of sectors are all written beside copy-on-read", overlapping, True, {"driver": "copy-on-read"}),
-], core=True)
+cases(
+    "rbd_encryption",
+    [
+        ("overlapping parts of sectors are all written", overlapping, True, {"driver": "raw"}),
+        ("overlapping parts of sectors are all cached", overlapping, False, {"driver": "raw"}),
+        (
+            "overlapping parts of sectors are all written beside copy-on-read",
+            overlapping,
+            True,
+            {"driver": "copy-on-read"},
+        ),
+    ],
+    core=True,
+)
 
 
 @test()
@@ -331,13 +500,18 @@ def node_says_how_it_is_encrypted_and_keeps_its_secret(t):
     encrypt(t, "a", "luks")
     with Daemon(t.cell, t.work, "--object", f"secret,id=k,data={PASSPHRASE}") as daemon:
         daemon.add(node(t, encrypt={"format": "luks", "key-secret": "k"}))
-        found = next(found for found in daemon.command("query-named-block-nodes") if found["node-name"] == "r")
-    check(found["encrypted"] and found["image"]["format-specific"]["data"]["encryption-format"] == "luks", found)
+        found = next(
+            found for found in daemon.command("query-named-block-nodes") if found["node-name"] == "r"
+        )
+    check(
+        found["encrypted"] and found["image"]["format-specific"]["data"]["encryption-format"] == "luks", found
+    )
     check(PASSPHRASE not in json.dumps(found), found)
 
 
 def done_beside_a_guest(t, words, size, with_passphrase):
-    """The guest's node does the work with its key, and keeps the lock. `size` is what the disk has afterwards."""
+    """The guest's node does the work with its key, and keeps the lock. `size` is what the disk has
+    afterwards."""
     if t.cell.servers == "bookworm":
         raise Skip("librbd 16 gives a clone no key of its own")
     key, content = [("luks", PASSPHRASE)], some_bytes(8 * MIB) + bytes(4 * MIB)
@@ -349,7 +523,12 @@ def done_beside_a_guest(t, words, size, with_passphrase):
         guest.write(0, b"g" * 4096)
         guest.flush()
         content, lockers = (b"g" * 4096 + content[4096:])[:size], plain(t).rbd_json("lock", "ls", spec(t))
-        plain(t).rbd(*words, "--no-progress", *(["--encryption-passphrase-file", passphrase_file(t)] if with_passphrase else []), spec(t))
+        plain(t).rbd(
+            *words,
+            "--no-progress",
+            *(["--encryption-passphrase-file", passphrase_file(t)] if with_passphrase else []),
+            spec(t),
+        )
         check(re.search(f"{words[0]}.* begins", guest.daemon.output()), guest.daemon.output())
         check_equal(plain(t).rbd_json("lock", "ls", spec(t)), lockers)
         compare(content, guest.read(0, size), "the running guest")
@@ -360,6 +539,18 @@ def done_beside_a_guest(t, words, size, with_passphrase):
 
 
 for is_given in (False, True):
-    cases("rbd_encryption", [(f"rbd {words[0]} {'with' if is_given else 'without'} the passphrase is done with the key of the clone's guest",
-                              done_beside_a_guest, words, size, is_given)
-                             for words, size in ((["flatten"], 12 * MIB), (["resize", "--allow-shrink", "-s", "7M"], 7 * MIB))], core=not is_given)
+    cases(
+        "rbd_encryption",
+        [
+            (
+                f"rbd {words[0]} {'with' if is_given else 'without'} the passphrase is done with the key of "
+                "the clone's guest",
+                done_beside_a_guest,
+                words,
+                size,
+                is_given,
+            )
+            for words, size in ((["flatten"], 12 * MIB), (["resize", "--allow-shrink", "-s", "7M"], 7 * MIB))
+        ],
+        core=not is_given,
+    )

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""QEMU ends without closing its disks, and does not crash. An exit for an error leaves no lock; a signal may."""
+"""QEMU ends without closing its disks, and does not crash. An exit for an error leaves no lock; a signal
+may."""
 
 import json
 import signal
@@ -22,7 +23,15 @@ def exits_leave_no_lock(t, kind, options):
         ceph.load(spec(t, "parent"), some_bytes(MIB))
         ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
         features = str(sum(BITS[name] for name in DEFAULT))
-        ceph.rbd("clone", "--rbd-default-clone-format", "2", "--rbd-default-features", features, spec(t, "parent") + "@s", spec(t))
+        ceph.rbd(
+            "clone",
+            "--rbd-default-clone-format",
+            "2",
+            "--rbd-default-features",
+            features,
+            spec(t, "parent") + "@s",
+            spec(t),
+        )
     else:
         make(t, "a", SIZE, wanted=(*DEFAULT, "journaling") if kind == "journaled" else DEFAULT)
     ceph.rbd("config", "image", "set", spec(t), SETTING, options)
@@ -35,8 +44,14 @@ def exits_leave_no_lock(t, kind, options):
     check_exits(t, node(t), after_each=check_lock)
 
 
-cases("rbd_exits", [(f"exits during the start leave no lock, {kind}, {options}", exits_leave_no_lock, kind, options)
-                    for kind in ("plain", "cloned", "journaled") for options in ("rw", "exclusive")])
+cases(
+    "rbd_exits",
+    [
+        (f"exits during the start leave no lock, {kind}, {options}", exits_leave_no_lock, kind, options)
+        for kind in ("plain", "cloned", "journaled")
+        for options in ("rw", "exclusive")
+    ],
+)
 
 
 @test(core=True)
@@ -64,13 +79,18 @@ def qemu_nbd_that_exits_for_an_error_stores_the_bitmaps_of_its_qcow2_image(t):
     """qemu-nbd closes its nodes in an exit handler. It runs under another name here."""
     t.needs_native_qemu("a program can't be given another name")
     make_disk(t, "exclusive")
-    for words in (("create", "-f", "qcow2", t.path("disk"), "4M"), ("convert", "-n", "-f", "raw", "-O", "raw", t.path("disk"), url(t)),
-                  ("bitmap", "--add", url(t), "backup")):
+    for words in (
+        ("create", "-f", "qcow2", t.path("disk"), "4M"),
+        ("convert", "-n", "-f", "raw", "-O", "raw", t.path("disk"), url(t)),
+        ("bitmap", "--add", url(t), "backup"),
+    ):
         done = t.cell.run("qemu-img", *words, cwd=t.work)
         check(done.status == 0, done)
     renamed = t.cell.behind("bash", "-c", 'exec -a exporter "$@"', "bash")
     done = renamed.run("qemu-nbd", "-f", "qcow2", "-B", "missing", "-k", t.path("socket"), url(t), cwd=t.work)
     check(done.status == 1 and "missing" in done.err, done)
     check_equal(locks(t), [])
-    (bitmap,) = json.loads(t.cell.run("qemu-img", "info", "--output=json", url(t), cwd=t.work).out)["format-specific"]["data"]["bitmaps"]
+    (bitmap,) = json.loads(t.cell.run("qemu-img", "info", "--output=json", url(t), cwd=t.work).out)[
+        "format-specific"
+    ]["data"]["bitmaps"]
     check_equal(bitmap["flags"], ["auto"])

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Daemons that die, hang or refuse: no acknowledged write is lost, the monitor of QEMU answers, errors come when they were asked for."""
+"""Daemons that die, hang or refuse: no acknowledged write is lost, the monitor of QEMU answers, errors come
+when they were asked for."""
 
 import contextlib
 import os
@@ -12,14 +13,38 @@ from lib.harness import check, check_latency, test, wait_for
 from lib.model import Model, compare
 from lib.nbd import READ, WRITE, Client, NbdError
 from lib.qmp import Daemon, QmpError
-from lib.rbd import MIB, POOL, Served, both_fail, c_cell, exported, fill, image_json, io, make, node, read, some_bytes, spec, url
+from lib.rbd import (
+    MIB,
+    POOL,
+    Served,
+    both_fail,
+    c_cell,
+    exported,
+    fill,
+    image_json,
+    io,
+    make,
+    node,
+    read,
+    some_bytes,
+    spec,
+    url,
+)
 
 SIZE = 16 * MIB
 # The answers are in memory.
 SOON = 0.1
-# Questions about the graph and the devices beside all query-*; and those that want arguments to say something.
-QUERIES = (("query-named-block-nodes", {"flat": True}), ("query-blockstats", {"query-nodes": True}), ("x-debug-query-block-graph", {}),
-           ("qom-list", {"path": "/"}), ("qom-list", {"path": "/machine/peripheral"}), ("qom-list", {"path": "/objects"}), ("qom-list-types", {}))
+# Questions about the graph and the devices beside all query-*; and those that want arguments to say
+# something.
+QUERIES = (
+    ("query-named-block-nodes", {"flat": True}),
+    ("query-blockstats", {"query-nodes": True}),
+    ("x-debug-query-block-graph", {}),
+    ("qom-list", {"path": "/"}),
+    ("qom-list", {"path": "/machine/peripheral"}),
+    ("qom-list", {"path": "/objects"}),
+    ("qom-list-types", {}),
+)
 # NBD has no number for ETIMEDOUT: its server says EINVAL.
 TIMED_OUT = (5, 22, 110)
 
@@ -29,20 +54,27 @@ def killable(t):
 
 
 def answer_times(daemon):
-    """Ask everything that there is to ask: (question, arguments) and how long its answers took, in seconds."""
+    """Ask everything that there is to ask: (question, arguments) and how long its answers took, in
+    seconds."""
     names = {command["name"] for command in daemon.command("query-commands")}
-    asked = [(name, {}) for name in sorted(names) if name.startswith("query-")] + [one for one in QUERIES if one[0] in names]
+    asked = [(name, {}) for name in sorted(names) if name.startswith("query-")] + [
+        one for one in QUERIES if one[0] in names
+    ]
     return [(one, ask(daemon, *one)) for one in asked]
 
 
 def queries_answer(daemon, usual):
-    """Everything that there is to ask is answered soon, compared with the answer times that are `usual`: a machine that is busy may need a
-    while for the hundreds of kilobytes of query-qmp-schema, with or without a cluster. The slowest question and the best of its times, how
-    many there are, and the longest time of all."""
+    """Everything that there is to ask is answered soon, compared with the answer times that are `usual`: a
+    machine that is busy may need a while for the hundreds of kilobytes of query-qmp-schema, with or without a
+    cluster. The slowest question and the best of its times, how many there are, and the longest time of
+    all."""
     before = [min(seconds) for _, seconds in usual]
     times = answer_times(daemon)
     for (one, seconds), least in zip(times, before, strict=True):
-        check_latency(min(seconds) < least + SOON, f"{one} takes {min(seconds):.2f} s, and {least:.2f} s with the cluster")
+        check_latency(
+            min(seconds) < least + SOON,
+            f"{one} takes {min(seconds):.2f} s, and {least:.2f} s with the cluster",
+        )
     best, (name, _) = max(((min(seconds), one) for one, seconds in times), key=lambda pair: pair[0])
     return name, best, len(times), max(max(seconds) for _, seconds in times)
 
@@ -63,7 +95,10 @@ def ask(daemon, name, arguments):
 
 def answers(found):
     name, best, count, longest = found
-    return f"{count} queries; the slowest is {name} with {best * 1000:.1f} ms, the longest answer took {longest * 1000:.1f} ms"
+    return (
+        f"{count} queries; the slowest is {name} with {best * 1000:.1f} ms, the longest answer took "
+        f"{longest * 1000:.1f} ms"
+    )
 
 
 class Chaos:
@@ -121,8 +156,12 @@ def osd_killed_and_restarted_under_load_loses_nothing(t):
 
 def in_flight(client, count=16):
     """Requests that nobody can answer now: reads, and writes of what is there already."""
-    return [client.submit(READ, number * 4096, 4096) if number % 2 else client.submit(WRITE, number * 4096, data=bytes([number]) * 4096)
-            for number in range(count)]
+    return [
+        client.submit(READ, number * 4096, 4096)
+        if number % 2
+        else client.submit(WRITE, number * 4096, data=bytes([number]) * 4096)
+        for number in range(count)
+    ]
 
 
 def settle(client, handles):
@@ -133,7 +172,8 @@ def settle(client, handles):
 
 @test(core=True, alone=True)
 def all_osds_stopped_and_continued(t):
-    """Requests wait and then end well; the monitor answers meanwhile; a snapshot and a resize later do, too."""
+    """Requests wait and then end well; the monitor answers meanwhile; a snapshot and a resize later do,
+    too."""
     ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     with Served(t, ceph=ceph) as client:
@@ -199,7 +239,9 @@ def guest_that_is_cut_off_soon_gets_nothing_that_was_read_ahead(t):
                 last = sent
         finally:
             ceph.cont_osds()
-        t.note(f"the last read that was answered began {(last - begin) * 1000:.0f} ms after the OSDs had stopped")
+        t.note(
+            f"the last read that was answered began {(last - begin) * 1000:.0f} ms after the OSDs had stopped"
+        )
         check(last < begin + 1.5, f"reads are answered for {last - begin:.1f} s")
         client.receive()
 
@@ -221,7 +263,8 @@ def objects_that_are_not_there_are_read_without_an_osd(t):
 
 @contextlib.contextmanager
 def busy_daemon(t, ceph):
-    """A storage daemon with a job in the middle, an export with requests in flight, and a node below another one."""
+    """A storage daemon with a job in the middle, an export with requests in flight, and a node below another
+    one."""
     make(t, "a", SIZE, ceph=ceph)
     make(t, "b", SIZE, ceph=ceph)
     fill(t, some_bytes(SIZE), where="b", ceph=ceph)
@@ -236,7 +279,10 @@ def begin_job(t, daemon, ceph):
     """A copy of the image b that hardly goes on."""
     daemon.add({"driver": "raw", "node-name": "top", "file": node(t, "b", "below", ceph=ceph)})
     daemon.add({"driver": "null-co", "node-name": "nothing", "size": SIZE})
-    daemon.raw("blockdev-backup", {"job-id": "copy", "device": "top", "target": "nothing", "sync": "full", "speed": 65536})
+    daemon.raw(
+        "blockdev-backup",
+        {"job-id": "copy", "device": "top", "target": "nothing", "sync": "full", "speed": 65536},
+    )
 
 
 @contextlib.contextmanager
@@ -343,7 +389,16 @@ def open_against_stopped_osds_is_bounded_by_rados_osd_op_timeout(t):
             else:
                 check(False, "an image was opened without any OSD")
             seconds = time.monotonic() - begin
-        done = t.fails("qemu-img", "create", "-q", "-f", "raw", f"rbd:{spec(t, 'b')}:conf={conf}", "1M", names=["timed out"])
+        done = t.fails(
+            "qemu-img",
+            "create",
+            "-q",
+            "-f",
+            "raw",
+            f"rbd:{spec(t, 'b')}:conf={conf}",
+            "1M",
+            names=["timed out"],
+        )
     finally:
         ceph.cont_osds()
     check(1 <= seconds < 15 and done.seconds < 30, f"{seconds} s, {done}")
@@ -396,7 +451,10 @@ def process_killed_in_the_middle_of_writes_leaves_a_good_image(t):
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(node(t, ceph=ceph))
         with Client(t.work, daemon.export("r"), "r") as client:
-            pending = {client.submit(WRITE, number * 65536, data=bytes([number + 1]) * 65536): number for number in range(128)}
+            pending = {
+                client.submit(WRITE, number * 65536, data=bytes([number + 1]) * 65536): number
+                for number in range(128)
+            }
             while len(acknowledged) < 40:
                 handle, code, _ = client.receive()
                 check(code == 0, code)
@@ -404,7 +462,11 @@ def process_killed_in_the_middle_of_writes_leaves_a_good_image(t):
             daemon.kill()
     data = exported(t, ceph=ceph)
     for number in acknowledged:
-        compare(bytes([number + 1]) * 65536, data[number * 65536:(number + 1) * 65536], f"acknowledged write {number}")
+        compare(
+            bytes([number + 1]) * 65536,
+            data[number * 65536 : (number + 1) * 65536],
+            f"acknowledged write {number}",
+        )
     io(t, url(t, ceph=ceph), "write 0 16M", "read 0 16M")
 
 
@@ -415,7 +477,14 @@ def user_who_loses_his_right_to_write_gets_errors_and_no_hang(t):
     user = t.image("u").replace(".", "-")
     ceph.add_user(user, "profile rbd-read-only")
     secret = "--object", f"secret,id=s,format=base64,data={ceph.key(user)}"
-    options = {"driver": "rbd", "pool": POOL, "image": t.image("a"), "conf": ceph.conf, "user": user, "key-secret": "s"}
+    options = {
+        "driver": "rbd",
+        "pool": POOL,
+        "image": t.image("a"),
+        "conf": ceph.conf,
+        "user": user,
+        "key-secret": "s",
+    }
     done = t.cell.run("qemu-io", *secret, "-c", "write 0 4k", image_json(options), cwd=t.work)
     check(done.status == 1 and "not permitted" in done.err, done)
     done = t.cell.run("qemu-io", "-r", *secret, "-c", "read -P 0 0 4k", image_json(options), cwd=t.work)

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Another client of the pool forges an image's metadata: errors name the value, and QEMU stays small and can be ended."""
+"""Another client of the pool forges an image's metadata: errors name the value, and QEMU stays small and can
+be ended."""
 
 import os
 import signal
@@ -49,14 +50,32 @@ def refusal(t, name="a"):
 def migration_from_the_image_itself_is_an_error_of_a_running_node(t):
     make(t, "a", 4 * MIB, wanted=("layering",))
     image = info(t)["id"].encode()
-    pool = next(int(line.split()[0]) for line in plain(t).cli("osd", "lspools").splitlines() if line.split()[1] == POOL)
+    pool = next(
+        int(line.split()[0])
+        for line in plain(t).cli("osd", "lspools").splitlines()
+        if line.split()[1] == POOL
+    )
     header, size = f"rbd_header.{image.decode()}", 512 << 40
-    record = versioned(3, b"\2" + u64(pool) + text(b"") + text(b"a") + text(image) + text(b"") + u64(size) + b"\0\0\2" + text(b"")
-                       + b"\0" + text(b""))
+    record = versioned(
+        3,
+        b"\2"
+        + u64(pool)
+        + text(b"")
+        + text(b"a")
+        + text(image)
+        + text(b"")
+        + u64(size)
+        + b"\0\0\2"
+        + text(b"")
+        + b"\0"
+        + text(b""),
+    )
     with Served(t, cache={"direct": True}) as client:
         client.write(0, b"x" * 512)
         before = client.daemon.memory("VmHWM")
-        plain(t).update_omap(POOL, header, {"size": u64(size), "features": u64(1 | MIGRATING), "migration": record})
+        plain(t).update_omap(
+            POOL, header, {"size": u64(size), "features": u64(1 | MIGRATING), "migration": record}
+        )
         plain(t).rados("-p", POOL, "notify", header, "changed")
         check_write_fails(client, f"the parent image '{t.image('a')}'", "leads back to it")
         check_equal(client.read(0, 512), b"x" * 512)
@@ -85,8 +104,12 @@ def newest_of_many_tags_says_whether_the_image_is_primary(t):
 
     def store(tags):
         """Each tag is an id, and the cluster that owns the image; b"" is this one."""
-        values = {f"tag_{number:016x}": versioned(1, u64(tag) + u64(0) + text(text(owner) + text(b"") + b"\0" + u64(number) + u64(0)))
-                  for number, (tag, owner) in enumerate(tags)}
+        values = {
+            f"tag_{number:016x}": versioned(
+                1, u64(tag) + u64(0) + text(text(owner) + text(b"") + b"\0" + u64(number) + u64(0))
+            )
+            for number, (tag, owner) in enumerate(tags)
+        }
         plain(t).update_omap(POOL, journal, {**values, "next_tag_tid": u64(len(tags))})
 
     store([(tag, b"" if tag < 199 else b"other") for tag in range(200)])

@@ -1,12 +1,37 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Every kind of image: made by librbd's tool and used by us, and made by us and used by librbd's tool and the C driver."""
+"""Every kind of image: made by librbd's tool and used by us, and made by us and used by librbd's tool and the
+C driver."""
 
 import os
 
 from lib.harness import Skip, cases, check, check_equal, test
 from lib.model import compare
-from lib.rbd import (DATA_POOL, ERASURE_POOL, MIB, POOL, SPACE, Served, c_cell, exported, features, file_name, fill, image_json, info, io, listing, make,
-                     node, objects, plain, read, snapshots, some_bytes, spec, url)
+from lib.rbd import (
+    DATA_POOL,
+    ERASURE_POOL,
+    MIB,
+    POOL,
+    SPACE,
+    Served,
+    c_cell,
+    exported,
+    features,
+    file_name,
+    fill,
+    image_json,
+    info,
+    io,
+    listing,
+    make,
+    node,
+    objects,
+    plain,
+    read,
+    snapshots,
+    some_bytes,
+    spec,
+    url,
+)
 
 SIZE = 9 * MIB + 12800
 # Kinds of images: options of rbd create, the pool.
@@ -18,11 +43,34 @@ KINDS = {
     "objects of 64 KiB": (["--object-size", "64K"], POOL),
     "objects of 32 MiB": (["--object-size", "32M"], POOL),
     "striping": (["--stripe-unit", "64K", "--stripe-count", "3", "--image-feature", "striping"], POOL),
-    "striping over small objects": (["--object-size", "64K", "--stripe-unit", "4K", "--stripe-count", "16", "--image-feature", "striping"], POOL),
+    "striping over small objects": (
+        [
+            "--object-size",
+            "64K",
+            "--stripe-unit",
+            "4K",
+            "--stripe-count",
+            "16",
+            "--image-feature",
+            "striping",
+        ],
+        POOL,
+    ),
     "data pool": (["--data-pool", DATA_POOL], POOL),
     "namespace": ([], f"{POOL}/{SPACE}"),
-    "data pool in a namespace with striping": (["--data-pool", DATA_POOL, "--stripe-unit", "64K", "--stripe-count", "2",
-                                                "--image-feature", "striping"], f"{POOL}/{SPACE}"),
+    "data pool in a namespace with striping": (
+        [
+            "--data-pool",
+            DATA_POOL,
+            "--stripe-unit",
+            "64K",
+            "--stripe-count",
+            "2",
+            "--image-feature",
+            "striping",
+        ],
+        f"{POOL}/{SPACE}",
+    ),
 }
 
 
@@ -69,7 +117,10 @@ def written(t, kind):
             client.zero(0, client.size)
             check(client.read_all() == bytes(client.size), "zeroes are no zeroes")
     found.append(tuple(objects(t, name, pool, data=data_pool(kind, pool)) for name in "ab"))
-    check(all(ours == c for ours, c in found), f"objects with data and of zeroes, ours and the C driver's: {found}")
+    check(
+        all(ours == c for ours, c in found),
+        f"objects with data and of zeroes, ours and the C driver's: {found}",
+    )
     plain(t).rbd("rm", "--no-progress", spec(t, pool=pool))
     check(not any(t.image("a") in line for line in listing(pool, plain(t))), "something is left")
 
@@ -104,8 +155,13 @@ def at_snapshot(t, kind):
         compare(data, read(t, url(t, f"a@{snap}", pool), c_cell(t)), f"the C driver at {snap}")
 
 
-cases("rbd_formats", [(f"snapshots of an image with {kind} are read as they were", at_snapshot, kind)
-                      for kind in ("format 1", "format 2", "objects of 64 KiB", "striping", "data pool", "namespace")])
+cases(
+    "rbd_formats",
+    [
+        (f"snapshots of an image with {kind} are read as they were", at_snapshot, kind)
+        for kind in ("format 1", "format 2", "objects of 64 KiB", "striping", "data pool", "namespace")
+    ],
+)
 
 
 @test(core=True)
@@ -129,7 +185,17 @@ def image_of_ours_is_what_librbd_says_it_is(t):
     ours = info(t)
     make(t, "b", 8 * MIB)
     theirs = info(t, "b")
-    for key in ("size", "objects", "order", "object_size", "format", "features", "op_features", "flags", "snapshot_count"):
+    for key in (
+        "size",
+        "objects",
+        "order",
+        "object_size",
+        "format",
+        "features",
+        "op_features",
+        "flags",
+        "snapshot_count",
+    ):
         check(ours[key] == theirs[key], f"{key}: {ours[key]}, not {theirs[key]}")
     check(ours["block_name_prefix"].startswith("rbd_data.") and ours["id"] in ours["block_name_prefix"], ours)
     fill(t, pattern(7 * MIB))
@@ -166,26 +232,36 @@ def image_in_an_erasure_coded_data_pool_works_both_ways(t):
 def image_created_with_a_default_data_pool_has_its_data_there(t):
     conf = plain(t).with_settings(t.path("pool.conf"), rbd_default_data_pool=DATA_POOL)
     for name, cell in (("a", t.cell), ("b", c_cell(t))):
-        done = cell.run("qemu-img", "create", "-q", "-f", "raw", f"rbd:{spec(t, name)}:conf={conf}", "8M", cwd=t.work)
+        done = cell.run(
+            "qemu-img", "create", "-q", "-f", "raw", f"rbd:{spec(t, name)}:conf={conf}", "8M", cwd=t.work
+        )
         check(done.status == 0, done)
     ours, theirs = info(t), info(t, "b")
-    check(ours["data_pool"] == theirs["data_pool"] == DATA_POOL and ours["features"] == theirs["features"], f"{ours} {theirs}")
+    check(
+        ours["data_pool"] == theirs["data_pool"] == DATA_POOL and ours["features"] == theirs["features"],
+        f"{ours} {theirs}",
+    )
     fill(t, some_bytes(MIB))
     check(objects(t, data=DATA_POOL) == 1 and objects(t, data=POOL) == 0, "the data is elsewhere")
 
 
 @test()
 def options_of_striping_in_the_configuration_are_followed(t):
-    conf = plain(t).with_settings(t.path("s.conf"), rbd_default_stripe_unit=65536, rbd_default_stripe_count=4, rbd_default_order=20)
+    conf = plain(t).with_settings(
+        t.path("s.conf"), rbd_default_stripe_unit=65536, rbd_default_stripe_count=4, rbd_default_order=20
+    )
     for name, cell in (("a", t.cell), ("b", c_cell(t))):
-        done = cell.run("qemu-img", "create", "-q", "-f", "raw", f"rbd:{spec(t, name)}:conf={conf}", "8M", cwd=t.work)
+        done = cell.run(
+            "qemu-img", "create", "-q", "-f", "raw", f"rbd:{spec(t, name)}:conf={conf}", "8M", cwd=t.work
+        )
         check(done.status == 0, done)
     ours, theirs = info(t), info(t, "b")
     for key in ("features", "order", "stripe_unit", "stripe_count"):
         check(ours[key] == theirs[key], f"{key}: {ours[key]}, not {theirs[key]}")
 
 
-# --- sizes that are no multiple of a sector -------------------------------------------------------------------------
+# --- sizes that are no multiple of a sector -----------------------------------------------------------------
+
 
 def odd(t, size, options=()):
     """An image of that many bytes: mapped, converted, read and written to its last byte."""
@@ -207,12 +283,15 @@ def odd(t, size, options=()):
     compare(padded(data)[:-512] + b"\x09" * 512, exported(t), "what librbd reads")
 
 
-cases("rbd_formats", [
-    ("image of 1000 bytes is used to its end", odd, 1000),
-    ("image of one byte is used to its end", odd, 1),
-    ("image of 4 MiB and one byte is used to its end", odd, 4 * MIB + 1),
-    ("format 1 image of an odd size is used to its end", odd, 5 * MIB + 777, ("--image-format", "1")),
-])
+cases(
+    "rbd_formats",
+    [
+        ("image of 1000 bytes is used to its end", odd, 1000),
+        ("image of one byte is used to its end", odd, 1),
+        ("image of 4 MiB and one byte is used to its end", odd, 4 * MIB + 1),
+        ("format 1 image of an odd size is used to its end", odd, 5 * MIB + 777, ("--image-format", "1")),
+    ],
+)
 
 
 @test()
@@ -229,14 +308,23 @@ def very_large_image_is_used_at_its_end(t):
     size = 1 << 50
     # It has too many objects for a map of them.
     name = make(t, "a", size, wanted=("layering",))
-    io(t, name, f"write -P 5 {size - 65536} 64k", f"read -P 5 {size - 65536} 64k", f"read -P 0 {size // 2} 64k")
+    io(
+        t,
+        name,
+        f"write -P 5 {size - 65536} 64k",
+        f"read -P 5 {size - 65536} 64k",
+        f"read -P 0 {size // 2} 64k",
+    )
     check_equal(objects(t), 1)
     io(t, name, f"discard {size - 65536} 64k")
 
 
 @test()
 def info_tells_the_size_of_objects(t):
-    for name, options, expected in (("a", ["--object-size", "64K"], 65536), ("b", ["--image-format", "1"], 4 * MIB)):
+    for name, options, expected in (
+        ("a", ["--object-size", "64K"], 65536),
+        ("b", ["--image-format", "1"], 4 * MIB),
+    ):
         made = make(t, name, MIB, *options)
         for cell in (t.cell, c_cell(t)):
             done = cell.run("qemu-img", "info", "--output=json", made, cwd=t.work)
@@ -247,10 +335,21 @@ def info_tells_the_size_of_objects(t):
 def encrypted_image_is_told_by_info_as_by_the_c_driver(t):
     # The C driver of QEMU 7.2 does not know those of layered images yet.
     layered = (("c", b"RBDL\xba\xbe\x00\x01"),) if t.cell.version >= (8, 0) else ()
-    for name, magic in (("a", b"LUKS\xba\xbe\x00\x01"), ("b", b"LUKS\xba\xbe\x00\x02"), *layered, ("d", b"plain!!!")):
+    for name, magic in (
+        ("a", b"LUKS\xba\xbe\x00\x01"),
+        ("b", b"LUKS\xba\xbe\x00\x02"),
+        *layered,
+        ("d", b"plain!!!"),
+    ):
         plain(t).load(spec(t, name), magic + bytes(4096 - len(magic)), *features())
-        found = [cell.run("qemu-img", "info", "--output=json", "-f", "rbd", url(t, name), cwd=t.work).out for cell in (t.cell, c_cell(t))]
-        formats = [[line.strip() for line in text.splitlines() if "encryption-format" in line or "layered" in line] for text in found]
+        found = [
+            cell.run("qemu-img", "info", "--output=json", "-f", "rbd", url(t, name), cwd=t.work).out
+            for cell in (t.cell, c_cell(t))
+        ]
+        formats = [
+            [line.strip() for line in text.splitlines() if "encryption-format" in line or "layered" in line]
+            for text in found
+        ]
         check(formats[0] == formats[1], f"{name}: ours {formats[0]}, the C driver {formats[1]}")
 
 
@@ -272,6 +371,17 @@ def kernel_maps_what_we_have_written(t):
 @test()
 def node_on_a_namespace_given_as_an_option_is_the_one_in_the_name(t):
     make(t, "a", 3 * MIB, pool=f"{POOL}/{SPACE}")
-    one = t.img("info", "--output=json", image_json({"driver": "rbd", **{key: value for key, value in node(t, pool=f"{POOL}/{SPACE}").items() if key != "node-name"}})).out
+    one = t.img(
+        "info",
+        "--output=json",
+        image_json(
+            {
+                "driver": "rbd",
+                **{
+                    key: value for key, value in node(t, pool=f"{POOL}/{SPACE}").items() if key != "node-name"
+                },
+            }
+        ),
+    ).out
     two = t.img("info", "--output=json", url(t, pool=f"{POOL}/{SPACE}")).out
     check(file_name(one) == file_name(two), f"{file_name(one)} is not {file_name(two)}")

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A full pool with `abort_on_full`: a refused write leaves no trace, no data passes a limit of the cluster, and no command hides a loss."""
+"""A full pool with `abort_on_full`: a refused write leaves no trace, no data passes a limit of the cluster,
+and no command hides a loss."""
 
 import contextlib
 import os
@@ -48,7 +49,15 @@ def refused_copyup_leaves_no_mark(t, is_killed):
     ceph, parent = aborting_pool(t, pool), spec(t, "parent")
     ceph.load(parent, content, "--object-size", f"{OBJECT}B")
     ceph.rbd("snap", "create", "--no-progress", f"{parent}@s")
-    ceph.rbd("clone", "--rbd-default-clone-format", "2", "--rbd-default-features", "61", f"{parent}@s", spec(t, pool=pool))
+    ceph.rbd(
+        "clone",
+        "--rbd-default-clone-format",
+        "2",
+        "--rbd-default-features",
+        "61",
+        f"{parent}@s",
+        spec(t, pool=pool),
+    )
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(node(t, pool=pool, ceph=ceph, cache={"direct": True}))
         with Client(t.work, daemon.export("r"), "r") as client:
@@ -59,16 +68,26 @@ def refused_copyup_leaves_no_mark(t, is_killed):
                     client.submit(WRITE, number * OBJECT, data=b"x" * 4096)
                     check_equal(client.receive()[1], 28)
                 if is_killed:
-                    wait_for(lambda: first_marks(t, ceph, pool) == before, 30, "the correction of the map", 0.5)
+                    wait_for(
+                        lambda: first_marks(t, ceph, pool) == before, 30, "the correction of the map", 0.5
+                    )
                     daemon.kill()
                 else:
-                    check(daemon.quit() == 1 and "without its last writes" in daemon.output(), daemon.output())
+                    check(
+                        daemon.quit() == 1 and "without its last writes" in daemon.output(), daemon.output()
+                    )
                 check_equal(first_marks(t, ceph, pool), before)
     compare(content, exported(t, pool=pool, ceph=ceph), "the clone")
 
 
-cases("rbd_full", [("a refused copyup leaves no mark after a quit", refused_copyup_leaves_no_mark, False),
-                   ("a refused copyup leaves no mark in a VM that is killed later", refused_copyup_leaves_no_mark, True)], alone=True)
+cases(
+    "rbd_full",
+    [
+        ("a refused copyup leaves no mark after a quit", refused_copyup_leaves_no_mark, False),
+        ("a refused copyup leaves no mark in a VM that is killed later", refused_copyup_leaves_no_mark, True),
+    ],
+    alone=True,
+)
 
 
 @test(alone=True)
@@ -76,13 +95,31 @@ def convert_without_flushes_waits_at_its_end_for_space(t):
     pool, content = "full-convert", some_bytes(2 * MIB)
     ceph = aborting_pool(t, pool)
     make(t, "a", 2 * MIB, "--data-pool", pool, ceph=ceph)
-    target = url(t, ceph=ceph, rbd_cache_writethrough_until_flush="false", rbd_default_map_options="abort_on_full")
+    target = url(
+        t, ceph=ceph, rbd_cache_writethrough_until_flush="false", rbd_default_map_options="abort_on_full"
+    )
     with open(t.path("source"), "wb") as file:
         file.write(content)
     with open(t.path("log"), "w+", encoding="utf-8") as log:
         with full(ceph, pool):
-            convert = t.cell.start("qemu-img", "convert", "-n", "-f", "raw", "-O", "raw", "source", target, cwd=t.work, stderr=log)
-            wait_for(lambda: log.seek(0) or "has space for" in log.read() or convert.poll() is not None, 60, "the close")
+            convert = t.cell.start(
+                "qemu-img",
+                "convert",
+                "-n",
+                "-f",
+                "raw",
+                "-O",
+                "raw",
+                "source",
+                target,
+                cwd=t.work,
+                stderr=log,
+            )
+            wait_for(
+                lambda: log.seek(0) or "has space for" in log.read() or convert.poll() is not None,
+                60,
+                "the close",
+            )
             check(convert.poll() is None, f"status {convert.poll()}")
         check_equal(convert.wait(60), 0)
     compare(content, exported(t, ceph=ceph), "the image")
@@ -107,7 +144,13 @@ def command_whose_last_metadata_is_refused_ends_with_status_1(t):
     ceph = aborting_pool(t, pool)
     make_qcow2(t, ceph, pool)
     with Daemon(t.cell, t.work) as daemon:
-        daemon.add({"driver": "qcow2", "node-name": "q", "file": node(t, pool=pool, ceph=ceph, cache={"direct": True})})
+        daemon.add(
+            {
+                "driver": "qcow2",
+                "node-name": "q",
+                "file": node(t, pool=pool, ceph=ceph, cache={"direct": True}),
+            }
+        )
         with Client(t.work, daemon.export("q"), "q") as client:
             client.write(0, b"x" * 4096)
             with full(ceph, pool):
@@ -146,7 +189,10 @@ def close_that_waits_for_space_ends_also_for_a_client_that_was_blocklisted_meanw
                 begin_quit(daemon)
                 (lock,) = ceph.rbd_json("lock", "ls", spec(t, pool=pool))
                 ceph.blocklist("add", lock["address"])
-            check(daemon.wait(60) == 1 and "4096 bytes of acknowledged writes are lost" in daemon.output(), daemon.output())
+            check(
+                daemon.wait(60) == 1 and "4096 bytes of acknowledged writes are lost" in daemon.output(),
+                daemon.output(),
+            )
 
 
 @test(alone=True)
@@ -171,9 +217,11 @@ def no_data_passes_the_last_limit_of_an_osd(t):
 
 
 def write_that_waits_for_a_replica_is_not_refused(t, number, is_marked_down):
-    """An OSD answers an ordered stat while a write waits for a replica. It must not answer the probe's stat, or the pool would seem full.
+    """An OSD answers an ordered stat while a write waits for a replica. It must not answer the probe's stat,
+    or the pool would seem full.
 
-    The write goes to the object with this number, and only object 0 exists. The images have no object map, so nothing else is waited for.
+    The write goes to the object with this number, and only object 0 exists. The images have no object map, so
+    nothing else is waited for.
     """
     ceph, block = t.clusters.killable(), some_bytes(4096)
     for name in ("a", "c"):
@@ -186,7 +234,13 @@ def write_that_waits_for_a_replica_is_not_refused(t, number, is_marked_down):
         ceph.command("config set", primary, var="osd_enable_op_tracker", val=[is_enabled])
 
     def has_probe():
-        return sum(name in op["description"] and "[stat]" in op["description"] for op in ceph.command("dump_ops_in_flight", primary)["ops"]) >= 2
+        return (
+            sum(
+                name in op["description"] and "[stat]" in op["description"]
+                for op in ceph.command("dump_ops_in_flight", primary)["ops"]
+            )
+            >= 2
+        )
 
     options = {"ceph": ceph, "cache": {"direct": True}}
     with Served(t, **options) as ours, Served(t, "c", cell=c_cell(t), **options) as theirs:
@@ -199,7 +253,10 @@ def write_that_waits_for_a_replica_is_not_refused(t, number, is_marked_down):
                 client.submit(WRITE, number * OBJECT, data=block)
             wait_for(lambda: ours.has_reply(0) or has_probe(), 30, "the probe", LONG_PAUSE)
             # The driver judges its probe once a second.
-            check(not ours.has_reply(4) and not theirs.has_reply(0), f"a write was answered: {ours.daemon.output()}")
+            check(
+                not ours.has_reply(4) and not theirs.has_reply(0),
+                f"a write was answered: {ours.daemon.output()}",
+            )
             if is_marked_down:
                 ceph.command("osd down", ids=[str(replica)])
                 check(ours.has_reply(90), "the write still waits")
@@ -208,11 +265,27 @@ def write_that_waits_for_a_replica_is_not_refused(t, number, is_marked_down):
             track("false")
         check_equal([client.receive()[1] for client in (ours, theirs)], [0, 0])
     ceph.wait_clean()
-    compare(block, exported(t, ceph=ceph)[number * OBJECT:][:4096], "the write")
+    compare(block, exported(t, ceph=ceph)[number * OBJECT :][:4096], "the write")
 
 
-cases("rbd_full", [("an overwrite waits for a replica that hangs and continues", write_that_waits_for_a_replica_is_not_refused, 0, False),
-                   ("a first write waits for a replica that hangs and is marked down", write_that_waits_for_a_replica_is_not_refused, 1, True)], alone=True)
+cases(
+    "rbd_full",
+    [
+        (
+            "an overwrite waits for a replica that hangs and continues",
+            write_that_waits_for_a_replica_is_not_refused,
+            0,
+            False,
+        ),
+        (
+            "a first write waits for a replica that hangs and is marked down",
+            write_that_waits_for_a_replica_is_not_refused,
+            1,
+            True,
+        ),
+    ],
+    alone=True,
+)
 
 
 @test(alone=True)
@@ -229,9 +302,11 @@ def cached_writes_are_exported_and_mirrored_from_a_full_pool(t):
         with full(ceph, pool):
             client.write(3 * OBJECT, block)
             with StatusClient(t.work, f"nbd{daemon.tag}", "r") as status:
-                check_equal([(length, not flags) for length, flags in status.status(0, 8 * OBJECT)],
-                            [(OBJECT, True), (2 * OBJECT, False), (OBJECT, True), (4 * OBJECT, False)])
+                check_equal(
+                    [(length, not flags) for length, flags in status.status(0, 8 * OBJECT)],
+                    [(OBJECT, True), (2 * OBJECT, False), (OBJECT, True), (4 * OBJECT, False)],
+                )
             daemon.raw("blockdev-mirror", {"job-id": "j", "device": "r", "target": "copy", "sync": "full"})
             daemon.wait_event("BLOCK_JOB_READY")
-            compare(block, exported(t, "copy", ceph=ceph)[3 * OBJECT:][:4096], "the copy")
+            compare(block, exported(t, "copy", ceph=ceph)[3 * OBJECT :][:4096], "the copy")
         daemon.raw("block-job-cancel", {"device": "j", "force": True})

@@ -7,7 +7,25 @@ from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import Load, Model, compare
 from lib.nbd import WRITE, Client, NbdError
 from lib.qmp import Daemon
-from lib.rbd import DATA_POOL, MIB, POOL, SPACE, Served, c_cell, create, exported, info, io, listing, make, node, plain, some_bytes, spec, url
+from lib.rbd import (
+    DATA_POOL,
+    MIB,
+    POOL,
+    SPACE,
+    Served,
+    c_cell,
+    create,
+    exported,
+    info,
+    io,
+    listing,
+    make,
+    node,
+    plain,
+    some_bytes,
+    spec,
+    url,
+)
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import PASSPHRASE, WITH_KEY, Guest, Tool, librbd
 
@@ -28,8 +46,14 @@ def entries(t, pool=POOL):
 
 def data_objects(t, where=POOL, pool=POOL):
     image = info(t, pool=pool)["id"]
-    return sorted((name for name in listing(where, plain(t)) if name.startswith("journal_data.") and f".{image}." in name),
-                  key=lambda name: int(name.rsplit(".", 1)[1]))
+    return sorted(
+        (
+            name
+            for name in listing(where, plain(t))
+            if name.startswith("journal_data.") and f".{image}." in name
+        ),
+        key=lambda name: int(name.rsplit(".", 1)[1]),
+    )
 
 
 def die_after(t, work, cell=None, **options):
@@ -51,19 +75,40 @@ def written_and_trimmed(t, options, pool, where):
     with Served(t, pool=pool, conf=conf) as client:
         model.run(client, 300)
         client.flush()
-        wait_for(lambda: status(t, pool)["active_set"] - status(t, pool)["minimum_set"] <= 1, 30, "the trimming", LONG_PAUSE)
+        wait_for(
+            lambda: status(t, pool)["active_set"] - status(t, pool)["minimum_set"] <= 1,
+            30,
+            "the trimming",
+            LONG_PAUSE,
+        )
     check(status(t, pool)["active_set"] > 10 and 0 < len(data_objects(t, where, pool)) <= 8, status(t, pool))
     check_equal(entries(t, pool), [])
     compare(bytes(model.data), exported(t, pool=pool), "what librbd reads")
     io(t, url(t, pool=pool), "write 0 4k", cell=c_cell(t))
 
 
-cases("rbd_journal", [("a journal is written, committed and trimmed", written_and_trimmed, (), POOL, POOL)], core=True)
-cases("rbd_journal", [(f"a journal {what} is written, committed and trimmed", written_and_trimmed, options, pool, where) for what, options, pool, where in (
-    ("with one object in a set", ("--journal-splay-width", "1"), POOL, POOL),
-    ("of a striped image", ("--stripe-unit", "4K", "--stripe-count", "3", "--object-size", "64K"), POOL, POOL),
-    ("in a namespace", (), f"{POOL}/{SPACE}", f"{POOL}/{SPACE}"),
-    ("in another pool", ("--journal-pool", DATA_POOL), f"{POOL}/{SPACE}", DATA_POOL))])
+cases(
+    "rbd_journal",
+    [("a journal is written, committed and trimmed", written_and_trimmed, (), POOL, POOL)],
+    core=True,
+)
+cases(
+    "rbd_journal",
+    [
+        (f"a journal {what} is written, committed and trimmed", written_and_trimmed, options, pool, where)
+        for what, options, pool, where in (
+            ("with one object in a set", ("--journal-splay-width", "1"), POOL, POOL),
+            (
+                "of a striped image",
+                ("--stripe-unit", "4K", "--stripe-count", "3", "--object-size", "64K"),
+                POOL,
+                POOL,
+            ),
+            ("in a namespace", (), f"{POOL}/{SPACE}", f"{POOL}/{SPACE}"),
+            ("in another pool", ("--journal-pool", DATA_POOL), f"{POOL}/{SPACE}", DATA_POOL),
+        )
+    ],
+)
 
 
 def replays(t, writer_is_ours):
@@ -79,7 +124,11 @@ def replays(t, writer_is_ours):
     check_equal(set(entries(t)) - {"AioFlush"}, set())
 
 
-cases("rbd_journal", [("librbd replays our journal", replays, True), ("we replay the journal of librbd", replays, False)], core=True)
+cases(
+    "rbd_journal",
+    [("librbd replays our journal", replays, True), ("we replay the journal of librbd", replays, False)],
+    core=True,
+)
 
 
 @test(core=True)
@@ -112,7 +161,10 @@ def journal_that_is_switched_on_under_an_encrypted_node_gets_no_plain_text(t):
 
     die_after(t, work, **WITH_KEY)
     check("AioWrite" in entries(t), entries(t))
-    check(not any(secret[:20] in plain(t).object_bytes(POOL, name) for name in data_objects(t)), "plain text in the journal")
+    check(
+        not any(secret[:20] in plain(t).object_bytes(POOL, name) for name in data_objects(t)),
+        "plain text in the journal",
+    )
     io(t, url(t), "read 0 512", cell=c_cell(t))
     plain(t).rbd("feature", "disable", spec(t), "journaling")
     with Served(t, **WITH_KEY) as client:
@@ -127,11 +179,16 @@ def two_writers(t, is_other_ours):
                 first.go_on()
                 second.go_on()
         check_equal(first.errors | second.errors, set())
-    compare(first.content() + second.content(), exported(t)[:2 * MIB], "what librbd reads")
+    compare(first.content() + second.content(), exported(t)[: 2 * MIB], "what librbd reads")
 
 
-cases("rbd_journal", [("two of our nodes take turns with a journal", two_writers, True),
-                      ("our node and librbd take turns with a journal", two_writers, False)])
+cases(
+    "rbd_journal",
+    [
+        ("two of our nodes take turns with a journal", two_writers, True),
+        ("our node and librbd take turns with a journal", two_writers, False),
+    ],
+)
 
 
 @test()
@@ -167,8 +224,13 @@ def damaged_entry_is_not_applied_and_the_commands_of_the_message_help(t):
 
 @test()
 def new_image_gets_the_journal_that_is_configured(t):
-    conf = plain(t).with_settings(t.path("clients.conf"), rbd_default_features=125, rbd_journal_order=16, rbd_journal_splay_width=3,
-                                  rbd_journal_pool=DATA_POOL)
+    conf = plain(t).with_settings(
+        t.path("clients.conf"),
+        rbd_default_features=125,
+        rbd_journal_order=16,
+        rbd_journal_splay_width=3,
+        rbd_journal_pool=DATA_POOL,
+    )
     t.img("create", "-q", "-f", "raw", f"rbd:{spec(t)}:conf={conf}", "4M")
     found = plain(t).rbd_json("journal", "info", "--image", spec(t))
     check_equal([found[key] for key in ("order", "splay_width", "object_pool")], [16, 3, DATA_POOL])
@@ -186,7 +248,11 @@ def new_image_with_a_journal_is_mirrored_if_its_pool_says_so(t):
     with Daemon(t.cell, t.work) as daemon:
         check_equal(create(daemon, {"pool": pool, "image": t.image("a"), "conf": conf}, MIB), None)
     found = info(t, pool=pool)["mirroring"]
-    check((found["state"], found["mode"], found["primary"], len(found["global_id"])) == ("enabled", "journal", True, 36), json.dumps(found))
+    check(
+        (found["state"], found["mode"], found["primary"], len(found["global_id"]))
+        == ("enabled", "journal", True, 36),
+        json.dumps(found),
+    )
 
 
 @test()
@@ -201,10 +267,15 @@ def demoted_image_is_read_only_until_it_is_promoted(t):
         Tool(t, "mirror", "image", "demote", image).succeed()
         guest.go_on()
         check(guest.errors and "promote" in client.daemon.output(), client.daemon.output())
-        wait_for(lambda: not plain(t).rbd_json("lock", "ls", image), 10, "the release of the lock", LONG_PAUSE)
+        wait_for(
+            lambda: not plain(t).rbd_json("lock", "ls", image), 10, "the release of the lock", LONG_PAUSE
+        )
         with Daemon(t.cell, t.work) as daemon:
             daemon.add(node(t, pool=pool, **{"auto-read-only": True}))
-            check(all(entry["ro"] for entry in daemon.command("query-named-block-nodes")), "the node is writable")
+            check(
+                all(entry["ro"] for entry in daemon.command("query-named-block-nodes")),
+                "the node is writable",
+            )
             # As with QEMU's driver, a reopen doesn't ask the cluster.
             daemon.raw("blockdev-reopen", {"options": [node(t, pool=pool, **{"read-only": False})]})
             with Client(t.work, daemon.export("r"), "r") as second:
@@ -212,5 +283,9 @@ def demoted_image_is_read_only_until_it_is_promoted(t):
                 second.submit(WRITE, 0, data=bytes(512))
                 check(second.receive()[1], "the demoted image was written")
         Tool(t, "mirror", "image", "promote", image).succeed()
-        wait_for(lambda: guest.errors.clear() or guest.go_on() or not guest.errors, 30, "writes after the promotion")
+        wait_for(
+            lambda: guest.errors.clear() or guest.go_on() or not guest.errors,
+            30,
+            "writes after the promotion",
+        )
     compare(guest.content(), exported(t, pool=pool)[:MIB], "what librbd reads")

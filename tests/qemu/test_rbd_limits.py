@@ -44,9 +44,22 @@ def flatten_of_the_last_clone(t, leave, count):
     check_equal(all_snapshots(t, "parent"), [])
 
 
-cases("rbd_limits", [(f"flatten of the last clone works with {count} {what} to spare", flatten_of_the_last_clone, leave, count)
-                     for what, leave, counts in (("threads", leave_threads, (0, 8)), ("file descriptors", leave_descriptors, (0, 4, 10)))
-                     for count in counts])
+cases(
+    "rbd_limits",
+    [
+        (
+            f"flatten of the last clone works with {count} {what} to spare",
+            flatten_of_the_last_clone,
+            leave,
+            count,
+        )
+        for what, leave, counts in (
+            ("threads", leave_threads, (0, 8)),
+            ("file descriptors", leave_descriptors, (0, 4, 10)),
+        )
+        for count in counts
+    ],
+)
 
 
 @test(core=True)
@@ -92,7 +105,7 @@ def deleting_the_last_snapshot_of_a_clone_does_not_stall_the_writer_of_its_paren
         client.write(0, content[:BLOCK])
         # Writes are in flight when the command arrives, and only the main loop completes them.
         for offset in range(0, SIZE, 16 * BLOCK):
-            client.submit(WRITE, offset, data=content[offset:offset + 16 * BLOCK])
+            client.submit(WRITE, offset, data=content[offset : offset + 16 * BLOCK])
         daemon.raw("blockdev-snapshot-delete-internal-sync", {"device": "clone", "name": "last"}, timeout=25)
         while client.in_flight:
             check(client.receive()[1] == 0, "a write fails")
@@ -128,7 +141,7 @@ def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
             wait_for(lambda: "qbr-rbd-job" in client.daemon.threads(), 30, "the copy")
             written = some_bytes(48 * MIB, 2)
             for offset in range(0, 48 * MIB, MIB // 4):
-                client.write(16 * MIB + offset, written[offset:offset + MIB // 4])
+                client.write(16 * MIB + offset, written[offset : offset + MIB // 4])
             Tool(t, "image-meta", "set", spec(t), "key", "value").succeed()
             client.flush()
         finally:
@@ -151,7 +164,7 @@ def guest_writes_and_metadata_changes_while_a_write_back_waits_for_the_data_pool
             Tool(t, "image-meta", "set", spec(t), "key", "value").succeed()
             written = some_bytes(48 * MIB, 2)
             for offset in range(0, 48 * MIB, MIB // 2):
-                client.write(16 * MIB + offset, written[offset:offset + MIB // 2])
+                client.write(16 * MIB + offset, written[offset : offset + MIB // 2])
         finally:
             ceph.set_pool(pool, "min_size", 1)
     compare(bytes(content) + written, exported(t), "librbd")
@@ -169,10 +182,10 @@ def copyup_that_waits_for_the_data_pool_of_the_parent_holds_no_other_copyup(t):
         try:
             wait_for_osds(ceph)
             for offset in 0, 4 * MIB:
-                content[offset:offset + BLOCK] = some_bytes(BLOCK, 2)
+                content[offset : offset + BLOCK] = some_bytes(BLOCK, 2)
                 client.write(offset, some_bytes(BLOCK, 2))
             client.submit(FLUSH)
-            content[5 * MIB:5 * MIB + BLOCK] = some_bytes(BLOCK, 3)
+            content[5 * MIB : 5 * MIB + BLOCK] = some_bytes(BLOCK, 3)
             write = client.submit(WRITE, 5 * MIB, BLOCK, some_bytes(BLOCK, 3), FUA)
             check(client.has_reply(60), "the write with FUA waits for the flush")
             check_equal(client.receive()[:2], (write, 0))
@@ -183,7 +196,8 @@ def copyup_that_waits_for_the_data_pool_of_the_parent_holds_no_other_copyup(t):
 
 
 def overwrite(client, content, rng, start):
-    """Overlapping writes of data and zeroes to `content` behind `start`, more than the cache holds. Each is followed by a read."""
+    """Overlapping writes of data and zeroes to `content` behind `start`, more than the cache holds. Each is
+    followed by a read."""
     for _ in range(200):
         length = rng.choice((BLOCK, MIB // 2, 3 * MIB // 4))
         offset = rng.randrange(start, len(content) - length, BLOCK)
@@ -193,9 +207,9 @@ def overwrite(client, content, rng, start):
             client.zero(offset, length)
         else:
             client.write(offset, data)
-        content[offset:offset + length] = data
+        content[offset : offset + length] = data
         offset = rng.randrange(start, len(content) - BLOCK, BLOCK)
-        compare(content[offset:offset + BLOCK], client.read(offset, BLOCK), f"the block at {offset}")
+        compare(content[offset : offset + BLOCK], client.read(offset, BLOCK), f"the block at {offset}")
 
 
 def watch_is_lost_while_a_write_waits(t, has_c_driver):
@@ -226,7 +240,7 @@ def watch_is_lost_while_a_write_waits(t, has_c_driver):
             with ThreadPoolExecutor() as threads:
                 is_back = threads.submit(wait_for, watchers, 60, "the new watch")
                 while not is_back.done():
-                    client.write(16 * MIB, content[16 * MIB:16 * MIB + BLOCK])
+                    client.write(16 * MIB, content[16 * MIB : 16 * MIB + BLOCK])
                 is_back.result()
             Tool(t, "image-meta", "set", spec(t), "key", "value").succeed()
             overwrite(client, content, rng, 16 * MIB)
@@ -240,7 +254,18 @@ def watch_is_lost_while_a_write_waits(t, has_c_driver):
     compare(bytes(content), exported(t), "librbd")
 
 
-cases("rbd_limits", [
-    ("the guest writes without a watch while a write waits for the parent's pool", watch_is_lost_while_a_write_waits, False),
-    ("the guest of the C driver writes without a watch while a write waits for the parent's pool", watch_is_lost_while_a_write_waits, True),
-])
+cases(
+    "rbd_limits",
+    [
+        (
+            "the guest writes without a watch while a write waits for the parent's pool",
+            watch_is_lost_while_a_write_waits,
+            False,
+        ),
+        (
+            "the guest of the C driver writes without a watch while a write waits for the parent's pool",
+            watch_is_lost_while_a_write_waits,
+            True,
+        ),
+    ],
+)

@@ -23,8 +23,11 @@ def running_program_has_our_module_mapped_and_no_librbd(t):
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(node(t))
         status = os.stat(t.cell.module("rbd"))
-        check(mapped(daemon, "block-rbd") == {(f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}", str(status.st_ino))},
-              mapped(daemon, "block-rbd"))
+        check(
+            mapped(daemon, "block-rbd")
+            == {(f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}", str(status.st_ino))},
+            mapped(daemon, "block-rbd"),
+        )
         check(mapped(daemon, "librados") and not mapped(daemon, "librbd"), mapped(daemon, "librb"))
 
 

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The exclusive lock: who dies with it, who answers, who doesn't; and that no two clients ever write at the same time."""
+"""The exclusive lock: who dies with it, who answers, who doesn't; and that no two clients ever write at the
+same time."""
 
 import os
 import signal
@@ -29,6 +30,7 @@ def address_of(party, scene):
 
 
 # --- the owner lives and answers ---
+
 
 def pass_on(t, scene, first, second, turns=6):
     """Both write all the time; each must get its turn again and again."""
@@ -88,7 +90,10 @@ def two_nodes_of_one_daemon_pass_the_lock_on(t):
                 other.write(FREE, bytes([number + 1]) * BLOCK)
                 ours.wait_writes(2)
         ours.pause()
-        check(exported(t, ceph=scene.ceph)[FREE:FREE + BLOCK] == bytes([5]) * BLOCK, "the other node's last write is not there")
+        check(
+            exported(t, ceph=scene.ceph)[FREE : FREE + BLOCK] == bytes([5]) * BLOCK,
+            "the other node's last write is not there",
+        )
 
 
 @test(core=True)
@@ -106,6 +111,7 @@ def lock_is_given_back_at_the_end(t):
 
 
 # --- the owner is dead ---
+
 
 def survive(t, scene, dead, heir):
     dead.write().wait_writes()
@@ -154,6 +160,7 @@ def dead_owner_can_not_be_shut_out_without_the_capability(t):
 
 # --- the owner lives, and does not answer ---
 
+
 def stall(t, scene, stalled, heir):
     stalled.write().wait_writes()
     stalled.stop()
@@ -177,9 +184,15 @@ def ours_that_hangs_is_shut_out_and_says_so(t):
         librbd.wait_writes()
         check(code == ESHUTDOWN, f"NBD error {code}, not {ESHUTDOWN}: {ours.daemon.output()}")
         for word in ("blocklisted", "rbd lock ls"):
-            check(word in ours.daemon.output().lower(), f"{word!r} is not in the message: {ours.daemon.output()}")
+            check(
+                word in ours.daemon.output().lower(),
+                f"{word!r} is not in the message: {ours.daemon.output()}",
+            )
         t.note(ours.daemon.output().strip())
-        check(ours.own(exported(t, ceph=scene.ceph)) == before, "writes of the one that hung have arrived after all")
+        check(
+            ours.own(exported(t, ceph=scene.ceph)) == before,
+            "writes of the one that hung have arrived after all",
+        )
 
 
 @test()
@@ -206,7 +219,10 @@ def librbd_that_hangs_is_shut_out_by_ours(t):
         before = stall(t, scene, librbd, ours)
         librbd.wait_failure()
         ours.wait_writes()
-        check(librbd.own(exported(t, ceph=scene.ceph)) == before, "writes of the one that hung have arrived after all")
+        check(
+            librbd.own(exported(t, ceph=scene.ceph)) == before,
+            "writes of the one that hung have arrived after all",
+        )
 
 
 @test()
@@ -218,13 +234,20 @@ def watch_is_lost_and_made_anew(t):
         owner = scene.owner()
         ours.stop()
         try:
-            wait_for(lambda: owner[2] not in scene.watchers(), WATCH + MORE, "the end of the watch", LONG_PAUSE)
+            wait_for(
+                lambda: owner[2] not in scene.watchers(), WATCH + MORE, "the end of the watch", LONG_PAUSE
+            )
         finally:
             ours.cont()
         ours.wait_writes()
         # A cookie is the address of the watch in librados, so the new watch may get the old cookie.
-        now = wait_for(lambda: [one for one in scene.lockers() if one[0] == owner[0] and one[1] in scene.watch_cookies()], 20,
-                       "the cookie of the new watch")
+        now = wait_for(
+            lambda: [
+                one for one in scene.lockers() if one[0] == owner[0] and one[1] in scene.watch_cookies()
+            ],
+            20,
+            "the cookie of the new watch",
+        )
         t.note(f"cookie before: {owner[1]}, after: {now[0][1]}")
         check(owner[2] in scene.watchers(), "there is no new watch")
         librbd.write().wait_writes(5)
@@ -233,6 +256,7 @@ def watch_is_lost_and_made_anew(t):
 
 
 # --- administrators ---
+
 
 @test(core=True)
 def ours_that_was_blocklisted_stops_and_can_be_reopened(t):
@@ -259,9 +283,24 @@ def reopen(t, scene, party):
     party.client.__exit__()
     daemon.unexport("r")
     for read_only in (True, False):
-        daemon.raw("blockdev-reopen", {"options": [node(t, "a", "r", ceph=scene.ceph, **{
-            "discard": "unmap", "cache": {"direct": True}, "read-only": read_only})]})
-    daemon.raw("block-export-add", {"type": "nbd", "id": "again", "node-name": "r", "name": "again", "writable": True})
+        daemon.raw(
+            "blockdev-reopen",
+            {
+                "options": [
+                    node(
+                        t,
+                        "a",
+                        "r",
+                        ceph=scene.ceph,
+                        **{"discard": "unmap", "cache": {"direct": True}, "read-only": read_only},
+                    )
+                ]
+            },
+        )
+    daemon.raw(
+        "block-export-add",
+        {"type": "nbd", "id": "again", "node-name": "r", "name": "again", "writable": True},
+    )
     party.client = Client(t.work, f"nbd{daemon.tag}", "again")
 
 
@@ -279,7 +318,8 @@ def lock_that_an_administrator_breaks_stops_its_owner(t):
 
 
 def read_until_taken_over(guest, written):
-    """Reads the first block until a read begins after the event `written`. The error and the first byte of that read."""
+    """Reads the first block until a read begins after the event `written`. The error and the first byte of
+    that read."""
     while True:
         is_last = written.is_set()
         guest.submit(READ, 0, BLOCK)
@@ -289,7 +329,8 @@ def read_until_taken_over(guest, written):
 
 
 def take_over_by_force(t, is_ours, blocklists, removes_lock):
-    """An operator takes the lock from a guest that reads, and librbd writes at once. Both drivers have to answer alike."""
+    """An operator takes the lock from a guest that reads, and librbd writes at once. Both drivers have to
+    answer alike."""
     ceph, written = plain(t), threading.Event()
     make(t, wanted=("layering", "exclusive-lock"))
     with Served(t, cell=c_cell(t), cache={"direct": True}) as heir, ThreadPoolExecutor() as threads:
@@ -300,7 +341,14 @@ def take_over_by_force(t, is_ours, blocklists, removes_lock):
             reader = threads.submit(read_until_taken_over, owner.client, written)
             try:
                 if removes_lock:
-                    ceph.rbd("lock", "rm", f"--rbd_blocklist_on_break_lock={str(blocklists).lower()}", spec(t), lock["id"], lock["locker"])
+                    ceph.rbd(
+                        "lock",
+                        "rm",
+                        f"--rbd_blocklist_on_break_lock={str(blocklists).lower()}",
+                        spec(t),
+                        lock["id"],
+                        lock["locker"],
+                    )
                 else:
                     ceph.blocklist("add", lock["address"])
                 heir.write(0, b"\2" * BLOCK)
@@ -313,8 +361,18 @@ def take_over_by_force(t, is_ours, blocklists, removes_lock):
     check(found == ((ESHUTDOWN, b"") if blocklists else (0, b"\2")), f"NBD error and data: {found}")
 
 
-cases("rbd_lock", [(f"{name} reads no old data after {what}", take_over_by_force, name == "ours", *how) for name in ("ours", "librbd") for what, *how in (
-    ("rbd lock rm", True, True), ("rbd lock rm without a blocklisting", False, True), ("a blocklisting", True, False))])
+cases(
+    "rbd_lock",
+    [
+        (f"{name} reads no old data after {what}", take_over_by_force, name == "ours", *how)
+        for name in ("ours", "librbd")
+        for what, *how in (
+            ("rbd lock rm", True, True),
+            ("rbd lock rm without a blocklisting", False, True),
+            ("a blocklisting", True, False),
+        )
+    ],
+)
 
 
 @test()
@@ -332,6 +390,7 @@ def lock_of_a_user_is_refused_while_ours_has_it(t):
 
 
 # --- the servers go away ---
+
 
 @test(alone=True)
 def osd_comes_back_under_load(t):

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What an administrator does from the command line to the disk of a running machine; and the object map, which has to be right."""
+"""What an administrator does from the command line to the disk of a running machine; and the object map,
+which has to be right."""
 
 import json
 import random
@@ -45,13 +46,20 @@ def snapshots_of_a_running_disk_hold_what_was_acknowledged(t):
             ours.wait_writes(5)
             data = exported(t, f"a@s{number}", ceph=scene.ceph)
             _, written = stamp_of(data[:4096])
-            check(before // 2 <= written <= after // 2 + 1, f"the snapshot has write {written}; {before // 2} were acknowledged before, and {after // 2} sent")
+            check(
+                before // 2 <= written <= after // 2 + 1,
+                f"the snapshot has write {written}; {before // 2} were acknowledged before, and "
+                f"{after // 2} sent",
+            )
             check(exported(t, f"a@s{number}", ceph=scene.ceph) == data, "the snapshot changes")
         goes_on(scene, ours)
         for number in (1, 0, 2):
             scene.rbd("snap", "rm", "--no-progress", f"{scene.spec}@s{number}")
             goes_on(scene, ours)
-        check([snap["name"] for snap in scene.ceph.rbd_json("snap", "ls", scene.spec)] == [], "snapshots are left")
+        check(
+            [snap["name"] for snap in scene.ceph.rbd_json("snap", "ls", scene.spec)] == [],
+            "snapshots are left",
+        )
 
 
 @test()
@@ -87,10 +95,12 @@ def what_was_cut_off_by_others_reads_as_zeroes_when_it_comes_back(t):
         client.write(0, some_bytes(4 * MIB))
         locks(t).rbd("resize", "--no-progress", "--allow-shrink", "-s", f"{MIB + 1000}B", spec(t))
         locks(t).rbd("resize", "--no-progress", "-s", "4M", spec(t))
-        expected = some_bytes(4 * MIB)[:MIB + 1000] + bytes(3 * MIB - 1000)
+        expected = some_bytes(4 * MIB)[: MIB + 1000] + bytes(3 * MIB - 1000)
         compare(expected, client.read_all(), "ours after the resize")
         client.write(2 * MIB, b"x" * 4096)
-    compare(expected[:2 * MIB] + b"x" * 4096 + expected[2 * MIB + 4096:], exported(t, ceph=locks(t)), "librbd")
+    compare(
+        expected[: 2 * MIB] + b"x" * 4096 + expected[2 * MIB + 4096 :], exported(t, ceph=locks(t)), "librbd"
+    )
     check_map(t, locks(t), spec(t))
 
 
@@ -107,14 +117,20 @@ def metadata_and_features_of_a_running_disk_change(t):
     with Scene(t) as scene:
         ours = scene.ours().write().wait_writes()
         scene.rbd("image-meta", "set", scene.spec, "color", "green")
-        check(scene.rbd("image-meta", "get", scene.spec, "color").strip() == "green", "the metadata is not there")
+        check(
+            scene.rbd("image-meta", "get", scene.spec, "color").strip() == "green",
+            "the metadata is not there",
+        )
         ours.wait_writes(3)
         # librbd takes fast-diff along.
         for what in ("disable", "enable", "disable", "enable"):
             scene.rbd("feature", what, scene.spec, "object-map")
             ours.wait_writes(5)
         # It says of itself that it isn't complete.
-        check("object map invalid" in scene.ceph.rbd_json("info", scene.spec)["flags"], scene.ceph.rbd_json("info", scene.spec))
+        check(
+            "object map invalid" in scene.ceph.rbd_json("info", scene.spec)["flags"],
+            scene.ceph.rbd_json("info", scene.spec),
+        )
         scene.rbd("object-map", "rebuild", "--no-progress", scene.spec)
         goes_on(scene, ours)
 
@@ -133,7 +149,9 @@ def exclusive_lock_is_taken_away_and_comes_back(t):
         ours.write()
         goes_on(scene, ours)
         ours.pause()
-        check(exported(t, ceph=scene.ceph)[20 * MIB + 900 * 1024:][:4096] == b"w" * 4096, "the write is lost")
+        check(
+            exported(t, ceph=scene.ceph)[20 * MIB + 900 * 1024 :][:4096] == b"w" * 4096, "the write is lost"
+        )
 
 
 @test(core=True)
@@ -170,13 +188,18 @@ def rollback_of_an_idle_disk_is_refused_after_a_snapshot_was_made(t):
 
 # --- the object map ---
 
+
 def served(t, **more):
     return Served(t, ceph=plain(t), **more)
 
 
 def diff(t, of="", size=0):
     """Which objects `rbd diff --whole-object` says are there, as a set of offsets."""
-    return {one["offset"] for one in plain(t).rbd_json("diff", "--whole-object", spec(t) + of) if one["exists"] == "true"}
+    return {
+        one["offset"]
+        for one in plain(t).rbd_json("diff", "--whole-object", spec(t) + of)
+        if one["exists"] == "true"
+    }
 
 
 def mapped(t, image):
@@ -187,12 +210,17 @@ def mapped(t, image):
 
 
 def objects_of(ranges, size):
-    return {at // size * size for begin, length in ranges for at in range(begin // size * size, begin + length, size)}
+    return {
+        at // size * size
+        for begin, length in ranges
+        for at in range(begin // size * size, begin + length, size)
+    }
 
 
 @test(core=True)
 def object_map_is_right_after_a_random_mix(t):
-    # Not by librbd's own check: it also complains of its own maps, as zeroes behind an object's end count as a change there.
+    # Not by librbd's own check: it also complains of its own maps, as zeroes behind an object's end count as
+    # a change there.
     size = 6 * MIB
     make(t, "a", size, *SMALL, ceph=plain(t), wanted=DEFAULT)
     model, kept = Model(size, 41), {}
@@ -208,18 +236,28 @@ def object_map_is_right_after_a_random_mix(t):
     for name in ("s0", "s2", "s3"):
         compare(kept[name], exported(t, f"a@{name}", ceph=plain(t)), f"librbd at {name}")
     for of in ("", "@s0", "@s2", "@s3"):
-        check(objects_of(mapped(t, url(t, "a" + of, ceph=plain(t))), 65536) == diff(t, of), f"qemu-img map and rbd diff of {of or 'the image'} differ")
+        check(
+            objects_of(mapped(t, url(t, "a" + of, ceph=plain(t))), 65536) == diff(t, of),
+            f"qemu-img map and rbd diff of {of or 'the image'} differ",
+        )
     # librbd's difference between two snapshots comes from the maps: what has changed must be in it.
     for first, second in (("s0", "s2"), ("s2", "s3"), ("s3", None)):
         new = kept[second] if second else bytes(model.data)
-        changed = {at for at in range(0, size, 65536) if kept[first][at:at + 65536] != new[at:at + 65536]}
-        told = {one["offset"] for one in plain(t).rbd_json("diff", "--whole-object", "--from-snap", first, spec(t) + (f"@{second}" if second else ""))}
+        changed = {at for at in range(0, size, 65536) if kept[first][at : at + 65536] != new[at : at + 65536]}
+        told = {
+            one["offset"]
+            for one in plain(t).rbd_json(
+                "diff", "--whole-object", "--from-snap", first, spec(t) + (f"@{second}" if second else "")
+            )
+        }
         check(changed <= told, f"fast-diff from {first} to {second} lacks {sorted(changed - told)}")
     t.img("snapshot", "-a", "s2", url(t, ceph=plain(t)), quiet=False)
     compare(kept["s2"], exported(t, ceph=plain(t)), "librbd after the rollback")
     t.img("resize", "--shrink", "-f", "raw", url(t, ceph=plain(t)), str(MIB + 512))
     t.img("resize", "-f", "raw", url(t, ceph=plain(t)), str(8 * MIB))
-    compare(kept["s2"][:MIB + 512] + bytes(7 * MIB - 512), exported(t, ceph=plain(t)), "librbd after two resizes")
+    compare(
+        kept["s2"][: MIB + 512] + bytes(7 * MIB - 512), exported(t, ceph=plain(t)), "librbd after two resizes"
+    )
 
 
 @test(core=True)
@@ -249,7 +287,9 @@ def object_map_is_right_after_a_kill(t):
         compare(seen[4096:], exported(t, ceph=ceph)[4096:], "librbd")
         # A map may say too much after a crash, never too little; librbd's check knows that.
         ceph.rbd("object-map", "check", "--no-progress", spec(t))
-        missing = {at for at in range(0, size, 65536) if any(seen[at:at + 65536])} - objects_of(mapped(t, url(t, ceph=ceph)), 65536)
+        missing = {at for at in range(0, size, 65536) if any(seen[at : at + 65536])} - objects_of(
+            mapped(t, url(t, ceph=ceph)), 65536
+        )
         check(not missing, f"qemu-img map lacks {sorted(missing)}")
 
 
@@ -262,7 +302,14 @@ def invalid_object_map_is_not_believed(t):
     identity = ceph.rbd_json("info", spec(t))["id"]
     name = f"rbd_object_map.{identity}"
     # A map that lies: that of an empty image.
-    ceph.rbd("create", *(word for feature in DEFAULT for word in ("--image-feature", feature)), "-s", f"{size}B", *SMALL, spec(t, "empty"))
+    ceph.rbd(
+        "create",
+        *(word for feature in DEFAULT for word in ("--image-feature", feature)),
+        "-s",
+        f"{size}B",
+        *SMALL,
+        spec(t, "empty"),
+    )
     other = ceph.rbd_json("info", spec(t, "empty"))["id"]
     path = t.path("map")
     ceph.rados("-p", "rbd", "get", f"rbd_object_map.{other}", path)
@@ -278,10 +325,13 @@ def invalid_object_map_is_not_believed(t):
         client.trim(0, 65536)
         compare(bytes(65536) + data[65536:], client.read(0, len(data)), "what is read after a discard")
     check("object map invalid" in ceph.rbd_json("info", spec(t))["flags"], "the flag is gone")
-    compare(bytes(65536) + data[65536:] + b"n" * 4096, exported(t, ceph=ceph)[:len(data) + 4096], "librbd")
+    compare(bytes(65536) + data[65536:] + b"n" * 4096, exported(t, ceph=ceph)[: len(data) + 4096], "librbd")
     ceph.rbd("object-map", "rebuild", "--no-progress", spec(t))
     check_map(t, ceph, spec(t))
-    check(objects_of(mapped(t, image), 65536) == set(range(65536, size // 2 + 1, 65536)), f"qemu-img map afterwards: {mapped(t, image)}")
+    check(
+        objects_of(mapped(t, image), 65536) == set(range(65536, size // 2 + 1, 65536)),
+        f"qemu-img map afterwards: {mapped(t, image)}",
+    )
 
 
 def set_flags(t, ceph, identity, flags):
@@ -305,7 +355,9 @@ def reader_believes_the_map_only_while_nobody_writes(t):
             with StatusClient(t.work, socket, "r") as client:
                 at, found = 0, set()
                 for length, bits in client.status(0, size):
-                    found |= set() if bits & nbd.HOLE else {offset for offset in range(at, at + length, 65536)}
+                    found |= (
+                        set() if bits & nbd.HOLE else {offset for offset in range(at, at + length, 65536)}
+                    )
                     at += length
                 check(at == size, f"{at} bytes of status")
                 return found
@@ -327,14 +379,28 @@ def reader_believes_the_map_only_while_nobody_writes(t):
         with served(t) as writer:
             writer.write(3 * 65536, b"f" * 4096)
             check(data() >= {65536, 3 * 65536}, f"with another writer: {data()}")
-        ceph.rbd("bench", "--io-type", "write", "--io-size", "4K", "--io-total", "64K", "--io-threads", "1", "--io-pattern", "rand", spec(t))
+        ceph.rbd(
+            "bench",
+            "--io-type",
+            "write",
+            "--io-size",
+            "4K",
+            "--io-total",
+            "64K",
+            "--io-threads",
+            "1",
+            "--io-pattern",
+            "rand",
+            spec(t),
+        )
         check(data() == diff(t), f"after librbd has written: {sorted(data() ^ diff(t))}")
         check(reader.quit() == 0, reader.output())
 
 
 @test()
 def owner_that_hangs_does_not_mislead_a_reader(t):
-    """A reader that has a map looks again when somebody has begun to write, though that one can't say so any more."""
+    """A reader that has a map looks again when somebody has begun to write, though that one can't say so any
+    more."""
     ceph, size = plain(t), 2 * MIB
     make(t, "a", size, *SMALL, ceph=ceph, wanted=DEFAULT)
     with Daemon(t.cell, t.work) as reader:

@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Live migration: the lock goes along, nobody writes beside its owner, and whoever survives a failure goes on.
+"""Live migration: the lock goes along, nobody writes beside its owner, and whoever survives a failure goes
+on.
 
-Two emulators, or storage daemons, have the same image, each with an export that somebody writes to all the time, allowed or not: harder
-than a guest, which stops before its disk becomes inactive.
+Two emulators, or storage daemons, have the same image, each with an export that somebody writes to all the
+time, allowed or not: harder than a guest, which stops before its disk becomes inactive.
 """
 
 import contextlib
@@ -20,7 +21,8 @@ from lib.virtio import Mix, QueueGuest, storm
 
 # The most that a takeover may take beyond the time that the cluster keeps a watch.
 MORE = 25
-# How soon somebody goes on who has nobody to wait for. It is tens of milliseconds; the rest is for a machine that is busy.
+# How soon somebody goes on who has nobody to wait for. It is tens of milliseconds; the rest is for a machine
+# that is busy.
 SOON = 5
 INACTIVE = {"allow-inactive": True}
 
@@ -34,7 +36,10 @@ class Host(Party):
         try:
             daemon.add(node(t, discard="unmap", **options))
             daemon.raw("nbd-server-start", {"addr": {"type": "unix", "data": {"path": f"nbd{daemon.tag}"}}})
-            daemon.raw("block-export-add", {"type": "nbd", "id": "e", "node-name": "r", "name": "r", "writable": True, **INACTIVE})
+            daemon.raw(
+                "block-export-add",
+                {"type": "nbd", "id": "e", "node-name": "r", "name": "r", "writable": True, **INACTIVE},
+            )
             return daemon, Client(t.work, f"nbd{daemon.tag}", "r")
         except BaseException:
             daemon.kill()
@@ -64,7 +69,8 @@ def host(scene, c=False, incoming=False):
 
 
 def moved(scene):
-    """The hosts of a machine that has moved from the one to the other while somebody wrote to its disk, who is refused at the source now."""
+    """The hosts of a machine that has moved from the one to the other while somebody wrote to its disk, who
+    is refused at the source now."""
     source, target = host(scene), host(scene, incoming=True)
     source.write().wait_writes()
     Move(source.daemon, target.daemon).finish()
@@ -75,12 +81,16 @@ def moved(scene):
 def gap(t, first, second):
     """From the last write that the one has acknowledged to the first one of the other."""
     seconds = second.times()[0] - first.times()[-1]
-    check(seconds > 0, f"{second.name} writes {-seconds:.4f} s before {first.name} has done so for the last time")
+    check(
+        seconds > 0,
+        f"{second.name} writes {-seconds:.4f} s before {first.name} has done so for the last time",
+    )
     t.note(f"gap between {first.name} and {second.name}: {seconds * 1000:.1f} ms")
     return seconds
 
 
 # --- without an emulator ---
+
 
 def hand_on(t, first, second):
     if t.cell.version < (10, 0):
@@ -145,6 +155,7 @@ def node_that_becomes_inactive_writes_its_cache_back(t):
 
 # --- with emulators ---
 
+
 def move_along(t, *are_c):
     """From each of these hosts to the next one."""
     with moving(t) as scene:
@@ -163,7 +174,10 @@ def move_along(t, *are_c):
             there.wait_writes()
             gap(t, here, there)
             check(scene.owner()[0] != owner[0], f"{owner} has the lock afterwards")
-            check(here.daemon.output() + there.daemon.output() == "", here.daemon.output() + there.daemon.output())
+            check(
+                here.daemon.output() + there.daemon.output() == "",
+                here.daemon.output() + there.daemon.output(),
+            )
             here = there
 
 
@@ -201,8 +215,13 @@ def nobody_has_the_lock_between_source_and_target(t):
 
 @test(core=True)
 def guest_moves_with_requests_in_its_queues(t):
-    """What it has asked for is done, by the source or by the target; what it asked for without a word, when it goes on."""
-    with Scene(t) as scene, QueueGuest(t.cell, t.work, 2) as here, QueueGuest(t.cell, t.work, 2, "-incoming", "defer") as there:
+    """What it has asked for is done, by the source or by the target; what it asked for without a word, when
+    it goes on."""
+    with (
+        Scene(t) as scene,
+        QueueGuest(t.cell, t.work, 2) as here,
+        QueueGuest(t.cell, t.work, 2, "-incoming", "defer") as there,
+    ):
         for machine in (here, there):
             machine.add(node(t, ceph=scene.ceph, discard="unmap"))
         disk, mix = here.disk("r", queues=4), Mix(6, 128, place=free_place)
@@ -215,7 +234,9 @@ def guest_moves_with_requests_in_its_queues(t):
         Move(here, there).finish()
         disk.move_to(there)
         storm({disk: mix}, 100)
-        t.note(f"{waiting} requests were waiting; the move with 100 more took {time.monotonic() - begin:.2f} s")
+        t.note(
+            f"{waiting} requests were waiting; the move with 100 more took {time.monotonic() - begin:.2f} s"
+        )
         check(scene.owner()[0] != owner[0], f"{owner} has the lock afterwards")
         mix.check_in(exported(t, ceph=scene.ceph))
         for machine in (here, there):
@@ -225,7 +246,8 @@ def guest_moves_with_requests_in_its_queues(t):
 
 @test()
 def target_with_a_journal_leaves_the_lock_to_the_source(t):
-    """QEMU reads the first sector of a disk that is attached. A target with the lock would stall the source if it were killed."""
+    """QEMU reads the first sector of a disk that is attached. A target with the lock would stall the source
+    if it were killed."""
     make(t, "a", 8 * MIB, wanted=("layering", "exclusive-lock", "journaling"))
     with Served(t) as source, Guest(t.cell, t.work, "-incoming", "defer") as target:
         source.write(0, b"w" * 4096)
@@ -236,6 +258,7 @@ def target_with_a_journal_leaves_the_lock_to_the_source(t):
 
 
 # --- the source is killed ---
+
 
 @test()
 def source_killed_before_the_switch_over_keeps_the_lock_until_it_is_shut_out(t):
@@ -248,7 +271,10 @@ def source_killed_before_the_switch_over_keeps_the_lock_until_it_is_shut_out(t):
         owner = scene.owner()
         source.kill()
         target.wait_status("failed")
-        check(not target.is_active() and target.acked() == 0 and scene.lockers() == [owner], "the target has taken the lock")
+        check(
+            not target.is_active() and target.acked() == 0 and scene.lockers() == [owner],
+            "the target has taken the lock",
+        )
         # Instead of waiting for the end of the dead one's watch.
         begin = time.monotonic()
         scene.ceph.blocklist("add", owner[2])
@@ -268,14 +294,21 @@ def source_killed_after_the_switch_over_is_not_missed(t):
         source.kill()
         begin = time.monotonic()
         target.write().wait_writes(1, SOON)
-        t.note(f"the target's first write was acknowledged {time.monotonic() - begin:.3f} s after it was sent")
+        t.note(
+            f"the target's first write was acknowledged {time.monotonic() - begin:.3f} s after it was sent"
+        )
         target.wait_writes()
 
 
 @test()
 def guest_whose_source_is_killed_at_once_leaves_no_lock(t):
-    """As a management tool does with a source that isn't needed any more: nothing is in flight then, and the lock is free."""
-    with moving(t) as scene, QueueGuest(t.cell, t.work, 1) as here, QueueGuest(t.cell, t.work, 1, "-incoming", "defer") as there:
+    """As a management tool does with a source that isn't needed any more: nothing is in flight then, and the
+    lock is free."""
+    with (
+        moving(t) as scene,
+        QueueGuest(t.cell, t.work, 1) as here,
+        QueueGuest(t.cell, t.work, 1, "-incoming", "defer") as there,
+    ):
         for machine in (here, there):
             machine.add(node(t, ceph=scene.ceph, discard="unmap"))
         disk, mix = here.disk("r", queues=1), Mix(7, 128, place=free_place)
@@ -294,6 +327,7 @@ def guest_whose_source_is_killed_at_once_leaves_no_lock(t):
 
 
 # --- the target is killed ---
+
 
 @test()
 def target_killed_before_the_switch_over_is_not_missed(t):
@@ -396,12 +430,20 @@ def savevm_beside_a_qcow2_disk_works(t):
     make(t, "a", 8 * MIB)
     t.img("create", "-q", "-f", "qcow2", t.path("q.qcow2"), "8M")
     with Machine(t.cell, t.work) as machine:
-        machine.add({"driver": "qcow2", "node-name": "q", "file": {"driver": "file", "filename": t.path("q.qcow2")}})
+        machine.add(
+            {"driver": "qcow2", "node-name": "q", "file": {"driver": "file", "filename": t.path("q.qcow2")}}
+        )
         machine.add(node(t))
         machine.io("r", "write -P 1 0 1M")
-        check(machine.job("snapshot-save", {"tag": "one", "vmstate": "q", "devices": ["q", "r"]}) is None, "save")
+        check(
+            machine.job("snapshot-save", {"tag": "one", "vmstate": "q", "devices": ["q", "r"]}) is None,
+            "save",
+        )
         machine.io("r", "write -P 2 0 2M")
-        check(machine.job("snapshot-load", {"tag": "one", "vmstate": "q", "devices": ["q", "r"]}) is None, "load")
+        check(
+            machine.job("snapshot-load", {"tag": "one", "vmstate": "q", "devices": ["q", "r"]}) is None,
+            "load",
+        )
         compare(b"\x01" * MIB + bytes(7 * MIB), exported(t), "after going back")
         check(machine.job("snapshot-delete", {"tag": "one", "devices": ["q", "r"]}) is None, "delete")
     check_equal(snapshots(t), [])

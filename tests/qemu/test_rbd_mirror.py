@@ -25,13 +25,25 @@ class Mirrored:
         self.near, self.far = t.clusters.peers()
         wanted = JOURNALED if mode == "journal" else DEFAULT
         if parent:
-            self.near.rbd("clone", "--rbd-default-clone-format", "2", "--image-feature", ",".join(wanted), *options, parent, self.spec)
+            self.near.rbd(
+                "clone",
+                "--rbd-default-clone-format",
+                "2",
+                "--image-feature",
+                ",".join(wanted),
+                *options,
+                parent,
+                self.spec,
+            )
         else:
             make(t, "a", size, *options, pool=MIRRORED_POOL, ceph=self.near, wanted=wanted)
         self._stack = contextlib.ExitStack()
 
     def __enter__(self):
-        self.ask = {ceph: self._stack.enter_context(librbd(self.t, ceph, MIRRORED_POOL)) for ceph in (self.near, self.far)}
+        self.ask = {
+            ceph: self._stack.enter_context(librbd(self.t, ceph, MIRRORED_POOL))
+            for ceph in (self.near, self.far)
+        }
         return self
 
     def __exit__(self, *error):
@@ -59,18 +71,39 @@ class Mirrored:
         self.rbd("mirror image demote IMAGE")
         self.near, self.far = self.far, self.near
         # The promotion is refused until the copy has followed the demotion.
-        wait_for(lambda: not Tool(self.t, "mirror", "image", "promote", self.spec, ceph=self.near).wait().status, 120, "the promotion", LONG_PAUSE)
+        wait_for(
+            lambda: not Tool(self.t, "mirror", "image", "promote", self.spec, ceph=self.near).wait().status,
+            120,
+            "the promotion",
+            LONG_PAUSE,
+        )
 
 
-MAINTENANCE = ("snap create IMAGE@one", "resize -s 12M IMAGE", "snap create IMAGE@two", "snap protect IMAGE@two", "image-meta set IMAGE color green",
-               "resize --allow-shrink -s 9000K IMAGE", "snap rename IMAGE@one IMAGE@first", "snap create IMAGE@three", "snap remove IMAGE@three",
-               "snap protect IMAGE@first", "snap unprotect IMAGE@first", "sparsify IMAGE", "object-map rebuild IMAGE")
+MAINTENANCE = (
+    "snap create IMAGE@one",
+    "resize -s 12M IMAGE",
+    "snap create IMAGE@two",
+    "snap protect IMAGE@two",
+    "image-meta set IMAGE color green",
+    "resize --allow-shrink -s 9000K IMAGE",
+    "snap rename IMAGE@one IMAGE@first",
+    "snap create IMAGE@three",
+    "snap remove IMAGE@three",
+    "snap protect IMAGE@first",
+    "snap unprotect IMAGE@first",
+    "sparsify IMAGE",
+    "object-map rebuild IMAGE",
+)
 
 
 def follows(t, mode, *options):
     model = Model(8 * MIB, 1)
     # Between two snapshots rbd-mirror misses that space was freed, whichever driver did that.
-    discard, commands = ("unmap", MAINTENANCE) if mode == "journal" else ("ignore", [one for one in MAINTENANCE if "sparsify" not in one])
+    discard, commands = (
+        ("unmap", MAINTENANCE)
+        if mode == "journal"
+        else ("ignore", [one for one in MAINTENANCE if "sparsify" not in one])
+    )
     with Mirrored(t, mode, 8 * MIB, *options) as image:
         with image.serve(discard=discard) as client:
             with Load(model, client):
@@ -85,20 +118,47 @@ def follows(t, mode, *options):
         for side in ("the other side", "the first side again"):
             image.fail_over()
             with image.serve(discard=discard) as client:
-                compare(bytes(model.data), client.read_all()[:8 * MIB], side)
+                compare(bytes(model.data), client.read_all()[: 8 * MIB], side)
                 model.run(client, 300)
             image.wait_equal(side)
 
 
-cases("rbd_mirror", [
-    ("a mirror follows the journal beside maintenance, and a guest goes on after a failover", follows, "journal", "--journal-object-size", "1M"),
-    ("a mirror follows the journal of a striped image", follows, "journal", "--stripe-unit", "4K", "--stripe-count", "3", "--object-size", "64K"),
-    ("a mirror follows snapshots beside maintenance, and a guest goes on after a failover", follows, "snapshot")])
+cases(
+    "rbd_mirror",
+    [
+        (
+            "a mirror follows the journal beside maintenance, and a guest goes on after a failover",
+            follows,
+            "journal",
+            "--journal-object-size",
+            "1M",
+        ),
+        (
+            "a mirror follows the journal of a striped image",
+            follows,
+            "journal",
+            "--stripe-unit",
+            "4K",
+            "--stripe-count",
+            "3",
+            "--object-size",
+            "64K",
+        ),
+        (
+            "a mirror follows snapshots beside maintenance, and a guest goes on after a failover",
+            follows,
+            "snapshot",
+        ),
+    ],
+)
 
 
 @test()
 def mirror_by_snapshots_gets_zeroes_at_the_end_of_an_object_and_over_a_whole_one(t):
-    with Mirrored(t, "snapshot", 3 * MIB, "--object-size", "1M") as image, image.serve(discard="ignore") as client:
+    with (
+        Mirrored(t, "snapshot", 3 * MIB, "--object-size", "1M") as image,
+        image.serve(discard="ignore") as client,
+    ):
         client.write(0, b"x" * 3 * MIB, nbd.FUA)
         image.rbd("mirror image enable IMAGE snapshot")
         image.wait_equal("at first")
@@ -120,12 +180,22 @@ def mirror_follows_what_qemu_does_to_a_clone_and_its_flatten(t):
         image.rbd("mirror image enable IMAGE journal")
         image.wait_equal("at first")
         name = url(t, pool=MIRRORED_POOL, ceph=near)
-        for words in (("snapshot", "-c", "s"), ("resize", "-q", "-f", "raw", "--shrink", name, "3000K"), ("resize", "-q", "-f", "raw", name, "8M"),
-                      ("snapshot", "-c", "t"), ("snapshot", "-a", "s"), ("snapshot", "-d", "t")):
+        for words in (
+            ("snapshot", "-c", "s"),
+            ("resize", "-q", "-f", "raw", "--shrink", name, "3000K"),
+            ("resize", "-q", "-f", "raw", name, "8M"),
+            ("snapshot", "-c", "t"),
+            ("snapshot", "-a", "s"),
+            ("snapshot", "-d", "t"),
+        ):
             t.img(*words, *([] if name in words else [name]), quiet=False)
             image.wait_equal(" ".join(words))
         with image.serve() as client, Load(model, client):
-            for command in ("feature disable IMAGE object-map", "flatten IMAGE", "feature enable IMAGE object-map"):
+            for command in (
+                "feature disable IMAGE object-map",
+                "flatten IMAGE",
+                "feature enable IMAGE object-map",
+            ):
                 image.rbd(command)
         image.wait_equal("after the flatten")
 
@@ -150,7 +220,9 @@ def race(client, randomly):
             if randomly.random() < 0.3:
                 client.submit(nbd.ZEROES, offset, length)
             else:
-                client.submit(nbd.WRITE, offset, data=randomly.randbytes(length), flags=randomly.choice((0, nbd.FUA)))
+                client.submit(
+                    nbd.WRITE, offset, data=randomly.randbytes(length), flags=randomly.choice((0, nbd.FUA))
+                )
         while client.in_flight:
             check(client.receive()[1] == 0, "a request has failed")
 
@@ -161,7 +233,10 @@ def after_a_kill_the_other_driver_replays_and_the_mirror_is_equal(t):
     with Mirrored(t, "journal", SIZE, "--journal-object-size", "2M", "--object-size", "1M") as image:
         image.rbd("mirror image enable IMAGE journal")
         # librbd splits a longer write in the middle of a sector, which a kill then leaves half written.
-        whole = {"cell": c_cell(t), "conf": image.near.with_settings(t.path("librbd.conf"), rbd_journal_max_payload_bytes=0)}
+        whole = {
+            "cell": c_cell(t),
+            "conf": image.near.with_settings(t.path("librbd.conf"), rbd_journal_max_payload_bytes=0),
+        }
         for number in range(CRASHES + 1):
             served = image.serve(**(whole if number % 2 else {}), cache={"direct": number % 8 >= 6})
             with served.daemon, served.client as client:
@@ -169,14 +244,21 @@ def after_a_kill_the_other_driver_replays_and_the_mirror_is_equal(t):
                     newer += versions.check(client.read_all()) > 0
                     image.wait_equal("after the replay")
                 except Failure as error:
-                    raise Failure(f"QBR_SEED={SEED}, after kill {number} ({'ours' if number % 2 else 'librbd'}): {error}") from error
+                    raise Failure(
+                        f"QBR_SEED={SEED}, after kill {number} ({'ours' if number % 2 else 'librbd'}): "
+                        f"{error}"
+                    ) from error
                 client.flush()
                 depth = versions.random.choice((1, 4, 16, 32))
                 for _ in range(versions.random.randrange(1, 200)):
                     while client.in_flight >= depth:
                         versions.receive(client)
-                    # The C driver has no FUA, and QEMU leaves out the flush in its place if the last request was a flush.
+                    # The C driver has no FUA, and QEMU leaves out the flush in its place if the last request
+                    # was a flush.
                     versions.submit(client, with_fua=not number % 2)
                 served.daemon.kill()
             image.ask[image.near]("break_lock", image.name)
-    t.note(f"{CRASHES} programs killed; after {newer} of them there was something newer than what had to be there")
+    t.note(
+        f"{CRASHES} programs killed; after {newer} of them there was something newer than what had to be "
+        "there"
+    )

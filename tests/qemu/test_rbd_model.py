@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Random mixes of requests over NBD against an image in memory; what is there afterwards is what librbd and the C driver read."""
+"""Random mixes of requests over NBD against an image in memory; what is there afterwards is what librbd and
+the C driver read."""
 
 import os
 
@@ -17,9 +18,25 @@ KINDS = {
     "format 2": ([], POOL),
     "objects of 64 KiB": (["--object-size", "64K"], POOL),
     "objects of 32 MiB": (["--object-size", "32M"], POOL),
-    "striping": (["--object-size", "1M", "--stripe-unit", "16K", "--stripe-count", "5", "--image-feature", "striping"], POOL),
-    "striping in a data pool and a namespace": (["--data-pool", DATA_POOL, "--object-size", "64K", "--stripe-unit", "4K", "--stripe-count", "7",
-                                                 "--image-feature", "striping"], f"{POOL}/{SPACE}"),
+    "striping": (
+        ["--object-size", "1M", "--stripe-unit", "16K", "--stripe-count", "5", "--image-feature", "striping"],
+        POOL,
+    ),
+    "striping in a data pool and a namespace": (
+        [
+            "--data-pool",
+            DATA_POOL,
+            "--object-size",
+            "64K",
+            "--stripe-unit",
+            "4K",
+            "--stripe-count",
+            "7",
+            "--image-feature",
+            "striping",
+        ],
+        f"{POOL}/{SPACE}",
+    ),
 }
 
 
@@ -44,13 +61,29 @@ def theirs(t, kind):
     compare(bytes(model.data), read(t, url(t, pool=pool)), "what we read of what the C driver wrote")
 
 
-cases("rbd_model", [(f"random mix on {kind} is what librbd reads", ours, kind, {}) for kind in KINDS], core=True)
-cases("rbd_model", [(f"random mix of the C driver on {kind} is what we read", theirs, kind) for kind in ("format 1", "format 2", "striping")])
-cases("rbd_model", [
-    ("random mix in an iothread is what librbd reads", ours, "format 2", {"daemon_args": ("--object", "iothread,id=io"), "export": {"iothread": "io"}}),
-    ("random mix with cache.direct is what librbd reads", ours, "format 2", {"cache": {"direct": True}}),
-    ("random mix with detect-zeroes is what librbd reads", ours, "format 2", {"detect-zeroes": "unmap"}),
-])
+cases(
+    "rbd_model", [(f"random mix on {kind} is what librbd reads", ours, kind, {}) for kind in KINDS], core=True
+)
+cases(
+    "rbd_model",
+    [
+        (f"random mix of the C driver on {kind} is what we read", theirs, kind)
+        for kind in ("format 1", "format 2", "striping")
+    ],
+)
+cases(
+    "rbd_model",
+    [
+        (
+            "random mix in an iothread is what librbd reads",
+            ours,
+            "format 2",
+            {"daemon_args": ("--object", "iothread,id=io"), "export": {"iothread": "io"}},
+        ),
+        ("random mix with cache.direct is what librbd reads", ours, "format 2", {"cache": {"direct": True}}),
+        ("random mix with detect-zeroes is what librbd reads", ours, "format 2", {"detect-zeroes": "unmap"}),
+    ],
+)
 
 
 @test(core=True)
@@ -75,7 +108,14 @@ def random_mix_through_qcow2_that_grows_its_image(t):
     t.img("create", "-q", "-f", "qcow2", url(t, "b"), str(SIZE))
     model = Model(SIZE, SEED + 6)
     with Daemon(t.cell, t.work) as daemon:
-        daemon.add({"driver": "qcow2", "node-name": "q", "discard": "unmap", "file": node(t, "b", "r", discard="unmap")})
+        daemon.add(
+            {
+                "driver": "qcow2",
+                "node-name": "q",
+                "discard": "unmap",
+                "file": node(t, "b", "r", discard="unmap"),
+            }
+        )
         with Client(t.work, daemon.export("q"), "q") as client:
             model.run(client, REQUESTS // 2)
             model.check_all(client)
@@ -104,6 +144,14 @@ def two_nodes_in_two_processes_see_each_other(t):
         for number in range(30):
             one.write(number * 8192, bytes([number + 1]) * 4096)
             two.write(number * 8192 + 4096, bytes([number + 101]) * 4096)
-            compare(bytes([number + 1]) * 4096 + bytes([number + 101]) * 4096, two.read(number * 8192, 8192), "both writes")
-            compare(bytes([number + 1]) * 4096 + bytes([number + 101]) * 4096, one.read(number * 8192, 8192), "both writes")
+            compare(
+                bytes([number + 1]) * 4096 + bytes([number + 101]) * 4096,
+                two.read(number * 8192, 8192),
+                "both writes",
+            )
+            compare(
+                bytes([number + 1]) * 4096 + bytes([number + 101]) * 4096,
+                one.read(number * 8192, 8192),
+                "both writes",
+            )
     plain(t).rbd("info", spec(t))

@@ -1,8 +1,22 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""File names of rbd: every spelling in the field opens the image that the C driver opens, and calls it by the same name."""
+"""File names of rbd: every spelling in the field opens the image that the C driver opens, and calls it by the
+same name."""
 
 from lib.harness import cases, check, test
-from lib.rbd import MIB, SPACE, both, both_fail, both_with_old_settings, c_cell, file_name, image_json, make, plain, spec, url
+from lib.rbd import (
+    MIB,
+    SPACE,
+    both,
+    both_fail,
+    both_with_old_settings,
+    c_cell,
+    file_name,
+    image_json,
+    make,
+    plain,
+    spec,
+    url,
+)
 
 # Of what the C driver loses of these, the file name that it tells does not open the image again.
 LOST_BY_C = ("=keyvalue-pairs", "auth-client-required")
@@ -12,7 +26,15 @@ def filled(t, text):
     """A file name with the names, ports and keys of the cluster in it."""
     ceph = plain(t)
     (host, new), (_, old) = ceph.monitors
-    words = {"IMAGE": t.image("a"), "CONF": ceph.conf, "HOST": host, "NEW": new, "OLD": old, "KEYRING": ceph.keyring(), "SPACE": SPACE}
+    words = {
+        "IMAGE": t.image("a"),
+        "CONF": ceph.conf,
+        "HOST": host,
+        "NEW": new,
+        "OLD": old,
+        "KEYRING": ceph.keyring(),
+        "SPACE": SPACE,
+    }
     if "VMKEY" in text:
         words["VMKEY"] = ceph.key("vm")
     for word, value in words.items():
@@ -21,7 +43,8 @@ def filled(t, text):
 
 
 def images(t, pool="rbd"):
-    """Images of other sizes for the pool, the namespace and a snapshot, so that a test sees which one was opened."""
+    """Images of other sizes for the pool, the namespace and a snapshot, so that a test sees which one was
+    opened."""
     make(t, "a", 3 * MIB)
     make(t, "a", 5 * MIB, pool=f"rbd/{SPACE}")
     plain(t).rbd("snap", "create", "--no-progress", spec(t) + "@snap")
@@ -49,48 +72,152 @@ def refused(t, text, reason, *names):
 
 A, IN_SPACE, SNAP = 4 * MIB, 5 * MIB, 3 * MIB
 MONITORS = r"mon_host=[v2\:{HOST}\:{NEW},v1\:{HOST}\:{OLD}]"
-cases("rbd_names", [
-    ("pool and image", opened, "rbd:rbd/{IMAGE}:conf={CONF}", A),
-    ("namespace", opened, "rbd:rbd/{SPACE}/{IMAGE}:conf={CONF}", IN_SPACE),
-    ("empty namespace is none", opened, "rbd:rbd//{IMAGE}:conf={CONF}", A),
-    ("snapshot", opened, "rbd:rbd/{IMAGE}@snap:conf={CONF}", SNAP),
-    ("Nova", opened, "rbd:rbd/{IMAGE}:id=vm:conf={CONF}", A),
-    ("Proxmox with a configuration file and a keyring", opened, "rbd:rbd/{IMAGE}:conf={CONF}:id=admin:keyring={KEYRING}", A),
-    ("Proxmox with a snapshot in a namespace would need one", refused, "rbd:rbd/{SPACE}/{IMAGE}@snap:conf={CONF}:id=admin", "No such file or directory"),
-    ("Proxmox with monitors", opened, r"rbd:rbd/{IMAGE}:mon_host={HOST}\:{NEW};{HOST}\:{NEW}:auth_supported=cephx:id=admin:keyring={KEYRING}", A),
-    ("Proxmox with a cache policy", opened, "rbd:rbd/{IMAGE}:conf={CONF}:id=admin:keyring={KEYRING}:rbd_cache_policy=writeback", A),
-    ("old libvirt", opened, r"rbd:rbd/{IMAGE}:id=vm:auth_supported=cephx\;none:mon_host={HOST}\:{NEW}\;{HOST}\:{NEW}:keyring={KEYRING}", A),
-    ("key in the clear", opened, r"rbd:rbd/{IMAGE}:id=vm:key={VMKEY}:auth_supported=cephx\;none:mon_host={HOST}\:{NEW}", A),
-    ("CloudStack", opened,
-     r"rbd:rbd/{IMAGE}:mon_host={HOST}\:{NEW}\;{HOST}\:{NEW}:auth_supported=cephx:id=vm:key={VMKEY}:rbd_default_format=2:client_mount_timeout=30", A),
-    ("monitors with versions of the protocol", opened, "rbd:rbd/{IMAGE}:" + MONITORS + ":keyring={KEYRING}", A),
-    ("port of the old protocol", opened, r"rbd:rbd/{IMAGE}:mon_host={HOST}\:{OLD}:keyring={KEYRING}", A),
-    ("the last of two values of a key counts", opened, r"rbd:rbd/{IMAGE}:conf={CONF}:mon_host=127.0.0.1\:1:mon_host={HOST}\:{NEW}", A),
-    ("key/value pairs win over the configuration file", refused, r"rbd:rbd/{IMAGE}:keyring=/nowhere:key=:conf={CONF}", None),
-    ("the last of two configuration files counts", opened, "rbd:rbd/{IMAGE}:conf=/nowhere:conf={CONF}", A),
-    ("the last of two users counts", opened, "rbd:rbd/{IMAGE}:id=nobody:conf={CONF}:id=vm", A),
-    ("escaped characters stand for themselves", opened, r"rbd:\r\b\d/{IMAGE}:conf={CONF}", A),
-    ("escaped at sign is part of a name", refused, r"rbd:rbd/{IMAGE}\@snap:conf={CONF}", "No such file or directory", "@snap"),
-    ("escaped slash is part of a name", refused, r"rbd:rbd\/{SPACE}/{IMAGE}:conf={CONF}", "No such file or directory", f"rbd/{SPACE}"),
-    ("third slash is part of the image", refused, "rbd:rbd/{SPACE}/b/{IMAGE}:conf={CONF}", "No such file or directory", "b/"),
-    ("at sign in a value ends the image there", refused, "rbd:rbd/{IMAGE}:keyring=/a@b:conf={CONF}", None, "keyring=", "namespace"),
-    ("nothing behind the prefix", refused, "rbd:", None, "pool"),
-    ("only a pool", refused, "rbd:rbd", None, "pool"),
-    ("empty image", refused, "rbd:rbd/:conf={CONF}", None, "image"),
-    ("empty pool", refused, "rbd:/{IMAGE}:conf={CONF}", None, "pool"),
-    ("no such pool", refused, "rbd:nowhere/{IMAGE}:conf={CONF}", "No such file or directory", "nowhere"),
-    ("no such image", refused, "rbd:rbd/nothing:conf={CONF}", "No such file or directory", "nothing"),
-    ("no such namespace", refused, "rbd:rbd/nowhere/{IMAGE}:conf={CONF}", None, "nowhere"),
-    ("no such snapshot", refused, "rbd:rbd/{IMAGE}@nothing:conf={CONF}", None, "nothing"),
-    ("no such user", refused, "rbd:rbd/{IMAGE}:conf={CONF}:id=nobody", None, "nobody"),
-    ("no such configuration file", refused, "rbd:rbd/{IMAGE}:conf=/no/where", "No such file or directory", "/no/where"),
-    ("key without a value", refused, "rbd:rbd/{IMAGE}:conf={CONF}:id", None, "id"),
-    ("nothing behind a colon", refused, "rbd:rbd/{IMAGE}:conf={CONF}:", None, "value"),
-    ("key that Ceph does not know", refused, "rbd:rbd/{IMAGE}:conf={CONF}:wool=1", None, "wool"),
-    ("value that Ceph does not take", refused, "rbd:rbd/{IMAGE}:conf={CONF}:client_mount_timeout=wool", "Invalid argument", "client_mount_timeout"),
-    ("wrong key", refused, r"rbd:rbd/{IMAGE}:id=vm:key=AQAKYwBrOE+OHhAAHKGOORoFjq6of05thZnBGA==:mon_host={HOST}\:{NEW}:client_mount_timeout=2",
-     None, "vm"),
-], core=False)
+cases(
+    "rbd_names",
+    [
+        ("pool and image", opened, "rbd:rbd/{IMAGE}:conf={CONF}", A),
+        ("namespace", opened, "rbd:rbd/{SPACE}/{IMAGE}:conf={CONF}", IN_SPACE),
+        ("empty namespace is none", opened, "rbd:rbd//{IMAGE}:conf={CONF}", A),
+        ("snapshot", opened, "rbd:rbd/{IMAGE}@snap:conf={CONF}", SNAP),
+        ("Nova", opened, "rbd:rbd/{IMAGE}:id=vm:conf={CONF}", A),
+        (
+            "Proxmox with a configuration file and a keyring",
+            opened,
+            "rbd:rbd/{IMAGE}:conf={CONF}:id=admin:keyring={KEYRING}",
+            A,
+        ),
+        (
+            "Proxmox with a snapshot in a namespace would need one",
+            refused,
+            "rbd:rbd/{SPACE}/{IMAGE}@snap:conf={CONF}:id=admin",
+            "No such file or directory",
+        ),
+        (
+            "Proxmox with monitors",
+            opened,
+            r"rbd:rbd/{IMAGE}:mon_host={HOST}\:{NEW};{HOST}\:{NEW}:auth_supported=cephx:id=admin:"
+            r"keyring={KEYRING}",
+            A,
+        ),
+        (
+            "Proxmox with a cache policy",
+            opened,
+            "rbd:rbd/{IMAGE}:conf={CONF}:id=admin:keyring={KEYRING}:rbd_cache_policy=writeback",
+            A,
+        ),
+        (
+            "old libvirt",
+            opened,
+            r"rbd:rbd/{IMAGE}:id=vm:auth_supported=cephx\;none:mon_host={HOST}\:{NEW}\;{HOST}\:{NEW}:"
+            r"keyring={KEYRING}",
+            A,
+        ),
+        (
+            "key in the clear",
+            opened,
+            r"rbd:rbd/{IMAGE}:id=vm:key={VMKEY}:auth_supported=cephx\;none:mon_host={HOST}\:{NEW}",
+            A,
+        ),
+        (
+            "CloudStack",
+            opened,
+            r"rbd:rbd/{IMAGE}:mon_host={HOST}\:{NEW}\;{HOST}\:{NEW}:auth_supported=cephx:id=vm:key={VMKEY}:"
+            r"rbd_default_format=2:client_mount_timeout=30",
+            A,
+        ),
+        (
+            "monitors with versions of the protocol",
+            opened,
+            "rbd:rbd/{IMAGE}:" + MONITORS + ":keyring={KEYRING}",
+            A,
+        ),
+        ("port of the old protocol", opened, r"rbd:rbd/{IMAGE}:mon_host={HOST}\:{OLD}:keyring={KEYRING}", A),
+        (
+            "the last of two values of a key counts",
+            opened,
+            r"rbd:rbd/{IMAGE}:conf={CONF}:mon_host=127.0.0.1\:1:mon_host={HOST}\:{NEW}",
+            A,
+        ),
+        (
+            "key/value pairs win over the configuration file",
+            refused,
+            r"rbd:rbd/{IMAGE}:keyring=/nowhere:key=:conf={CONF}",
+            None,
+        ),
+        (
+            "the last of two configuration files counts",
+            opened,
+            "rbd:rbd/{IMAGE}:conf=/nowhere:conf={CONF}",
+            A,
+        ),
+        ("the last of two users counts", opened, "rbd:rbd/{IMAGE}:id=nobody:conf={CONF}:id=vm", A),
+        ("escaped characters stand for themselves", opened, r"rbd:\r\b\d/{IMAGE}:conf={CONF}", A),
+        (
+            "escaped at sign is part of a name",
+            refused,
+            r"rbd:rbd/{IMAGE}\@snap:conf={CONF}",
+            "No such file or directory",
+            "@snap",
+        ),
+        (
+            "escaped slash is part of a name",
+            refused,
+            r"rbd:rbd\/{SPACE}/{IMAGE}:conf={CONF}",
+            "No such file or directory",
+            f"rbd/{SPACE}",
+        ),
+        (
+            "third slash is part of the image",
+            refused,
+            "rbd:rbd/{SPACE}/b/{IMAGE}:conf={CONF}",
+            "No such file or directory",
+            "b/",
+        ),
+        (
+            "at sign in a value ends the image there",
+            refused,
+            "rbd:rbd/{IMAGE}:keyring=/a@b:conf={CONF}",
+            None,
+            "keyring=",
+            "namespace",
+        ),
+        ("nothing behind the prefix", refused, "rbd:", None, "pool"),
+        ("only a pool", refused, "rbd:rbd", None, "pool"),
+        ("empty image", refused, "rbd:rbd/:conf={CONF}", None, "image"),
+        ("empty pool", refused, "rbd:/{IMAGE}:conf={CONF}", None, "pool"),
+        ("no such pool", refused, "rbd:nowhere/{IMAGE}:conf={CONF}", "No such file or directory", "nowhere"),
+        ("no such image", refused, "rbd:rbd/nothing:conf={CONF}", "No such file or directory", "nothing"),
+        ("no such namespace", refused, "rbd:rbd/nowhere/{IMAGE}:conf={CONF}", None, "nowhere"),
+        ("no such snapshot", refused, "rbd:rbd/{IMAGE}@nothing:conf={CONF}", None, "nothing"),
+        ("no such user", refused, "rbd:rbd/{IMAGE}:conf={CONF}:id=nobody", None, "nobody"),
+        (
+            "no such configuration file",
+            refused,
+            "rbd:rbd/{IMAGE}:conf=/no/where",
+            "No such file or directory",
+            "/no/where",
+        ),
+        ("key without a value", refused, "rbd:rbd/{IMAGE}:conf={CONF}:id", None, "id"),
+        ("nothing behind a colon", refused, "rbd:rbd/{IMAGE}:conf={CONF}:", None, "value"),
+        ("key that Ceph does not know", refused, "rbd:rbd/{IMAGE}:conf={CONF}:wool=1", None, "wool"),
+        (
+            "value that Ceph does not take",
+            refused,
+            "rbd:rbd/{IMAGE}:conf={CONF}:client_mount_timeout=wool",
+            "Invalid argument",
+            "client_mount_timeout",
+        ),
+        (
+            "wrong key",
+            refused,
+            r"rbd:rbd/{IMAGE}:id=vm:key=AQAKYwBrOE+OHhAAHKGOORoFjq6of05thZnBGA==:mon_host={HOST}\:{NEW}:"
+            r"client_mount_timeout=2",
+            None,
+            "vm",
+        ),
+    ],
+    core=False,
+)
 
 
 @test()
@@ -109,7 +236,10 @@ def names_with_everything_that_has_a_meaning_are_the_same_image_for_both(t):
 @test(core=True)
 def file_name_that_info_tells_opens_the_image_again(t):
     images(t)
-    for text, size in (("rbd:rbd/{SPACE}/{IMAGE}:id=vm:conf={CONF}:client_mount_timeout=30", IN_SPACE), ("rbd:rbd/{IMAGE}@snap:conf={CONF}", SNAP)):
+    for text, size in (
+        ("rbd:rbd/{SPACE}/{IMAGE}:id=vm:conf={CONF}:client_mount_timeout=30", IN_SPACE),
+        ("rbd:rbd/{IMAGE}@snap:conf={CONF}", SNAP),
+    ):
         told = file_name(t.img("info", "--output=json", filled(t, text)).out)
         found = t.img("info", "--output=json", image_json(told)).out
         check(f'"virtual-size": {size}' in found, found)
@@ -120,7 +250,14 @@ def file_name_that_info_tells_opens_the_image_again(t):
 def generated_name_opens_in_a_process_without_the_secret(t):
     make(t, "a", 3 * MIB)
     secret = ["--object", f"secret,id=s,format=base64,data={plain(t).key('vm')}"]
-    options = {"driver": "rbd", "pool": "rbd", "image": t.image("a"), "user": "vm", "key-secret": "s", "conf": plain(t).conf}
+    options = {
+        "driver": "rbd",
+        "pool": "rbd",
+        "image": t.image("a"),
+        "user": "vm",
+        "key-secret": "s",
+        "conf": plain(t).conf,
+    }
     name = file_name(t.img("info", *secret, "--output=json", image_json(options)).out)
     for done in both(t, "info", image_json(name)):
         check(done.status == 0, done)
@@ -144,8 +281,22 @@ def key_in_a_file_name_is_not_printed_by_info(t):
 def key_in_a_secret_is_not_printed_by_info(t):
     make(t)
     key = plain(t).key("vm")
-    info_never_shows(t, key, "--object", f"secret,id=s,format=base64,data={key}",
-                     image_json({"driver": "rbd", "pool": "rbd", "image": t.image("a"), "user": "vm", "key-secret": "s", "conf": plain(t).conf}))
+    info_never_shows(
+        t,
+        key,
+        "--object",
+        f"secret,id=s,format=base64,data={key}",
+        image_json(
+            {
+                "driver": "rbd",
+                "pool": "rbd",
+                "image": t.image("a"),
+                "user": "vm",
+                "key-secret": "s",
+                "conf": plain(t).conf,
+            }
+        ),
+    )
 
 
 @test()

@@ -34,12 +34,16 @@ def incremental_backup_is_right_while_the_guest_writes_objects_for_the_first_tim
     with librbd(t) as other, concurrent.futures.ThreadPoolExecutor() as threads:
         make_clone(t, other, "a", 3)
         with Served(t, cell=far_away(t, 0.05), cache={"direct": True}) as guest:
-            writes = threads.submit(lambda: [guest.write(number * OBJECT, some_bytes(BLOCK, 2)) for number in range(8)])
+            writes = threads.submit(
+                lambda: [guest.write(number * OBJECT, some_bytes(BLOCK, 2)) for number in range(8)]
+            )
             backups = []
             while not writes.done():
                 backups.append(other("wrong_diffs", t.image("a"), True))
             writes.result()
-        check(not any(backups), f"{sum(map(bool, backups))} of {len(backups)} backups are wrong: {max(backups)}")
+        check(
+            not any(backups), f"{sum(map(bool, backups))} of {len(backups)} backups are wrong: {max(backups)}"
+        )
         check(not other("wrong_diffs", t.image("a"), False), "a backup afterwards is wrong")
     t.note(f"{len(backups)} backups")
 
@@ -63,7 +67,10 @@ def incremental_backup_is_right_after_a_crash_in_a_copyup(t):
                 served.daemon.kill()
             wrong = other("wrong_diffs", t.image(name), False)
             check(not wrong, f"after crash {number} these diffs are wrong: {wrong}")
-            check(all(other("digest", t.image(name), f"s{snapshot}") == original for snapshot in range(3)), "a snapshot has changed")
+            check(
+                all(other("digest", t.image(name), f"s{snapshot}") == original for snapshot in range(3)),
+                "a snapshot has changed",
+            )
 
 
 def round_trips_of_a_first_write(t, has_fast_diff):
@@ -110,7 +117,9 @@ def queries_of_the_monitor_take_no_round_trip(t):
     plain(t).load(spec(t), some_bytes(8 * MIB))
     with Served(t, cell=far_away(t, round_trip)) as guest:
         begin = time.monotonic()
-        sizes = {guest.daemon.command("query-named-block-nodes")[0]["image"]["virtual-size"] for _ in range(count)}
+        sizes = {
+            guest.daemon.command("query-named-block-nodes")[0]["image"]["virtual-size"] for _ in range(count)
+        }
         check(time.monotonic() - begin < count * round_trip, "queries wait for the cluster")
         check_equal(sizes, {8 * MIB})
 
@@ -119,12 +128,32 @@ def queries_of_the_monitor_take_no_round_trip(t):
 def settings_of_the_monitors_win_over_the_tuning_of_the_driver(t):
     t.needs_native_qemu("the tree lacks the ceph tool")
     ceph, user = plain(t), t.image("user")
-    wanted = {"objecter_inflight_ops": 2, "objecter_inflight_op_bytes": MIB, "ms_tcp_prefetch_max_size": 8192, "client_mount_timeout": 77}
-    ceph.cli("auth", "get-or-create", f"client.{user}", "mon", "profile rbd", "osd", "profile rbd", "-o", t.path("keyring"))
+    wanted = {
+        "objecter_inflight_ops": 2,
+        "objecter_inflight_op_bytes": MIB,
+        "ms_tcp_prefetch_max_size": 8192,
+        "client_mount_timeout": 77,
+    }
+    ceph.cli(
+        "auth",
+        "get-or-create",
+        f"client.{user}",
+        "mon",
+        "profile rbd",
+        "osd",
+        "profile rbd",
+        "-o",
+        t.path("keyring"),
+    )
     for name, value in wanted.items():
         ceph.command("config set", who=f"client.{user}", name=name, value=str(value))
     # The path of a socket has to be short.
-    conf = ceph.with_settings(t.path("conf"), keyring=t.path("keyring"), admin_socket="/proc/self/cwd/asok", rbd_readahead_max_bytes=0)
+    conf = ceph.with_settings(
+        t.path("conf"),
+        keyring=t.path("keyring"),
+        admin_socket="/proc/self/cwd/asok",
+        rbd_readahead_max_bytes=0,
+    )
     make(t)
     with Served(t, cell=far_away(t, 0.05), user=user, conf=conf, cache={"direct": True}) as guest:
         shown = json.loads(t.stock.run("ceph", "--admin-daemon", "asok", "config", "show", cwd=t.work).out)

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Options of rbd nodes: what libvirt, Proxmox, LXD and Nova pass, the legacy spellings, and what is refused and why."""
+"""Options of rbd nodes: what libvirt, Proxmox, LXD and Nova pass, the legacy spellings, and what is refused
+and why."""
 
 import json
 import os
@@ -9,7 +10,22 @@ import threading
 
 from lib.harness import Skip, cases, check, test
 from lib.qmp import Daemon, QmpError
-from lib.rbd import MIB, SPACE, both, both_fail, both_with_old_settings, c_cell, file_name, image_json, io, make, node, plain, spec, url
+from lib.rbd import (
+    MIB,
+    SPACE,
+    both,
+    both_fail,
+    both_with_old_settings,
+    c_cell,
+    file_name,
+    image_json,
+    io,
+    make,
+    node,
+    plain,
+    spec,
+    url,
+)
 
 LOST_BY_C = ("key-secret", "auth-client-required", "encrypt", "=keyvalue-pairs")
 
@@ -34,27 +50,94 @@ def rows(t):
     conf, (host, port) = plain(t).conf, plain(t).monitors[0]
     return {
         "conf": {"conf": conf},
-        "libvirt": {"server": [server(t), server(t)], "user": "vm", "auth-client-required": ["cephx", "none"], "key-secret": "s",
-                    "node-name": "libvirt-1-storage", "auto-read-only": True, "read-only": False, "discard": "unmap",
-                    "cache": {"direct": True, "no-flush": False}},
-        "libvirt with an empty namespace": {"server": [server(t)], "user": "vm", "key-secret": "s", "namespace": ""},
-        "libvirt with a namespace": {"server": [server(t)], "user": "admin", "key-secret": "a", "namespace": SPACE},
-        "libvirt with a snapshot": {"server": [server(t)], "user": "vm", "key-secret": "s", "snapshot": "snap", "read-only": True},
-        "Nova with a cache": {"server": [server(t)], "user": "vm", "auth-client-required": ["cephx", "none"], "key-secret": "s",
-                              "cache": {"direct": False, "no-flush": False}, "discard": "unmap"},
-        "Proxmox": {"conf": conf, "cache": {"direct": True, "no-flush": False}, "detect-zeroes": "unmap", "discard": "unmap",
-                    "node-name": "e0123456789abcdef0123456789abcd", "read-only": False},
-        "Proxmox with monitors": {"conf": conf, "server": [server(t)], "auth-client-required": ["cephx"], "user": "admin"},
-        "LXD": {"user": "vm", "conf": conf, "server": [server(t)], "key-secret": "s", "cache": {"direct": False, "no-flush": False},
-                "discard": "unmap", "read-only": False},
+        "libvirt": {
+            "server": [server(t), server(t)],
+            "user": "vm",
+            "auth-client-required": ["cephx", "none"],
+            "key-secret": "s",
+            "node-name": "libvirt-1-storage",
+            "auto-read-only": True,
+            "read-only": False,
+            "discard": "unmap",
+            "cache": {"direct": True, "no-flush": False},
+        },
+        "libvirt with an empty namespace": {
+            "server": [server(t)],
+            "user": "vm",
+            "key-secret": "s",
+            "namespace": "",
+        },
+        "libvirt with a namespace": {
+            "server": [server(t)],
+            "user": "admin",
+            "key-secret": "a",
+            "namespace": SPACE,
+        },
+        "libvirt with a snapshot": {
+            "server": [server(t)],
+            "user": "vm",
+            "key-secret": "s",
+            "snapshot": "snap",
+            "read-only": True,
+        },
+        "Nova with a cache": {
+            "server": [server(t)],
+            "user": "vm",
+            "auth-client-required": ["cephx", "none"],
+            "key-secret": "s",
+            "cache": {"direct": False, "no-flush": False},
+            "discard": "unmap",
+        },
+        "Proxmox": {
+            "conf": conf,
+            "cache": {"direct": True, "no-flush": False},
+            "detect-zeroes": "unmap",
+            "discard": "unmap",
+            "node-name": "e0123456789abcdef0123456789abcd",
+            "read-only": False,
+        },
+        "Proxmox with monitors": {
+            "conf": conf,
+            "server": [server(t)],
+            "auth-client-required": ["cephx"],
+            "user": "admin",
+        },
+        "LXD": {
+            "user": "vm",
+            "conf": conf,
+            "server": [server(t)],
+            "key-secret": "s",
+            "cache": {"direct": False, "no-flush": False},
+            "discard": "unmap",
+            "read-only": False,
+        },
         "legacy password-secret": {"server": [server(t)], "user": "vm", "password-secret": "s"},
         "server of the old protocol": {"server": [server(t, 1)], "conf": conf},
-        "server wins over the configuration file": {"conf": t.path("elsewhere.conf"), "server": [server(t)], "user": "vm", "key-secret": "s"},
-        "server wins over key/value pairs": {"conf": conf, "=keyvalue-pairs": json.dumps(["mon_host", "127.0.0.1:1"]), "server": [server(t)]},
-        "port with a nonce": {"server": [{**server(t), "port": f"{port}/0"}], "user": "vm", "key-secret": "s"},
-        "empty port beside a good one": {"server": [{"host": host, "port": ""}, server(t)], "user": "vm", "key-secret": "s"},
+        "server wins over the configuration file": {
+            "conf": t.path("elsewhere.conf"),
+            "server": [server(t)],
+            "user": "vm",
+            "key-secret": "s",
+        },
+        "server wins over key/value pairs": {
+            "conf": conf,
+            "=keyvalue-pairs": json.dumps(["mon_host", "127.0.0.1:1"]),
+            "server": [server(t)],
+        },
+        "port with a nonce": {
+            "server": [{**server(t), "port": f"{port}/0"}],
+            "user": "vm",
+            "key-secret": "s",
+        },
+        "empty port beside a good one": {
+            "server": [{"host": host, "port": ""}, server(t)],
+            "user": "vm",
+            "key-secret": "s",
+        },
         "empty snapshot": {"conf": conf, "snapshot": "", "read-only": True},
-        "key/value pairs": {"=keyvalue-pairs": json.dumps(["keyring", plain(t).keyring(), "mon_host", f"{host}:{port}"])},
+        "key/value pairs": {
+            "=keyvalue-pairs": json.dumps(["keyring", plain(t).keyring(), "mon_host", f"{host}:{port}"])
+        },
     }
 
 
@@ -70,19 +153,47 @@ def opened(t, row, size):
     ours, c = both(t, "info", *objects, "--output=json", image_json(base(t, **rows(t)[row])))
     check(ours.status == 0 and c.status == 0 and not ours.err, f"ours:\n{ours}\nC driver:\n{c}")
     found, expected = file_name(ours.out), file_name(c.out)
-    check({key: value for key, value in found.items() if not key.startswith(LOST_BY_C)} == expected, f"ours: {found}\nC driver: {expected}")
+    check(
+        {key: value for key, value in found.items() if not key.startswith(LOST_BY_C)} == expected,
+        f"ours: {found}\nC driver: {expected}",
+    )
     check(f'"virtual-size": {size}' in ours.out, ours)
     check(f'"virtual-size": {size}' in c.out, c)
     again = t.img("info", *objects, "--output=json", image_json(rows(t)[row] | found)).out
     check(file_name(again) == found and f'"virtual-size": {size}' in again, again)
 
 
-cases("rbd_options", [(f"{row} opens the image", opened, row, 3 * MIB if "a snapshot" in row else 5 * MIB if "with a namespace" in row else 4 * MIB)
-                      for row in ("port with a nonce", "empty port beside a good one", "empty snapshot",
-                                  "conf", "libvirt", "libvirt with an empty namespace", "libvirt with a namespace", "libvirt with a snapshot",
-                                  "Nova with a cache", "Proxmox", "Proxmox with monitors", "LXD", "legacy password-secret",
-                                  "server of the old protocol", "server wins over the configuration file",
-                                  "server wins over key/value pairs", "key/value pairs")], core=True)
+cases(
+    "rbd_options",
+    [
+        (
+            f"{row} opens the image",
+            opened,
+            row,
+            3 * MIB if "a snapshot" in row else 5 * MIB if "with a namespace" in row else 4 * MIB,
+        )
+        for row in (
+            "port with a nonce",
+            "empty port beside a good one",
+            "empty snapshot",
+            "conf",
+            "libvirt",
+            "libvirt with an empty namespace",
+            "libvirt with a namespace",
+            "libvirt with a snapshot",
+            "Nova with a cache",
+            "Proxmox",
+            "Proxmox with monitors",
+            "LXD",
+            "legacy password-secret",
+            "server of the old protocol",
+            "server wins over the configuration file",
+            "server wins over key/value pairs",
+            "key/value pairs",
+        )
+    ],
+    core=True,
+)
 
 
 def refused(t, more, *names, drop=()):
@@ -97,44 +208,91 @@ def refused_without(t, key):
     refused(t, {}, key, drop=[key])
 
 
-cases("rbd_options", [
-    ("no pool is refused", refused_without, "pool"),
-    ("no image is refused", refused_without, "image"),
-    ("unknown option is refused", refused, {"wool": "1"}, "wool"),
-    ("server without a port is refused", refused, {"server": [{"host": "h"}]}, "port"),
-    ("server without a host is refused", refused, {"server": [{"port": "1"}]}, "host"),
-    ("unknown member of a server is refused", refused, {"server": [{"host": "h", "port": "1", "wool": "1"}]}, "wool"),
-    ("gap in the servers is refused", refused, {"server.0.host": "h", "server.0.port": "1", "server.2.host": "h"}, "server"),
-    ("unknown way to authenticate is refused", refused, {"auth-client-required": ["wool"]}, "wool"),
-    ("secret that is not there is refused", refused, {"key-secret": "nowhere"}, "nowhere"),
-    ("two spellings of the secret are refused", refused, {"key-secret": "s", "password-secret": "s"}, "key-secret"),
-    ("namespace that does not exist is refused", refused, {"namespace": "nowhere"}, "nowhere"),
-    ("snapshot that does not exist is refused", refused, {"snapshot": "nowhere", "read-only": True}, "nowhere"),
-    ("encryption without a format is refused", refused, {"encrypt.key-secret": "s"}, "format"),
-    ("encryption of a plain image is refused", refused, {"encrypt.format": "luks", "encrypt.key-secret": "s"}, "not encrypted"),
-])
+cases(
+    "rbd_options",
+    [
+        ("no pool is refused", refused_without, "pool"),
+        ("no image is refused", refused_without, "image"),
+        ("unknown option is refused", refused, {"wool": "1"}, "wool"),
+        ("server without a port is refused", refused, {"server": [{"host": "h"}]}, "port"),
+        ("server without a host is refused", refused, {"server": [{"port": "1"}]}, "host"),
+        (
+            "unknown member of a server is refused",
+            refused,
+            {"server": [{"host": "h", "port": "1", "wool": "1"}]},
+            "wool",
+        ),
+        (
+            "gap in the servers is refused",
+            refused,
+            {"server.0.host": "h", "server.0.port": "1", "server.2.host": "h"},
+            "server",
+        ),
+        ("unknown way to authenticate is refused", refused, {"auth-client-required": ["wool"]}, "wool"),
+        ("secret that is not there is refused", refused, {"key-secret": "nowhere"}, "nowhere"),
+        (
+            "two spellings of the secret are refused",
+            refused,
+            {"key-secret": "s", "password-secret": "s"},
+            "key-secret",
+        ),
+        ("namespace that does not exist is refused", refused, {"namespace": "nowhere"}, "nowhere"),
+        (
+            "snapshot that does not exist is refused",
+            refused,
+            {"snapshot": "nowhere", "read-only": True},
+            "nowhere",
+        ),
+        ("encryption without a format is refused", refused, {"encrypt.key-secret": "s"}, "format"),
+        (
+            "encryption of a plain image is refused",
+            refused,
+            {"encrypt.format": "luks", "encrypt.key-secret": "s"},
+            "not encrypted",
+        ),
+    ],
+)
 
 
 def refused_by_us(t, more, *names):
     make(t, "a", 3 * MIB)
-    t.fails("qemu-img", "info", *secret(t), image_json(base(t, **{"conf": plain(t).conf, **more})), names=names)
+    t.fails(
+        "qemu-img", "info", *secret(t), image_json(base(t, **{"conf": plain(t).conf, **more})), names=names
+    )
 
 
-cases("rbd_options", [
-    # The C driver crashes.
-    ("key/value pairs that are no list are refused", refused_by_us, {"=keyvalue-pairs": "{}"}, "=keyvalue-pairs"),
-    ("key/value pairs of an odd number are refused", refused_by_us, {"=keyvalue-pairs": '["a"]'}, "=keyvalue-pairs"),
-    ("empty pool is refused", refused_by_us, {"pool": ""}, "pool"),
-    ("empty image is refused", refused_by_us, {"image": ""}, "image"),
-])
+cases(
+    "rbd_options",
+    [
+        # The C driver crashes.
+        (
+            "key/value pairs that are no list are refused",
+            refused_by_us,
+            {"=keyvalue-pairs": "{}"},
+            "=keyvalue-pairs",
+        ),
+        (
+            "key/value pairs of an odd number are refused",
+            refused_by_us,
+            {"=keyvalue-pairs": '["a"]'},
+            "=keyvalue-pairs",
+        ),
+        ("empty pool is refused", refused_by_us, {"pool": ""}, "pool"),
+        ("empty image is refused", refused_by_us, {"image": ""}, "image"),
+    ],
+)
 
 
-# --- the legacy file name within structured options -----------------------------------------------------------------
+# --- the legacy file name within structured options ---------------------------------------------------------
+
 
 @test()
 def legacy_file_name_opens_the_image_and_is_deprecated(t):
     make(t, "a", 3 * MIB)
-    for options in ({"driver": "rbd", "filename": url(t)}, {"driver": "raw", "file": {"driver": "rbd", "filename": url(t)}}):
+    for options in (
+        {"driver": "rbd", "filename": url(t)},
+        {"driver": "raw", "file": {"driver": "rbd", "filename": url(t)}},
+    ):
         ours, c = both(t, "info", "--output=json", image_json(options))
         check(ours.status == 0 and c.status == 0, f"ours:\n{ours}\nC driver:\n{c}")
         check("deprecated" in ours.err and "deprecated" in c.err, f"ours:\n{ours}\nC driver:\n{c}")
@@ -156,7 +314,12 @@ def legacy_file_name_with_a_secret_beside_it_opens_the_image(t):
 def legacy_file_name_wins_over_what_stands_beside_it(t):
     make(t, "a", 3 * MIB)
     make(t, "b", 5 * MIB)
-    ours, c = both(t, "info", "--output=json", image_json({"driver": "rbd", "filename": url(t, "b"), "pool": "rbd", "image": t.image("a")}))
+    ours, c = both(
+        t,
+        "info",
+        "--output=json",
+        image_json({"driver": "rbd", "filename": url(t, "b"), "pool": "rbd", "image": t.image("a")}),
+    )
     check(ours.status == 0 and f'"virtual-size": {5 * MIB}' in ours.out, ours)
     check(c.status == 0 and f'"virtual-size": {5 * MIB}' in c.out, c)
 
@@ -171,10 +334,23 @@ def no_crash(t, more, *names):
     t.note(f"the C driver: {signal.Signals(-c.status).name if c.status < 0 else c.status}")
 
 
-cases("rbd_options", [
-    ("legacy file name with an unknown option is refused without a crash", no_crash, {"wool": "1"}, "wool"),
-    ("legacy file name that is none is refused without a crash", no_crash, {"filename": "rbd:wool"}, "rbd:wool"),
-])
+cases(
+    "rbd_options",
+    [
+        (
+            "legacy file name with an unknown option is refused without a crash",
+            no_crash,
+            {"wool": "1"},
+            "wool",
+        ),
+        (
+            "legacy file name that is none is refused without a crash",
+            no_crash,
+            {"filename": "rbd:wool"},
+            "rbd:wool",
+        ),
+    ],
+)
 
 
 @test()
@@ -188,7 +364,8 @@ def legacy_backing_string_of_old_images_opens(t):
     check(done.status == 0 and "verification" not in done.out, done)
 
 
-# --- monitors -------------------------------------------------------------------------------------------------------
+# --- monitors -----------------------------------------------------------------------------------------------
+
 
 def tried(t, host, family, *monitors):
     """Whether a node that is to be opened connects to a listener of ours at `host`."""
@@ -239,14 +416,18 @@ def second_monitor_is_used_when_the_first_is_none(t):
 def open_against_a_dead_monitor_ends_after_client_mount_timeout(t):
     with socket.socket() as dead:
         dead.bind(("127.0.0.1", 0))
-        name = f"rbd:rbd/a:mon_host=127.0.0.1\\:{dead.getsockname()[1]}:client_mount_timeout=2:keyring={plain(t).keyring()}"
+        name = (
+            f"rbd:rbd/a:mon_host=127.0.0.1\\:{dead.getsockname()[1]}:client_mount_timeout=2:"
+            f"keyring={plain(t).keyring()}"
+        )
         ours, c = both_fail(t, "info", name, names=["admin"], reason=None)
     for done in (ours, c):
         check("timed out" in done.err.lower(), done)
     check(1 <= ours.seconds < 8, ours)
 
 
-# --- users, caches, reopening ---------------------------------------------------------------------------------------
+# --- users, caches, reopening -------------------------------------------------------------------------------
+
 
 @test(core=True)
 def user_of_a_virtual_machine_may_do_everything(t):
@@ -264,7 +445,9 @@ def auto_read_only(t, caps, is_snapshot):
     plain(t).rbd("snap", "create", "--no-progress", spec(t) + "@s")
     user = t.image("user").replace(".", "-")
     plain(t).add_user(user, caps)
-    options = base(t, conf=plain(t).conf, user=user, **{"key-secret": "k", **({"snapshot": "s"} if is_snapshot else {})})
+    options = base(
+        t, conf=plain(t).conf, user=user, **{"key-secret": "k", **({"snapshot": "s"} if is_snapshot else {})}
+    )
     objects = "--object", f"secret,id=k,format=base64,data={plain(t).key(user)}"
     # The C driver only tries to write, so that such a user can not open anything but snapshots.
     for cell in (t.cell, c_cell(t)) if is_snapshot else (t.cell,):
@@ -280,10 +463,18 @@ def auto_read_only(t, caps, is_snapshot):
                 check(False, "what is read-only was opened for writing")
 
 
-cases("rbd_options", [
-    ("auto-read-only opens a snapshot read-only", auto_read_only, "profile rbd", True),
-    ("auto-read-only opens what the user may not write read-only", auto_read_only, "profile rbd-read-only", False),
-])
+cases(
+    "rbd_options",
+    [
+        ("auto-read-only opens a snapshot read-only", auto_read_only, "profile rbd", True),
+        (
+            "auto-read-only opens what the user may not write read-only",
+            auto_read_only,
+            "profile rbd-read-only",
+            False,
+        ),
+    ],
+)
 
 
 @test()
@@ -316,5 +507,8 @@ def hundred_nodes_open_and_close_without_leaving_anything(t):
             daemon.add(node(t))
             daemon.remove("r")
         after = daemon.descriptors(), len(daemon.threads()), daemon.resident()
-        check(after[0] <= before[0] + 2 and after[1] <= before[1] + 2 and after[2] <= before[2] + 20480, f"descriptors, threads, KiB: {before}, then {after}")
+        check(
+            after[0] <= before[0] + 2 and after[1] <= before[1] + 2 and after[2] <= before[2] + 20480,
+            f"descriptors, threads, KiB: {before}, then {after}",
+        )
         t.note(f"descriptors, threads, KiB: {before}, then {after}")

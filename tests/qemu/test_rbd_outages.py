@@ -1,9 +1,11 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The table of outages: when an outage has ended, a VM with our driver is in no worse a state than one with the C driver.
+"""The table of outages: when an outage has ended, a VM with our driver is in no worse a state than one with
+the C driver.
 
-A row is an outage, a column is what happens to a VM meanwhile. One outage serves all columns and both drivers, each with a VM and an
-image of its own. The images are clones with header, data, parent and journal in four pools. Only end states are judged, never times.
-The tests after the table are about what must not wait.
+A row is an outage, a column is what happens to a VM meanwhile. One outage serves all columns and both
+drivers, each with a VM and an image of its own. The images are clones with header, data, parent and journal
+in four pools. Only end states are judged, never times. The tests after the table are about what must not
+wait.
 """
 
 import contextlib
@@ -33,7 +35,8 @@ from test_rbd_quota import make_full, more_space, wait_for_osds
 HEADERS, DATA, PARENTS, JOURNALS = POOLS = "headers", "objects", "parents", "journals"
 CHAIN = "template", "volume", "disk"
 SIZE, LARGER = MIB, 4 * MIB
-# Seconds. An outage outlasts the waits of a migration's source and target together; it ends earlier if no VM waits for it.
+# Seconds. An outage outlasts the waits of a migration's source and target together; it ends earlier if no VM
+# waits for it.
 OUTAGE = 10
 # Seconds after which a VM counts as hung.
 PATIENCE = 180
@@ -50,11 +53,12 @@ class Fault(Exception):
 
 
 def checksums(data):
-    return [zlib.crc32(data[at:at + BLOCK]) for at in range(0, len(data), BLOCK)]
+    return [zlib.crc32(data[at : at + BLOCK]) for at in range(0, len(data), BLOCK)]
 
 
 class Vm:
-    """A VM with one disk, and what its image should be. A subclass is a column: `meet` runs during the outage."""
+    """A VM with one disk, and what its image should be. A subclass is a column: `meet` runs during the
+    outage."""
 
     def __init__(self, scene, driver):
         self.scene, self.driver = scene, driver
@@ -72,7 +76,9 @@ class Vm:
         return self.scene.parent
 
     def start(self, *args):
-        qemu = self.scene.enter_context(QueueGuest(self.scene.cells[self.driver], self.scene.t.work, 0, *args))
+        qemu = self.scene.enter_context(
+            QueueGuest(self.scene.cells[self.driver], self.scene.t.work, 0, *args)
+        )
         self.processes.append(qemu)
         qemu.set_timeout(PATIENCE)
         qemu.add(self.scene.ceph.node(self.name, HEADERS, discard="unmap"))
@@ -110,10 +116,16 @@ class Vm:
         return Request(WRITE, offset, data=self._random.randbytes(BLOCK))
 
     def requests(self):
-        """Requests that need each pool: of the clone's own object, and of objects that only the parent has."""
+        """Requests that need each pool: of the clone's own object, and of objects that only the parent
+        has."""
         written, zeroed, read = (next(self._objects) * OBJECT for _ in range(3))
-        return (self.write(BLOCK), Request(READ, 0, BLOCK), self.write(written + BLOCK), Request(ZEROES, zeroed, OBJECT, unmap=True),
-                Request(READ, read, OBJECT))
+        return (
+            self.write(BLOCK),
+            Request(READ, 0, BLOCK),
+            self.write(written + BLOCK),
+            Request(ZEROES, zeroed, OBJECT, unmap=True),
+            Request(READ, read, OBJECT),
+        )
 
     def work(self):
         self.io(*self.requests())
@@ -126,7 +138,9 @@ class Vm:
     def submit(self, requests):
         for request in requests:
             if request.kind in (WRITE, ZEROES):
-                self.unflushed.update(range(request.offset // BLOCK, (request.offset + request.length) // BLOCK))
+                self.unflushed.update(
+                    range(request.offset // BLOCK, (request.offset + request.length) // BLOCK)
+                )
         check(self.disk.submit(0, requests) == len(requests), "the queue is full")
 
     def complete(self):
@@ -163,7 +177,12 @@ class Vm:
     def inspect(self):
         """Add the faults of the image as librbd finds it. Wrong data is not left to the judge."""
         found = self.scene.librbd("state", self.name)
-        wanted = {"size": len(self.data), "snapshots": list(self.snapshots), "overlap": self.overlap, "invalid maps": []}
+        wanted = {
+            "size": len(self.data),
+            "snapshots": list(self.snapshots),
+            "overlap": self.overlap,
+            "invalid maps": [],
+        }
         # After a fault QEMU may still run.
         if not self.faults:
             wanted |= {"lockers": 0, "watchers": 0}
@@ -172,7 +191,9 @@ class Vm:
             for snapshot, sums in self.scene.librbd("checksums_of_versions", self.name, None):
                 check(sums, f"librbd can't read {self.name}@{snapshot}")
                 pairs = enumerate(zip(sums, checksums(self.snapshots.get(snapshot, self.data))))
-                wrong = [block for block, (one, other) in pairs if one != other and block not in self.unflushed]
+                wrong = [
+                    block for block, (one, other) in pairs if one != other and block not in self.unflushed
+                ]
                 check(not wrong, f"{self.name}@{snapshot} has wrong data in the blocks {wrong}")
 
     def report(self):
@@ -189,6 +210,7 @@ def wait_until(condition, fault):
 
 
 # --- the columns ---
+
 
 class Io(Vm):
     column = "guest I/O"
@@ -221,7 +243,11 @@ class Migration(Vm):
     def prepare(self):
         super().prepare()
         for qemu, names in ((self.qemu, ("events", "pause-before-switchover")), (self.target, ("events",))):
-            self.command("migrate-set-capabilities", {"capabilities": [{"capability": name, "state": True} for name in names]}, qemu)
+            self.command(
+                "migrate-set-capabilities",
+                {"capabilities": [{"capability": name, "state": True} for name in names]},
+                qemu,
+            )
         address = {"uri": f"unix:move{self.target.tag}"}
         self.command("migrate-incoming", address, self.target)
         self.command("migrate", address)
@@ -300,7 +326,8 @@ class Quit(Vm):
 
 
 class Flatten(Vm):
-    """The operator has opened the image before the outage. The image is the last clone of a snapshot in the trash."""
+    """The operator has opened the image before the outage. The image is the last clone of a snapshot in the
+    trash."""
 
     column = "an operator's flatten"
 
@@ -331,6 +358,7 @@ COLUMNS = (Io, Pause, Migration, Snapshot, Resize, Unplug, Quit, Flatten)
 
 
 # --- the rows ---
+
 
 class Scene(contextlib.ExitStack):
     """The VMs of one row, and a client on librbd."""
@@ -368,6 +396,7 @@ class Scene(contextlib.ExitStack):
 
 def pool_away(pool):
     """The pool has one of two replicas; now it needs both."""
+
     def outage(scene, undo):
         undo(scene.ceph.set_pool, pool, "min_size", 1)
         scene.ceph.set_pool(pool, "min_size", 2)
@@ -389,6 +418,7 @@ def quota_reached(scene, undo):
 
 def none_to_spare(leave, kind):
     """`kind` is prlimit's name of the limit that `leave` lowers."""
+
     def restore(qemu):
         # The process may have exited.
         with contextlib.suppress(OSError, subprocess.CalledProcessError):
@@ -419,38 +449,63 @@ def row(t, features, outage):
         for vm in scene.vms:
             vm.inspect()
     for driver in scene.cells:
-        t.note(f"waited, {driver}: {', '.join(vm.column for vm in waiting if vm.driver == driver) or 'nothing'}")
+        t.note(
+            f"waited, {driver}: {', '.join(vm.column for vm in waiting if vm.driver == driver) or 'nothing'}"
+        )
     for vm in scene.vms:
         if vm.faults:
             t.note(vm.report())
-    worse = [ours for ours, c in zip(scene.vms[::2], scene.vms[1::2]) if ours.faults.keys() - c.faults.keys() or not outage and c.faults]
-    check(not worse, "\n".join(f"{vm.report()}\n{''.join(qemu.output() for qemu in vm.processes)}" for vm in worse))
+    worse = [
+        ours
+        for ours, c in zip(scene.vms[::2], scene.vms[1::2])
+        if ours.faults.keys() - c.faults.keys() or not outage and c.faults
+    ]
+    check(
+        not worse,
+        "\n".join(f"{vm.report()}\n{''.join(qemu.output() for qemu in vm.processes)}" for vm in worse),
+    )
 
 
-cases("rbd_outages", [
-    ("no outage", row, JOURNALED, None),
-    ("the header's pool is away", row, DEFAULT, pool_away(HEADERS)),
-    ("the header's pool is away, without exclusive-lock", row, ("layering",), pool_away(HEADERS)),
-    ("the data pool is away", row, DEFAULT, pool_away(DATA)),
-    ("the parent's pool is away", row, DEFAULT, pool_away(PARENTS)),
-    ("the journal's pool is away", row, JOURNALED, pool_away(JOURNALS)),
-    ("the monitors are away", row, DEFAULT, monitors_away),
-    ("a quota is reached", row, DEFAULT, quota_reached),
-    ("a quota is reached, with a journal in another pool", row, JOURNALED, quota_reached),
-    ("no thread to spare", row, JOURNALED, none_to_spare(leave_threads, "nproc")),
-    ("no file descriptor to spare", row, JOURNALED, none_to_spare(leave_descriptors, "nofile")),
-], alone=True, only_in="debian13")
+cases(
+    "rbd_outages",
+    [
+        ("no outage", row, JOURNALED, None),
+        ("the header's pool is away", row, DEFAULT, pool_away(HEADERS)),
+        ("the header's pool is away, without exclusive-lock", row, ("layering",), pool_away(HEADERS)),
+        ("the data pool is away", row, DEFAULT, pool_away(DATA)),
+        ("the parent's pool is away", row, DEFAULT, pool_away(PARENTS)),
+        ("the journal's pool is away", row, JOURNALED, pool_away(JOURNALS)),
+        ("the monitors are away", row, DEFAULT, monitors_away),
+        ("a quota is reached", row, DEFAULT, quota_reached),
+        ("a quota is reached, with a journal in another pool", row, JOURNALED, quota_reached),
+        ("no thread to spare", row, JOURNALED, none_to_spare(leave_threads, "nproc")),
+        ("no file descriptor to spare", row, JOURNALED, none_to_spare(leave_descriptors, "nofile")),
+    ],
+    alone=True,
+    only_in="debian13",
+)
 
 
 # --- what must not wait ---
 
+
 def source_in_an_outage(t, stack, features, disks):
-    """A VM whose disks have been written to, and whose headers' pool is away until `stack` ends; and the names of its nodes."""
+    """A VM whose disks have been written to, and whose headers' pool is away until `stack` ends; and the
+    names of its nodes."""
     ceph, nodes = t.clusters.fragile(POOLS), [f"r{number}" for number in range(disks)]
     qemu = stack.enter_context(Machine(t.cell, t.work))
     for node in nodes:
         name = t.image(node)
-        ceph.rbd("create", "-s", "4M", "--data-pool", DATA, "--image-feature", ",".join(features), f"{HEADERS}/{name}")
+        ceph.rbd(
+            "create",
+            "-s",
+            "4M",
+            "--data-pool",
+            DATA,
+            "--image-feature",
+            ",".join(features),
+            f"{HEADERS}/{name}",
+        )
         qemu.add(ceph.node(name, HEADERS, node))
         qemu.io(node, "write -P 1 0 4k")
     qemu.command("migrate-set-capabilities", capabilities=[{"capability": "events", "state": True}])
@@ -488,13 +543,18 @@ def source_writes_again(t):
 
 
 def exit_with_stuck_fetches(t):
-    """The guest reads what was read ahead, and so starts further fetches, which the parent's pool never answers."""
+    """The guest reads what was read ahead, and so starts further fetches, which the parent's pool never
+    answers."""
     ceph, piece = t.clusters.fragile(POOLS), 128 << 10
     parent = f"{PARENTS}/{t.image('parent')}"
     ceph.load(parent, some_bytes(16 * MIB))
     ceph.rbd("snap", "create", "--no-progress", f"{parent}@s")
     ceph.rbd("clone", "--rbd-default-clone-format", "2", f"{parent}@s", f"{HEADERS}/{t.image('a')}")
-    with contextlib.ExitStack() as stack, ThreadPoolExecutor() as threads, Served(t, pool=HEADERS, ceph=ceph) as guest:
+    with (
+        contextlib.ExitStack() as stack,
+        ThreadPoolExecutor() as threads,
+        Served(t, pool=HEADERS, ceph=ceph) as guest,
+    ):
         guest.write(16 * MIB - BLOCK, bytes(BLOCK))
         guest.flush()
         for offset in range(0, 6 * MIB, piece):
@@ -510,46 +570,82 @@ def exit_with_stuck_fetches(t):
         begun = time.monotonic()
     took = time.monotonic() - begun
     check("is not closed" not in guest.daemon.output(), guest.daemon.output())
-    check_latency("in the background" not in guest.daemon.output(), f"the exit takes {took:.1f} s: {guest.daemon.output()}")
+    check_latency(
+        "in the background" not in guest.daemon.output(),
+        f"the exit takes {took:.1f} s: {guest.daemon.output()}",
+    )
 
 
-cases("rbd_outages", [("the exit does not wait for the read-ahead while the parent's pool is away", exit_with_stuck_fetches)],
-      alone=True, only_in="debian13")
-cases("rbd_outages", [
-    ("the disks of a migration wait together for the header's pool", downtime_of_many_disks),
-    ("a source without exclusive-lock writes after cont while the header's pool is away", source_writes_again),
-], alone=True, only_in="qemu-10.0")
+cases(
+    "rbd_outages",
+    [("the exit does not wait for the read-ahead while the parent's pool is away", exit_with_stuck_fetches)],
+    alone=True,
+    only_in="debian13",
+)
+cases(
+    "rbd_outages",
+    [
+        ("the disks of a migration wait together for the header's pool", downtime_of_many_disks),
+        (
+            "a source without exclusive-lock writes after cont while the header's pool is away",
+            source_writes_again,
+        ),
+    ],
+    alone=True,
+    only_in="qemu-10.0",
+)
 
 
 # --- a chain of three images, each header in a pool of its own ---
+
 
 def chain_without_a_header(t, away, features):
     """Whatever the C driver does during the outage, ours does, too."""
     ceph, content = t.clusters.fragile((*CHAIN, DATA)), some_bytes(4 * MIB) + bytes(4 * MIB)
     template, volume = (f"{pool}/{t.image(pool)}" for pool in CHAIN[:2])
-    options = ("--data-pool", DATA, "--rbd-default-features", str(sum(BITS[name] for name in features)), "--rbd-default-clone-format", "2")
+    options = (
+        "--data-pool",
+        DATA,
+        "--rbd-default-features",
+        str(sum(BITS[name] for name in features)),
+        "--rbd-default-clone-format",
+        "2",
+    )
     ceph.load(template, content, "--object-size", "1M", *options)
     ceph.rbd("snap", "create", "--no-progress", f"{template}@s")
     ceph.rbd("clone", *options, f"{template}@s", volume)
     ceph.rbd("snap", "create", "--no-progress", f"{volume}@s")
 
     def write(guest):
-        guest.write(2 * MIB, content[2 * MIB:][:BLOCK])
+        guest.write(2 * MIB, content[2 * MIB :][:BLOCK])
         guest.flush()
 
-    steps = {"a read of the template's data": lambda guest: compare(content[MIB:][:BLOCK], guest.read(MIB, BLOCK), "the data"),
-             "a read of a hole": lambda guest: compare(bytes(BLOCK), guest.read(6 * MIB, BLOCK), "the hole"), "a copyup": write}
-    with ThreadPoolExecutor(2 * len(steps)) as threads, contextlib.ExitStack() as guests, contextlib.ExitStack() as outage:
+    steps = {
+        "a read of the template's data": lambda guest: compare(
+            content[MIB:][:BLOCK], guest.read(MIB, BLOCK), "the data"
+        ),
+        "a read of a hole": lambda guest: compare(bytes(BLOCK), guest.read(6 * MIB, BLOCK), "the hole"),
+        "a copyup": write,
+    }
+    with (
+        ThreadPoolExecutor(2 * len(steps)) as threads,
+        contextlib.ExitStack() as guests,
+        contextlib.ExitStack() as outage,
+    ):
         disks = {}
         for number, key in enumerate(itertools.product(("ours", "C"), steps)):
             ceph.rbd("clone", *options, f"{volume}@s", f"{CHAIN[2]}/{t.image(str(number))}")
-            disks[key] = guests.enter_context(Served(t, str(number), pool=CHAIN[2], ceph=ceph, cell=c_cell(t) if key[0] == "C" else t.cell))
+            disks[key] = guests.enter_context(
+                Served(t, str(number), pool=CHAIN[2], ceph=ceph, cell=c_cell(t) if key[0] == "C" else t.cell)
+            )
             disks[key].write(0, content[:BLOCK])
             disks[key].flush()
         pool_away(away)(SimpleNamespace(ceph=ceph), outage.callback)
         work = {key: threads.submit(steps[key[1]], guest) for key, guest in disks.items()}
         wait(work.values(), OUTAGE)
-        waiting = {driver: [step for step in steps if not work[driver, step].done()] for driver in ("ours", "C")}
+        waiting = {
+            driver: [step for step in steps if not work[driver, step].done()] for driver in ("ours", "C")
+        }
         outage.close()
         for job in work.values():
             job.result()
@@ -557,6 +653,13 @@ def chain_without_a_header(t, away, features):
     check(set(waiting["ours"]) <= set(waiting["C"]), waiting)
 
 
-cases("rbd_outages", [(f"the header of the {pool} of a chain is away, {kind}", chain_without_a_header, pool, features)
-                      for pool in CHAIN for kind, features in (("with the default features", DEFAULT), ("with layering alone", ("layering",)))],
-      alone=True, only_in="debian13")
+cases(
+    "rbd_outages",
+    [
+        (f"the header of the {pool} of a chain is away, {kind}", chain_without_a_header, pool, features)
+        for pool in CHAIN
+        for kind, features in (("with the default features", DEFAULT), ("with layering alone", ("layering",)))
+    ],
+    alone=True,
+    only_in="debian13",
+)

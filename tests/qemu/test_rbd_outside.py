@@ -1,15 +1,35 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Changes from outside while a node is open: snapshots and sizes of other clients hold, and no write spoils them."""
+"""Changes from outside while a node is open: snapshots and sizes of other clients hold, and no write spoils
+them."""
 
 import threading
 
 from lib.harness import cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import WRITE
-from lib.rbd import MIB, POOL, SPACE, DATA_POOL, Served, exported, info, make, plain, read, snapshots, some_bytes, spec, url
+from lib.rbd import (
+    MIB,
+    POOL,
+    SPACE,
+    DATA_POOL,
+    Served,
+    exported,
+    info,
+    make,
+    plain,
+    read,
+    snapshots,
+    some_bytes,
+    spec,
+    url,
+)
 
-KINDS = {"format 1": (["--image-format", "1"], POOL), "format 2": ([], POOL), "a data pool": (["--data-pool", DATA_POOL], POOL),
-         "a namespace": ([], f"{POOL}/{SPACE}")}
+KINDS = {
+    "format 1": (["--image-format", "1"], POOL),
+    "format 2": ([], POOL),
+    "a data pool": (["--data-pool", DATA_POOL], POOL),
+    "a namespace": ([], f"{POOL}/{SPACE}"),
+}
 
 
 def snapshot_holds(t, kind):
@@ -29,19 +49,38 @@ def snapshot_holds(t, kind):
         client.write(0, b"more" * 1000)
         check_equal(snapshots(t, pool=pool), ["s0", "s2", "s3"])
         (found,) = client.daemon.command("query-named-block-nodes")
-        wait_for(lambda: [snap["name"] for snap in client.daemon.command("query-named-block-nodes")[0]["image"].get("snapshots", [])] == ["s0", "s2", "s3"],
-                 10, "the list of snapshots being up to date")
+        wait_for(
+            lambda: (
+                [
+                    snap["name"]
+                    for snap in client.daemon.command("query-named-block-nodes")[0]["image"].get(
+                        "snapshots", []
+                    )
+                ]
+                == ["s0", "s2", "s3"]
+            ),
+            10,
+            "the list of snapshots being up to date",
+        )
     compare(b"more" * 1000, exported(t, pool=pool)[:4000], "the image")
     compare(some_bytes(MIB, 2), read(t, url(t, "a@s2", pool))[:MIB], "ours at a snapshot")
     check(found["drv"] == "rbd", found)
 
 
-cases("rbd_outside", [(f"snapshot of an image with {kind} from the command line holds under a writer", snapshot_holds, kind) for kind in KINDS], core=True)
+cases(
+    "rbd_outside",
+    [
+        (f"snapshot of an image with {kind} from the command line holds under a writer", snapshot_holds, kind)
+        for kind in KINDS
+    ],
+    core=True,
+)
 
 
 @test(core=True)
 def snapshots_from_outside_under_load_are_each_of_one_moment(t):
-    """A counter is written over and over into the first and then into the last block: in no snapshot has the last one more."""
+    """A counter is written over and over into the first and then into the last block: in no snapshot has the
+    last one more."""
     size = 8 * MIB
     make(t, "a", size)
     stop, trouble, count = threading.Event(), [], [0]
@@ -71,7 +110,10 @@ def snapshots_from_outside_under_load_are_each_of_one_moment(t):
     for number in range(8):
         data = exported(t, f"a@s{number}")
         first, final = int.from_bytes(data[:8], "big"), int.from_bytes(data[-8:], "big")
-        check(final in (first, first - 1) and first > last, f"snapshot {number}: {first} and {final} after {last}")
+        check(
+            final in (first, first - 1) and first > last,
+            f"snapshot {number}: {first} and {final} after {last}",
+        )
         check(data[:4096] == first.to_bytes(8, "big") * 512, f"a torn block in snapshot {number}")
         last = first
     t.note(f"{count[0]} pairs of writes")
@@ -84,13 +126,15 @@ def snapshots_of_two_nodes_hold_for_each_other(t):
         for number in range(5):
             one.write(0, bytes([number + 1]) * 4096)
             two.write(4 * MIB, bytes([number + 1]) * 4096)
-            (one if number % 2 else two).daemon.raw("blockdev-snapshot-internal-sync", {"device": "r", "name": f"s{number}"})
+            (one if number % 2 else two).daemon.raw(
+                "blockdev-snapshot-internal-sync", {"device": "r", "name": f"s{number}"}
+            )
             one.write(0, b"later")
             two.write(4 * MIB, b"later")
     for number in range(5):
         data = exported(t, f"a@s{number}")
         compare(bytes([number + 1]) * 4096, data[:4096], f"snapshot {number}")
-        compare(bytes([number + 1]) * 4096, data[4 * MIB:4 * MIB + 4096], f"snapshot {number}")
+        compare(bytes([number + 1]) * 4096, data[4 * MIB : 4 * MIB + 4096], f"snapshot {number}")
 
 
 @test()
@@ -103,7 +147,7 @@ def image_that_grows_from_outside_goes_on_and_can_be_used_to_its_new_end(t):
         with Served(t) as again:
             again.write(8 * MIB - 4096, b"z" * 4096)
     data = exported(t)
-    check(len(data) == 8 * MIB and data[:1] + data[4 * MIB - 1:4 * MIB] + data[-1:] == b"xyz", "the image")
+    check(len(data) == 8 * MIB and data[:1] + data[4 * MIB - 1 : 4 * MIB] + data[-1:] == b"xyz", "the image")
 
 
 @test()

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What reads cost, mostly those of parents: read-ahead, Ceph's parent cache and its failures, sparse reads, deep chains."""
+"""What reads cost, mostly those of parents: read-ahead, Ceph's parent cache and its failures, sparse reads,
+deep chains."""
 
 import contextlib
 import os
@@ -11,7 +12,21 @@ from lib.cell import spawn
 from lib.ceph import Ceph
 from lib.harness import cases, check, test, wait_for
 from lib.model import compare
-from lib.rbd import ERASURE_POOL, MIB, POOL, SPACE, Served, c_cell, info, io, make, plain, some_bytes, spec, url
+from lib.rbd import (
+    ERASURE_POOL,
+    MIB,
+    POOL,
+    SPACE,
+    Served,
+    c_cell,
+    info,
+    io,
+    make,
+    plain,
+    some_bytes,
+    spec,
+    url,
+)
 from lib.rbd_operator import BLOCK, OBJECT, PASSPHRASE, WITH_KEY, Guest, Tool, far_away, librbd
 
 SIZE = 8 * MIB
@@ -36,7 +51,11 @@ def with_cache(t, ceph=None, daemon=None):
     """A configuration file with the parent cache of the cluster `daemon`."""
     ceph = ceph or plain(t)
     (daemon or ceph).cache("start")
-    return ceph.with_settings(t.path("cache.conf"), rbd_parent_cache_enabled="true", immutable_object_cache_sock=(daemon or ceph).cache_socket())
+    return ceph.with_settings(
+        t.path("cache.conf"),
+        rbd_parent_cache_enabled="true",
+        immutable_object_cache_sock=(daemon or ceph).cache_socket(),
+    )
 
 
 def read_all(guest, size=SIZE):
@@ -48,7 +67,11 @@ def warm(t, conf, count=SIZE // MIB, ceph=None, pool=POOL, **options):
     ceph = ceph or plain(t)
     prefix = info(t, "parent", pool, ceph)["block_name_prefix"]
     with Served(t, conf=conf, ceph=ceph, pool=pool, writable=False, **options) as guest:
-        wait_for(lambda: read_all(guest, guest.size) and len(ceph.cache_files(prefix)) >= count, 30, "the files of the parent cache")
+        wait_for(
+            lambda: read_all(guest, guest.size) and len(ceph.cache_files(prefix)) >= count,
+            30,
+            "the files of the parent cache",
+        )
     return ceph.cache_files(prefix)
 
 
@@ -71,8 +94,13 @@ def small_reads_of_a_parent_in_a_row_take_few_round_trips(t):
     with Served(t, cell=far_away(t, round_trip)) as guest:
         guest.write(SIZE - BLOCK, content[-BLOCK:])
         found = []
-        trips = seconds_of(lambda: found.extend(guest.read(offset, 4 * BLOCK) for offset in range(0, 4 * MIB, 4 * BLOCK))) / round_trip
-    compare(content[:4 * MIB], b"".join(found), "the clone")
+        trips = (
+            seconds_of(
+                lambda: found.extend(guest.read(offset, 4 * BLOCK) for offset in range(0, 4 * MIB, 4 * BLOCK))
+            )
+            / round_trip
+        )
+    compare(content[: 4 * MIB], b"".join(found), "the clone")
     check(trips < len(found) / 4, f"{len(found)} reads take {trips:.0f} round trips")
 
 
@@ -82,9 +110,12 @@ def random_reads_of_a_large_parent_fetch_only_their_own_bytes(t):
     io(t, make(t, "parent", size), f"write -q -P 1 0 {size // 2}", f"write -q -P 1 {size // 2} {size // 2}")
     clone(t)
     with Served(t) as guest:
+
         def read():
             for _ in range(count):
-                check(guest.read(chance.randrange(size // BLOCK) * BLOCK, BLOCK) == b"\1" * BLOCK, "wrong data")
+                check(
+                    guest.read(chance.randrange(size // BLOCK) * BLOCK, BLOCK) == b"\1" * BLOCK, "wrong data"
+                )
 
         read()
         with counting(plain(t)) as received:
@@ -115,11 +146,17 @@ def first_read_from_the_fourth_parent_takes_two_round_trips(t):
 def holes_of_a_parent_stay_on_the_osds(t):
     ceph, size, data = t.clusters.killable(), 64 * MIB, 64 << 10
     starts = range(0, size, 4 * MIB)
-    io(t, make(t, "parent", size, ceph=ceph), *(f"write -q -P 1 {start + 4 * MIB - data} {data}" for start in starts))
+    io(
+        t,
+        make(t, "parent", size, ceph=ceph),
+        *(f"write -q -P 1 {start + 4 * MIB - data} {data}" for start in starts),
+    )
     clone(t, ceph=ceph)
     ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@gold", spec(t, "c"))
-    work = {"read": [f"read -q -P 1 -s {4 * MIB - data} -l {data} {start} {4 * MIB}" for start in starts],
-            "write": [f"write -q -P 2 {start} 4k" for start in starts]}
+    work = {
+        "read": [f"read -q -P 1 -s {4 * MIB - data} -l {data} {start} {4 * MIB}" for start in starts],
+        "write": [f"write -q -P 2 {start} 4k" for start in starts],
+    }
     for kind, commands in work.items():
         amounts = []
         for name, cell in (("a", t.cell), ("c", c_cell(t))):
@@ -134,9 +171,21 @@ def holes_of_a_parent_stay_on_the_osds(t):
 @test(alone=True)
 def sparse_reads_behind_the_end_of_an_erasure_coded_object_give_zeroes(t):
     ceph = t.clusters.killable()
-    io(t, make(t, "parent", 4 * MIB, "--data-pool", ERASURE_POOL, ceph=ceph), "write -q -P 1 0 4k", "read -q -P 0 1M 1M")
+    io(
+        t,
+        make(t, "parent", 4 * MIB, "--data-pool", ERASURE_POOL, ceph=ceph),
+        "write -q -P 1 0 4k",
+        "read -q -P 0 1M 1M",
+    )
     clone(t, ceph=ceph)
-    io(t, url(t, ceph=ceph), "read -q -P 0 1M 4k", "write -q -P 2 2M 4k", "read -q -P 1 0 4k", "read -q -P 0 4k 1M")
+    io(
+        t,
+        url(t, ceph=ceph),
+        "read -q -P 0 1M 4k",
+        "write -q -P 2 2M 4k",
+        "read -q -P 1 0 4k",
+        "read -q -P 0 4k 1M",
+    )
 
 
 @test(core=True)
@@ -152,21 +201,37 @@ def wrong_file_of_the_parent_cache_is_noticed_and_not_used(t):
 
 def warm_cache_spares_the_cluster(t, is_erasure_coded):
     ceph, content = t.clusters.killable() if is_erasure_coded else plain(t), some_bytes(SIZE)
-    ceph.load(spec(t, "parent"), content, "--object-size", "1M", *(["--data-pool", ERASURE_POOL] if is_erasure_coded else []))
+    ceph.load(
+        spec(t, "parent"),
+        content,
+        "--object-size",
+        "1M",
+        *(["--data-pool", ERASURE_POOL] if is_erasure_coded else []),
+    )
     clone(t, ceph=ceph)
     conf = with_cache(t, ceph)
     warm(t, conf, ceph=ceph)
     with counting(ceph) as received, Served(t, conf=conf, ceph=ceph) as guest:
-        compare(content[:4 * MIB], read_all(guest, 4 * MIB), "the clone")
+        compare(content[: 4 * MIB], read_all(guest, 4 * MIB), "the clone")
         for offset in range(4 * MIB, SIZE, MIB):
-            guest.write(offset, content[offset:offset + BLOCK])
+            guest.write(offset, content[offset : offset + BLOCK])
         guest.flush()
         check(received() < SIZE / 100, f"{received()} bytes were received")
     compare(content, ceph.export(spec(t)), "librbd")
 
 
-cases("rbd_parents", [(f"reads and copyups with a warm parent cache spare {kind} pool", warm_cache_spares_the_cluster, kind != "a replicated")
-                      for kind in ("a replicated", "an erasure-coded")], alone=True)
+cases(
+    "rbd_parents",
+    [
+        (
+            f"reads and copyups with a warm parent cache spare {kind} pool",
+            warm_cache_spares_the_cluster,
+            kind != "a replicated",
+        )
+        for kind in ("a replicated", "an erasure-coded")
+    ],
+    alone=True,
+)
 
 
 def restart(ceph, _):
@@ -188,18 +253,22 @@ def failure_costs_no_data(t, name):
     files = warm(t, conf)
     try:
         with Served(t, conf=conf) as guest:
-            compare(content[:4 * MIB], read_all(guest, 4 * MIB), "before the failure")
+            compare(content[: 4 * MIB], read_all(guest, 4 * MIB), "before the failure")
             FAILURES[name](plain(t), files)
             compare(content, read_all(guest), "after the failure")
             for offset in range(0, SIZE, MIB):
-                guest.write(offset, content[offset:offset + BLOCK])
+                guest.write(offset, content[offset : offset + BLOCK])
     finally:
         plain(t).cache("start")
         plain(t).cache("kill")
     compare(content, plain(t).export(spec(t)), "librbd after the copyups")
 
 
-cases("rbd_parents", [(f"parent cache that {name} costs no data", failure_costs_no_data, name) for name in FAILURES], alone=True)
+cases(
+    "rbd_parents",
+    [(f"parent cache that {name} costs no data", failure_costs_no_data, name) for name in FAILURES],
+    alone=True,
+)
 
 
 @test(alone=True)
@@ -207,8 +276,18 @@ def cluster_serves_reads_while_the_disk_of_the_parent_cache_hangs(t):
     content, conf = template(t), with_cache(t)
     files = [word for file in warm(t, conf) for word in ("-P", file)]
     with Served(t, conf=conf) as guest:
-        compare(content[:4 * MIB], read_all(guest, 4 * MIB), "before the hang")
-        argv = ["strace", "-f", "-o", "/dev/null", "-p", str(guest.daemon.pid), *files, "-e", "inject=openat:delay_enter=3600s"]
+        compare(content[: 4 * MIB], read_all(guest, 4 * MIB), "before the hang")
+        argv = [
+            "strace",
+            "-f",
+            "-o",
+            "/dev/null",
+            "-p",
+            str(guest.daemon.pid),
+            *files,
+            "-e",
+            "inject=openat:delay_enter=3600s",
+        ]
         with spawn(argv, stderr=subprocess.PIPE) as hang:
             try:
                 check(b"attached" in hang.stderr.readline(), "strace can't attach")
@@ -226,13 +305,23 @@ def parent_cache_of_another_cluster_with_the_same_names_costs_no_data(t):
     other.destroy()
     try:
         other.start()
-        # The first pool of each cluster has the same id, and the daemon reads what was never snapshotted at any snapshot.
+        # The first pool of each cluster has the same id, and the daemon reads what was never snapshotted at
+        # any snapshot.
         other.pool(POOL)
         prefix = info(t, "parent")["block_name_prefix"]
         for number in range(SIZE // MIB):
-            other.rados("-p", POOL, "put", f"{prefix}.{number:016x}", "-", stdin=some_bytes(MIB, 100 + number))
+            other.rados(
+                "-p", POOL, "put", f"{prefix}.{number:016x}", "-", stdin=some_bytes(MIB, 100 + number)
+            )
         with Served(t, conf=with_cache(t, daemon=other)) as guest:
-            wait_for(lambda: compare(content, read_all(guest), "the clone") or "another cluster" in guest.daemon.output(), 30, "the warning")
+            wait_for(
+                lambda: (
+                    compare(content, read_all(guest), "the clone")
+                    or "another cluster" in guest.daemon.output()
+                ),
+                30,
+                "the warning",
+            )
             compare(content, read_all(guest), "the clone")
     finally:
         other.destroy()
@@ -253,7 +342,7 @@ def parent_cache_has_an_encrypted_parent_only_encrypted(t):
         with open(path, "rb") as file:
             check(marker not in file.read(), f"{path} has plain text")
     with Served(t, conf=conf, **WITH_KEY) as guest:
-        guest.write(BLOCK, content[BLOCK:2 * BLOCK])
+        guest.write(BLOCK, content[BLOCK : 2 * BLOCK])
         compare(content, read_all(guest, MIB), "the clone")
 
 
@@ -265,8 +354,14 @@ def busy_guest_keeps_its_data_while_its_cached_parents_are_flattened_and_removed
     conf = with_cache(t)
     warm(t, conf)
     with Served(t, conf=conf) as client, Guest(client, 0, content) as guest:
-        for words in (("flatten", spec(t, "middle")), ("snap", "purge", spec(t, "parent")), ("rm", spec(t, "parent")), ("flatten", spec(t)),
-                      ("snap", "purge", spec(t, "middle")), ("rm", spec(t, "middle"))):
+        for words in (
+            ("flatten", spec(t, "middle")),
+            ("snap", "purge", spec(t, "parent")),
+            ("rm", spec(t, "parent")),
+            ("flatten", spec(t)),
+            ("snap", "purge", spec(t, "middle")),
+            ("rm", spec(t, "middle")),
+        ):
             done = Tool(t, *words).wait()
             check(done.status == 0, done)
             guest.go_on()
@@ -277,14 +372,24 @@ def busy_guest_keeps_its_data_while_its_cached_parents_are_flattened_and_removed
 @test(core=True)
 def owner_of_the_lock_reads_its_own_data_ahead_and_sees_what_librbd_writes(t):
     round_trip, content = 0.02, some_bytes(SIZE)
-    plain(t).load(spec(t, "a"), content, "--object-size", "1M", "--image-feature", "layering,exclusive-lock,object-map")
+    plain(t).load(
+        spec(t, "a"), content, "--object-size", "1M", "--image-feature", "layering,exclusive-lock,object-map"
+    )
     with Served(t, cell=far_away(t, round_trip)) as guest:
         guest.write(SIZE - BLOCK, content[-BLOCK:])
         found = []
-        trips = seconds_of(lambda: found.extend(guest.read(offset, 4 * BLOCK) for offset in range(0, 4 * MIB, 4 * BLOCK))) / round_trip
-        compare(content[:4 * MIB], b"".join(found), "the image")
+        trips = (
+            seconds_of(
+                lambda: found.extend(guest.read(offset, 4 * BLOCK) for offset in range(0, 4 * MIB, 4 * BLOCK))
+            )
+            / round_trip
+        )
+        compare(content[: 4 * MIB], b"".join(found), "the image")
         check(trips < len(found) / 4, f"{len(found)} reads take {trips:.0f} round trips")
         io(t, url(t), f"write -q -P 1 {MIB} {BLOCK}", cell=c_cell(t))
         check(guest.read(MIB, BLOCK) == b"\1" * BLOCK, "the write of librbd is not read")
         guest.write(MIB + BLOCK, b"\2" * BLOCK)
-        check(guest.read(MIB, 2 * BLOCK) == b"\1" * BLOCK + b"\2" * BLOCK, "a block from before the write of librbd is read")
+        check(
+            guest.read(MIB, 2 * BLOCK) == b"\1" * BLOCK + b"\2" * BLOCK,
+            "a block from before the write of librbd is read",
+        )

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A pool that is full: requests wait for space, or fail as the options say; nothing that was acknowledged is lost."""
+"""A pool that is full: requests wait for space, or fail as the options say; nothing that was acknowledged is
+lost."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
 
@@ -71,7 +72,9 @@ def write_into_a_full_pool_waits_and_completes_when_there_is_space(t):
             check((done, code) == (handle, 0), f"error {code}")
             compare(b"w" * 65536, client.read(8 * MIB, 65536), "the write that waited")
         check(daemon.quit() == 0, daemon.output())
-    compare(some_bytes(2 * MIB), exported(t, pool="quota-waits", ceph=ceph)[:2 * MIB], "what was there before")
+    compare(
+        some_bytes(2 * MIB), exported(t, pool="quota-waits", ceph=ceph)[: 2 * MIB], "what was there before"
+    )
 
 
 @test(alone=True)
@@ -106,7 +109,10 @@ def growth_and_snapshot_in_a_full_pool_wait_for_space(t):
     if FEATURES is not None and "object-map" not in FEATURES:
         raise Skip("images have no object map here")
     ceph = pool_with_data(t, "quota-map")
-    changes = [("block_resize", {"node-name": "r", "size": 64 << 30}), ("blockdev-snapshot-internal-sync", {"device": "r", "name": "s"})]
+    changes = [
+        ("block_resize", {"node-name": "r", "size": 64 << 30}),
+        ("blockdev-snapshot-internal-sync", {"device": "r", "name": "s"}),
+    ]
     with Daemon(t.cell, t.work) as daemon, ThreadPoolExecutor(1) as monitor:
         daemon.add(node(t, pool="quota-map", ceph=ceph))
         with Client(t.work, daemon.export("r"), "r") as client:
@@ -124,7 +130,12 @@ def growth_and_snapshot_in_a_full_pool_wait_for_space(t):
             client.write(8 * MIB, b"w" * 65536)
         check(daemon.quit() == 0, daemon.output())
     found = info(t, pool="quota-map", ceph=ceph)
-    check(found["flags"] == [] and found["size"] == 64 << 30 and snapshots(t, pool="quota-map", ceph=ceph) == ["s"], found)
+    check(
+        found["flags"] == []
+        and found["size"] == 64 << 30
+        and snapshots(t, pool="quota-map", ceph=ceph) == ["s"],
+        found,
+    )
 
 
 @test(alone=True)
@@ -132,7 +143,9 @@ def discard_frees_space_in_a_full_pool_if_the_journal_is_in_another_one(t):
     """Also between cached writes, which wait for space."""
     ceph, pool = t.clusters.killable(), "quota-journal"
     ceph.pool(pool)
-    make(t, "a", 3 * MIB, "--object-size", "1M", "--journal-pool", POOL, pool=pool, ceph=ceph, wanted=JOURNALED)
+    make(
+        t, "a", 3 * MIB, "--object-size", "1M", "--journal-pool", POOL, pool=pool, ceph=ceph, wanted=JOURNALED
+    )
     with Served(t, pool=pool, ceph=ceph) as client:
         client.write(0, some_bytes(3 * MIB))
         client.flush()

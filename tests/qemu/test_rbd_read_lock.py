@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The exclusive lock that a guest's reads acquire before its first write, beside a writer, an operator, a live migration and a full pool."""
+"""The exclusive lock that a guest's reads acquire before its first write, beside a writer, an operator, a
+live migration and a full pool."""
 
 import time
 
@@ -29,7 +30,11 @@ def lockers(t):
 def scan(client, content=CONTENT):
     """Reads as a boot loader does."""
     for offset in range(0, MIB, 4 * BLOCK):
-        compare(bytes(content[offset:offset + 4 * BLOCK]), client.read(offset, 4 * BLOCK), f"the read at {offset}")
+        compare(
+            bytes(content[offset : offset + 4 * BLOCK]),
+            client.read(offset, 4 * BLOCK),
+            f"the read at {offset}",
+        )
 
 
 def boot(t, client):
@@ -43,10 +48,12 @@ def reader_hands_the_lock_to_a_writer_once(t, is_c):
     with Served(t, **DIRECT) as reader, Served(t, cell=c_cell(t) if is_c else None, **DIRECT) as writer:
         owners = boot(t, reader)
         for number in range(20):
-            content[number * BLOCK:(number + 1) * BLOCK] = block = some_bytes(BLOCK, number + 2)
+            content[number * BLOCK : (number + 1) * BLOCK] = block = some_bytes(BLOCK, number + 2)
             begin = time.monotonic()
             writer.write(number * BLOCK, block)
-            check_latency(time.monotonic() - begin < 1, f"write {number} takes {time.monotonic() - begin:.1f} s")
+            check_latency(
+                time.monotonic() - begin < 1, f"write {number} takes {time.monotonic() - begin:.1f} s"
+            )
             scan(reader, content)
             if number % 5 == 0:
                 owners += lockers(t)
@@ -54,8 +61,17 @@ def reader_hands_the_lock_to_a_writer_once(t, is_c):
         check_equal(reader.daemon.output() + writer.daemon.output(), "")
 
 
-cases("rbd_read_lock", [(f"a guest that only reads hands the lock to {writer} once", reader_hands_the_lock_to_a_writer_once, is_c)
-                   for writer, is_c in (("our driver", False), ("the C driver", True))])
+cases(
+    "rbd_read_lock",
+    [
+        (
+            f"a guest that only reads hands the lock to {writer} once",
+            reader_hands_the_lock_to_a_writer_once,
+            is_c,
+        )
+        for writer, is_c in (("our driver", False), ("the C driver", True))
+    ],
+)
 
 
 @test(core=True)
@@ -81,13 +97,14 @@ def nodes_that_no_guest_may_write_to_acquire_no_lock(t):
 
 
 def scan_as_guest(vm):
-    """Several reads at a time: this guest pauses too long between two requests. QEMU would merge adjacent ones."""
+    """Several reads at a time: this guest pauses too long between two requests. QEMU would merge adjacent
+    ones."""
     vm.drive.submit(0, [Request(READ, 2 * number * BLOCK, BLOCK) for number in range(vm.drive.room(0))])
 
     def is_done():
         for request, status, data in vm.drive.done(0):
             check_equal(status, 0)
-            compare(CONTENT[request.offset:][:BLOCK], data, f"the read at {request.offset}")
+            compare(CONTENT[request.offset :][:BLOCK], data, f"the read at {request.offset}")
         return not vm.drive.in_flight()
 
     wait_for(is_done, 60, "the reads")
@@ -103,7 +120,9 @@ def guest_migrates_during_its_boot_and_the_lock_follows(t):
         target.take_over(source)
         wait_for(lambda: target.status() == "running", 60, "the target")
         check_equal(lockers(t), [])
-        check(wait_for(lambda: scan_as_guest(target) or lockers(t), 60, "the target's lock") != before, before)
+        check(
+            wait_for(lambda: scan_as_guest(target) or lockers(t), 60, "the target's lock") != before, before
+        )
         compare(bytes(target.works().content), exported(t), "the image")
 
 

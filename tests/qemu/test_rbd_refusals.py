@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Images that we can not use yet, or must not: refused by name and with what to do; read-only where that is safe."""
+"""Images that we can not use yet, or must not: refused by name and with what to do; read-only where that is
+safe."""
 
 from lib.harness import cases, check, check_equal, test
 from lib.qmp import Daemon, QmpError
@@ -83,4 +84,10 @@ def damaged(t, what):
     check(t.cell.run("qemu-img", "info", url(t), cwd=t.work).status == 1, "qemu-img")
 
 
-cases("rbd_refusals", [(f"damage is an error: {what}", damaged, what) for what in ("format 1", "id", "empty id", "order", "size", "no header")])
+cases(
+    "rbd_refusals",
+    [
+        (f"damage is an error: {what}", damaged, what)
+        for what in ("format 1", "id", "empty id", "order", "size", "no header")
+    ],
+)

@@ -5,10 +5,38 @@ from lib.harness import cases, check, check_equal, test
 from lib.model import compare
 from lib.nbd import Client
 from lib.qmp import Daemon
-from lib.rbd import (MIB, both_fail, c_cell, exported, fill, info, io, make, node, objects, plain, read, some_bytes, spec, url)
+from lib.rbd import (
+    MIB,
+    both_fail,
+    c_cell,
+    exported,
+    fill,
+    info,
+    io,
+    make,
+    node,
+    objects,
+    plain,
+    read,
+    some_bytes,
+    spec,
+    url,
+)
 
-KINDS = {"format 1": ["--image-format", "1"], "format 2": [], "striped": ["--object-size", "64K", "--stripe-unit", "4K", "--stripe-count", "3",
-                                                                      "--image-feature", "striping"]}
+KINDS = {
+    "format 1": ["--image-format", "1"],
+    "format 2": [],
+    "striped": [
+        "--object-size",
+        "64K",
+        "--stripe-unit",
+        "4K",
+        "--stripe-count",
+        "3",
+        "--image-feature",
+        "striping",
+    ],
+}
 
 
 def up_and_down(t, kind):
@@ -20,7 +48,9 @@ def up_and_down(t, kind):
     fill(t, data, where="b")
     for size in (3 * MIB + 512 * 77, 9 * MIB, 512, 5 * MIB):
         t.img("resize", "-q", "--shrink", "-f", "raw", name, str(size))
-        done = c_cell(t).run("qemu-img", "resize", "-q", "--shrink", "-f", "raw", c_name, str(size), cwd=t.work)
+        done = c_cell(t).run(
+            "qemu-img", "resize", "-q", "--shrink", "-f", "raw", c_name, str(size), cwd=t.work
+        )
         check(done.status == 0, done)
         data = data[:size] + bytes(max(0, size - len(data)))
         check_equal(info(t)["size"], size)
@@ -29,7 +59,14 @@ def up_and_down(t, kind):
     compare(data, read(t, name), "ours")
 
 
-cases("rbd_resize", [(f"{kind} image up and down keeps what it has and nothing of what was cut off", up_and_down, kind) for kind in KINDS], core=True)
+cases(
+    "rbd_resize",
+    [
+        (f"{kind} image up and down keeps what it has and nothing of what was cut off", up_and_down, kind)
+        for kind in KINDS
+    ],
+    core=True,
+)
 
 
 @test()
@@ -64,23 +101,45 @@ def block_resize_of_an_open_node(t):
             daemon.raw("block_resize", {"node-name": "r", "size": size})
             (found,) = daemon.command("query-named-block-nodes")
             check(found["image"]["virtual-size"] == size, found)
-        served(t, daemon, lambda client: check(client.size == 8 * MIB and client.read(0, 8 * MIB) == bytes(8 * MIB), "what was cut off is there again"))
+        served(
+            t,
+            daemon,
+            lambda client: check(
+                client.size == 8 * MIB and client.read(0, 8 * MIB) == bytes(8 * MIB),
+                "what was cut off is there again",
+            ),
+        )
         served(t, daemon, lambda client: client.write(7 * MIB, b"y" * 100))
     data = exported(t)
-    check(len(data) == 8 * MIB and data[7 * MIB:7 * MIB + 100] == b"y" * 100, "the image")
+    check(len(data) == 8 * MIB and data[7 * MIB : 7 * MIB + 100] == b"y" * 100, "the image")
 
 
 @test(core=True)
 def image_below_qcow2_grows_with_what_is_written(t):
     t.img("create", "-q", "-f", "qcow2", url(t), "64M")
     first = info(t)["size"]
-    done = t.cell.run("qemu-io", "-f", "qcow2", "-c", "write -P 5 0 10M", "-c", "write -P 6 50M 64k", "-c", "read -P 5 0 10M", "-c", "read -P 6 50M 64k",
-                      url(t), cwd=t.work)
+    done = t.cell.run(
+        "qemu-io",
+        "-f",
+        "qcow2",
+        "-c",
+        "write -P 5 0 10M",
+        "-c",
+        "write -P 6 50M 64k",
+        "-c",
+        "read -P 5 0 10M",
+        "-c",
+        "read -P 6 50M 64k",
+        url(t),
+        cwd=t.work,
+    )
     check(done.status == 0 and "verification" not in done.out, done)
     then = info(t)["size"]
     check(then > first + 10 * MIB, f"{first} bytes, then {then}")
     t.img("check", "-q", "-f", "qcow2", url(t))
-    done = c_cell(t).run("qemu-io", "-f", "qcow2", "-c", "read -P 5 0 10M", "-c", "read -P 6 50M 64k", url(t), cwd=t.work)
+    done = c_cell(t).run(
+        "qemu-io", "-f", "qcow2", "-c", "read -P 5 0 10M", "-c", "read -P 6 50M 64k", url(t), cwd=t.work
+    )
     check(done.status == 0 and "verification" not in done.out, done)
 
 
@@ -90,7 +149,9 @@ def many_writes_that_grow_the_image_at_once(t):
     with Daemon(t.cell, t.work) as daemon:
         daemon.add({"driver": "qcow2", "node-name": "q", "file": node(t)})
         with Client(t.work, daemon.export("q"), "q") as client:
-            handles = [client.submit(1, number * MIB, data=bytes([number + 1]) * 65536) for number in range(32)]
+            handles = [
+                client.submit(1, number * MIB, data=bytes([number + 1]) * 65536) for number in range(32)
+            ]
             check(all(client.receive()[1] == 0 for _ in handles), "a write failed")
             for number in range(32):
                 compare(bytes([number + 1]) * 65536, client.read(number * MIB, 65536), f"write {number}")

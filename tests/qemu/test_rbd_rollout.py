@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The map option `exclusive` beside VMs that run already: with librbd, with this driver, and with the option. No running guest may notice it."""
+"""The map option `exclusive` beside VMs that run already: with librbd, with this driver, and with the option.
+No running guest may notice it."""
 
 import contextlib
 import time
@@ -28,8 +29,17 @@ def expected(running, state, second):
 
 def host(t, kind, name="a", *args, pool=POOL):
     """A VM without a device, on a host of this kind."""
-    conf = {"conf": plain(t).with_settings(t.path("host.conf"), **{SETTING: "exclusive"})} if kind == EXCLUSIVE else {}
-    return Vm(t, node(t, name, pool=pool, **CACHES["none"], **conf), *args, cell=c_cell(t) if kind == LIBRBD else None)
+    conf = (
+        {"conf": plain(t).with_settings(t.path("host.conf"), **{SETTING: "exclusive"})}
+        if kind == EXCLUSIVE
+        else {}
+    )
+    return Vm(
+        t,
+        node(t, name, pool=pool, **CACHES["none"], **conf),
+        *args,
+        cell=c_cell(t) if kind == LIBRBD else None,
+    )
 
 
 def make_larger(t, name="a", pool=POOL, wanted=DEFAULT):
@@ -42,7 +52,7 @@ def start_and_write(vm):
         check("is in use by client." in error or "keeps the lock" in error, error)
         return REFUSED
     vm.drive.submit(0, [Request(WRITE, SIZE, data=b"x" * BLOCK)])
-    (_, status, _), = wait_for(lambda: list(vm.drive.done(0)), 60, "the second VM's write")
+    ((_, status, _),) = wait_for(lambda: list(vm.drive.done(0)), 60, "the second VM's write")
     return FAILS if status else WRITES
 
 
@@ -62,14 +72,41 @@ def second_qemu_starts(t, kind, state, second_kind, wanted=DEFAULT):
         if state != UNUSED:
             running.works()
         with host(t, second_kind) as second:
-            check_equal(beside(running, state, lambda: start_and_write(second)), expected(kind, state, second_kind))
+            check_equal(
+                beside(running, state, lambda: start_and_write(second)), expected(kind, state, second_kind)
+            )
             compare(bytes(running.works().content), exported(t)[:SIZE], "the image")
 
 
-cases("rbd_rollout", [(f"vm with {kind}, {state}, beside a second one with {second}", second_qemu_starts, kind, state, second)
-                      for kind in KINDS for state in STATES for second in KINDS])
-cases("rbd_rollout", [(f"vm with {kind} and a journal beside a second one with exclusive", second_qemu_starts, kind, IDLE, EXCLUSIVE,
-                       (*DEFAULT, "journaling")) for kind in KINDS])
+cases(
+    "rbd_rollout",
+    [
+        (
+            f"vm with {kind}, {state}, beside a second one with {second}",
+            second_qemu_starts,
+            kind,
+            state,
+            second,
+        )
+        for kind in KINDS
+        for state in STATES
+        for second in KINDS
+    ],
+)
+cases(
+    "rbd_rollout",
+    [
+        (
+            f"vm with {kind} and a journal beside a second one with exclusive",
+            second_qemu_starts,
+            kind,
+            IDLE,
+            EXCLUSIVE,
+            (*DEFAULT, "journaling"),
+        )
+        for kind in KINDS
+    ],
+)
 
 
 @test()
@@ -80,12 +117,20 @@ def vms_continue_when_their_pool_gets_the_setting(t):
         vms = {}
         for number, (kind, state) in enumerate((kind, state) for kind in KINDS for state in STATES):
             make_larger(t, f"vm{number}", pool)
-            vm = vms[kind, state, f"vm{number}"] = stack.enter_context(host(t, kind, f"vm{number}", pool=pool)).attach()
+            vm = vms[kind, state, f"vm{number}"] = stack.enter_context(
+                host(t, kind, f"vm{number}", pool=pool)
+            ).attach()
             if state != UNUSED:
                 vm.works()
         ceph.rbd("config", "pool", "set", pool, SETTING, "exclusive")
         stack.callback(ceph.rbd, "config", "pool", "remove", pool, SETTING)
-        wait_for(lambda: all(ceph.rbd_json("lock", "ls", spec(t, name, pool)) for kind, _, name in vms if kind != LIBRBD), 60, "the locks")
+        wait_for(
+            lambda: all(
+                ceph.rbd_json("lock", "ls", spec(t, name, pool)) for kind, _, name in vms if kind != LIBRBD
+            ),
+            60,
+            "the locks",
+        )
         for (kind, state, name), running in vms.items():
             for second_kind in KINDS:
                 if state != UNUSED:
@@ -95,7 +140,9 @@ def vms_continue_when_their_pool_gets_the_setting(t):
                     found = beside(running, state, lambda: start_and_write(second))
                     # Only librbd is without the setting now.
                     kinds = [LIBRBD if one == LIBRBD else EXCLUSIVE for one in (kind, second_kind)]
-                    check_equal((name, second_kind, found), (name, second_kind, expected(kinds[0], state, kinds[1])))
+                    check_equal(
+                        (name, second_kind, found), (name, second_kind, expected(kinds[0], state, kinds[1]))
+                    )
                     second.quit()
             compare(bytes(running.works().content), exported(t, name, pool)[:SIZE], "the image")
 
@@ -136,14 +183,24 @@ def vm_migrates(t, source_kind, target_kind):
         compare(bytes(target.works().content), exported(t)[:SIZE], "the image")
 
 
-cases("rbd_rollout", [(f"vm migrates from {source} to {target}", vm_migrates, source, target)
-                      for other in (LIBRBD, PLAIN) for source, target in ((other, EXCLUSIVE), (EXCLUSIVE, other))])
+cases(
+    "rbd_rollout",
+    [
+        (f"vm migrates from {source} to {target}", vm_migrates, source, target)
+        for other in (LIBRBD, PLAIN)
+        for source, target in ((other, EXCLUSIVE), (EXCLUSIVE, other))
+    ],
+)
 
 
 @test()
 def paused_vm_without_the_setting_continues_after_its_migration_beside_a_newcomer(t):
     make_larger(t)
-    with host(t, PLAIN) as source, host(t, PLAIN, "a", "-incoming", "defer") as target, host(t, EXCLUSIVE) as second:
+    with (
+        host(t, PLAIN) as source,
+        host(t, PLAIN, "a", "-incoming", "defer") as target,
+        host(t, EXCLUSIVE) as second,
+    ):
         source.attach().works().drive.plug_into(target)
         source.command("stop")
         Move(source, target).finish()

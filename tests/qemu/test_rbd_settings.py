@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What an operator sets with `rbd config`, beside the C driver; and the lines in the log about requests that wait."""
+"""What an operator sets with `rbd config`, beside the C driver; and the lines in the log about requests that
+wait."""
 
 import contextlib
 import time
@@ -8,7 +9,21 @@ from lib.harness import LONG_PAUSE, cases, check, check_equal, check_latency, te
 from lib.model import compare
 from lib.nbd import READ, WRITE, Client
 from lib.qmp import Daemon
-from lib.rbd import MIB, POOL, Served, c_cell, exported, info, make, node, objects, plain, some_bytes, spec, url
+from lib.rbd import (
+    MIB,
+    POOL,
+    Served,
+    c_cell,
+    exported,
+    info,
+    make,
+    node,
+    objects,
+    plain,
+    some_bytes,
+    spec,
+    url,
+)
 from test_rbd_quota import make_full, more_space, pool_with_data
 
 BLOCK = 4096
@@ -37,7 +52,8 @@ def configured(t, level, key, value, pool=POOL):
 
 
 def rate(client, kind=WRITE, seconds=2.0, warm_up=0.3):
-    """Requests per second, with DEPTH of them in flight. The first ones don't count: they use what an idle image has saved."""
+    """Requests per second, with DEPTH of them in flight. The first ones don't count: they use what an idle
+    image has saved."""
     begin, times = time.monotonic(), []
     while time.monotonic() < begin + warm_up + seconds or client.in_flight:
         while time.monotonic() < begin + warm_up + seconds and client.in_flight < DEPTH:
@@ -58,26 +74,56 @@ def limit_before_and_after_the_open(t, level):
     pool = own_pool(t) if level == "pool" else POOL
     make(t, pool=pool)
     for name, cell in drivers(t):
-        with configured(t, level, "rbd_qos_iops_limit", "50", pool), Served(t, cell=cell, pool=pool) as client:
+        with (
+            configured(t, level, "rbd_qos_iops_limit", "50", pool),
+            Served(t, cell=cell, pool=pool) as client,
+        ):
             check_rate(t, name, rate(client), 50)
         # librbd misses the second of two changes of a pool that have the same second as their timestamp.
         second = int(time.time())
         with Served(t, cell=cell, pool=pool) as client:
-            wait_for(lambda second=second, client=client: rate(client, seconds=0.3) > 100 and time.time() > second + 1, 10, "no limit")
+            wait_for(
+                lambda second=second, client=client: (
+                    rate(client, seconds=0.3) > 100 and time.time() > second + 1
+                ),
+                10,
+                "no limit",
+            )
             with configured(t, level, "rbd_qos_iops_limit", "50", pool):
-                wait_for(lambda client=client: rate(client, seconds=0.5, warm_up=0) < 75, 10, f"{name}: the limit")
+                wait_for(
+                    lambda client=client: rate(client, seconds=0.5, warm_up=0) < 75, 10, f"{name}: the limit"
+                )
                 check_rate(t, f"{name}, while it runs", rate(client), 50)
-            wait_for(lambda client=client: rate(client, seconds=0.3) > 100, 10, f"{name}: the end of the limit")
+            wait_for(
+                lambda client=client: rate(client, seconds=0.3) > 100, 10, f"{name}: the end of the limit"
+            )
 
 
-cases("rbd_settings", [(f"limit of the level {level} counts at the open and while the guest runs", limit_before_and_after_the_open, level)
-                       for level in ("image", "pool", "global")], alone=True)
+cases(
+    "rbd_settings",
+    [
+        (
+            f"limit of the level {level} counts at the open and while the guest runs",
+            limit_before_and_after_the_open,
+            level,
+        )
+        for level in ("image", "pool", "global")
+    ],
+    alone=True,
+)
 
 
 @test(alone=True)
 def each_limit_is_kept(t):
     make(t)
-    for limit, kind in (("iops", READ), ("read_iops", READ), ("write_iops", WRITE), ("bps", WRITE), ("read_bps", READ), ("write_bps", WRITE)):
+    for limit, kind in (
+        ("iops", READ),
+        ("read_iops", READ),
+        ("write_iops", WRITE),
+        ("bps", WRITE),
+        ("read_bps", READ),
+        ("write_bps", WRITE),
+    ):
         value = 400 * (BLOCK if limit.endswith("bps") else 1)
         with configured(t, "image", f"rbd_qos_{limit}_limit", str(value)), Served(t) as client:
             check_rate(t, limit, rate(client, kind), 400)
@@ -106,12 +152,16 @@ def limit_holds_up_neither_the_monitor_nor_a_drain_of_the_node_above(t):
         with Client(t.work, daemon.export("top"), "top") as client:
             for number in range(DEPTH):
                 client.submit(WRITE, number * BLOCK, data=b"w" * BLOCK)
-            wait_for(lambda: "for the limit rbd_qos_write_bps_limit" in daemon.output(), 20, "the line about the limit")
+            wait_for(
+                lambda: "for the limit rbd_qos_write_bps_limit" in daemon.output(),
+                20,
+                "the line about the limit",
+            )
             # This drains the node, which would take nine hours at the limit.
             daemon.raw("blockdev-reopen", {"options": [top]}, timeout=20)
             check_equal([client.receive()[1] for _ in range(DEPTH)], [0] * DEPTH)
         check(daemon.quit() == 0, daemon.output())
-    compare(b"w" * BLOCK * DEPTH, exported(t)[:BLOCK * DEPTH], "the writes")
+    compare(b"w" * BLOCK * DEPTH, exported(t)[: BLOCK * DEPTH], "the writes")
 
 
 def cache_is_off(t, level, key, value):
@@ -125,13 +175,23 @@ def cache_is_off(t, level, key, value):
                 client.write(0, bytes(BLOCK))
                 client.flush()
                 for offset in range(0, len(data), BLOCK):
-                    client.write(offset, data[offset:offset + BLOCK])
-                compare(data, exported(t, pool=pool)[:len(data)], f"{name}: what another client reads")
+                    client.write(offset, data[offset : offset + BLOCK])
+                compare(data, exported(t, pool=pool)[: len(data)], f"{name}: what another client reads")
 
 
-CACHE = [("image", "rbd_cache", "false"), ("image", "rbd_cache_policy", "writethrough"), ("pool", "rbd_cache", "false"),
-         ("pool", "rbd_cache_max_dirty", "0")]
-cases("rbd_settings", [("writes are visible at once with {1}={2} of the {0}".format(*row), cache_is_off, *row) for row in CACHE])
+CACHE = [
+    ("image", "rbd_cache", "false"),
+    ("image", "rbd_cache_policy", "writethrough"),
+    ("pool", "rbd_cache", "false"),
+    ("pool", "rbd_cache_max_dirty", "0"),
+]
+cases(
+    "rbd_settings",
+    [
+        ("writes are visible at once with {1}={2} of the {0}".format(*row), cache_is_off, *row)
+        for row in CACHE
+    ],
+)
 
 
 @test(alone=True)
@@ -151,7 +211,12 @@ def compression_hint_has_a_passive_pool_compress(t):
         with Served(t, name, cell=cell, pool=pool, ceph=ceph) as client:
             for offset in range(0, 32 * MIB, MIB):
                 client.write(offset, b"repeated" * (MIB // 8))
-        wait_for(lambda count=count: compressed() >= count * copies * 32 * MIB, 60, f"{name}: all data being compressed", LONG_PAUSE)
+        wait_for(
+            lambda count=count: compressed() >= count * copies * 32 * MIB,
+            60,
+            f"{name}: all data being compressed",
+            LONG_PAUSE,
+        )
 
 
 @test()
@@ -161,10 +226,20 @@ def times_of_access_and_modification_move(t):
         plain(t).rbd("config", "image", "set", spec(t), key, "1")
     for name, cell in drivers(t):
         with Served(t, cell=cell, cache={"direct": True}) as client:
-            for key, request in (("access_timestamp", lambda: client.read(0, BLOCK)), ("modify_timestamp", lambda: client.write(0, b"w" * BLOCK))):
+            for key, request in (
+                ("access_timestamp", lambda: client.read(0, BLOCK)),
+                ("modify_timestamp", lambda: client.write(0, b"w" * BLOCK)),
+            ):
                 for _ in range(2):
                     before = info(t)[key]
-                    wait_for(lambda key=key, request=request, before=before: (request(), info(t)[key] != before)[1], 20, f"{name}: a new {key}", LONG_PAUSE)
+                    wait_for(
+                        lambda key=key, request=request, before=before: (request(), info(t)[key] != before)[
+                            1
+                        ],
+                        20,
+                        f"{name}: a new {key}",
+                        LONG_PAUSE,
+                    )
 
 
 @test()
@@ -196,7 +271,8 @@ def reads_go_to_replicas_and_see_each_write(t):
             client.write(0, some_bytes(BLOCK, seed))
             compare(some_bytes(BLOCK, seed) + bytes(BLOCK), client.read(0, 2 * BLOCK), "a read after a write")
         compare(bytes(BLOCK), client.read(8 * MIB, BLOCK), "a hole")
-        # A replica passes reads on to the primary until later writes to the placement group have told it that the object is stable.
+        # A replica passes reads on to the primary until later writes to the placement group have told it that
+        # the object is stable.
         for number in range(1, 128):
             client.write(number << 16, b"w" * BLOCK)
         before = reads()
@@ -215,8 +291,12 @@ def only_settings_that_are_not_followed_give_a_warning(t):
     plain(t).rbd("config", "image", "set", spec(t), "rbd_cache_target_dirty", "4M")
     plain(t).rbd("config", "image", "set", spec(t), "rbd_qos_bps_limit", "1G")
     lines = t.io(url(t, rbd_op_threads=4), "write 0 512", "read 0 512", quiet=False).err.splitlines()
-    check(len(lines) == 2 and "the image's setting rbd_cache_target_dirty=4M is not followed" in lines[0]
-          and "the client's setting rbd_op_threads=4 is not followed" in lines[1], lines)
+    check(
+        len(lines) == 2
+        and "the image's setting rbd_cache_target_dirty=4M is not followed" in lines[0]
+        and "the client's setting rbd_op_threads=4 is not followed" in lines[1],
+        lines,
+    )
 
 
 def check_stall(t, ceph, pool, begin, end, cause):
@@ -236,16 +316,35 @@ def check_stall(t, ceph, pool, begin, end, cause):
         lines = client.daemon.output().splitlines()
     t.note(lines[0])
     name = info(t, "stalled", pool, ceph)["block_name_prefix"] + "." + "0" * 16
-    check(len(lines) == 2 and f"a write of {BLOCK} bytes at {BLOCK} has waited" in lines[0] and cause.format(name) in lines[0], lines)
+    check(
+        len(lines) == 2
+        and f"a write of {BLOCK} bytes at {BLOCK} has waited" in lines[0]
+        and cause.format(name) in lines[0],
+        lines,
+    )
 
 
 @test(alone=True)
 def write_to_a_stopped_osd_names_its_object(t):
-    check_stall(t, plain(t), POOL, plain(t).stop_osds, plain(t).cont_osds, "for the object {}, whose OSD does not answer")
+    check_stall(
+        t,
+        plain(t),
+        POOL,
+        plain(t).stop_osds,
+        plain(t).cont_osds,
+        "for the object {}, whose OSD does not answer",
+    )
 
 
 @test(alone=True)
 def write_to_a_full_pool_says_that_it_waits_for_space(t):
     pool = "quota-log"
     ceph = pool_with_data(t, pool)
-    check_stall(t, ceph, pool, lambda: make_full(ceph, pool), lambda: more_space(ceph, pool), "for space to write the object {}")
+    check_stall(
+        t,
+        ceph,
+        pool,
+        lambda: make_full(ceph, pool),
+        lambda: more_space(ceph, pool),
+        "for space to write the object {}",
+    )

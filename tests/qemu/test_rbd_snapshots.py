@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Internal snapshots: by qemu-img and the monitor, their names and errors, rolling back, and librbd's view of them."""
+"""Internal snapshots: by qemu-img and the monitor, their names and errors, rolling back, and librbd's view of
+them."""
 
 import random
 import re
@@ -9,15 +10,44 @@ from lib.harness import cases, check, check_equal, test
 from lib.model import compare
 from lib.nbd import WRITE, Client
 from lib.qmp import Daemon, QmpError
-from lib.rbd import MIB, POOL, SPACE, DATA_POOL, Served, c_cell, exported, fill, info, make, node, plain, read, snapshots, some_bytes, spec, url
+from lib.rbd import (
+    MIB,
+    POOL,
+    SPACE,
+    DATA_POOL,
+    Served,
+    c_cell,
+    exported,
+    fill,
+    info,
+    make,
+    node,
+    plain,
+    read,
+    snapshots,
+    some_bytes,
+    spec,
+    url,
+)
 
-KINDS = {"format 1": (["--image-format", "1"], POOL), "format 2": ([], POOL), "a namespace and a data pool": (["--data-pool", DATA_POOL], f"{POOL}/{SPACE}"),
-         "striping": (["--object-size", "64K", "--stripe-unit", "4K", "--stripe-count", "3", "--image-feature", "striping"], POOL)}
+KINDS = {
+    "format 1": (["--image-format", "1"], POOL),
+    "format 2": ([], POOL),
+    "a namespace and a data pool": (["--data-pool", DATA_POOL], f"{POOL}/{SPACE}"),
+    "striping": (
+        ["--object-size", "64K", "--stripe-unit", "4K", "--stripe-count", "3", "--image-feature", "striping"],
+        POOL,
+    ),
+}
 
 
 def listed(text):
     """What qemu-img snapshot -l prints: (id, name, size as shown)."""
-    rows = [line.split() for line in text.splitlines() if re.match(r"\S", line) and not line.startswith(("Snapshot list", "ID "))]
+    rows = [
+        line.split()
+        for line in text.splitlines()
+        if re.match(r"\S", line) and not line.startswith(("Snapshot list", "ID "))
+    ]
     return [(row[0], row[1], " ".join(row[2:4])) for row in rows]
 
 
@@ -68,13 +98,21 @@ def command_refused(t, args, reason):
     check_equal(snapshots(t), ["there"])
 
 
-cases("rbd_snapshots", [
-    ("name that is there is refused", command_refused, ["-c", "there"], "File exists"),
-    ("empty name is refused", command_refused, ["-c", ""], "Invalid argument"),
-    ("name of 128 bytes is refused", command_refused, ["-c", "n" * 128], "Numerical result out of range"),
-    ("delete of what is not there is refused", command_refused, ["-d", "nowhere"], "nowhere"),
-    ("going to what is not there is refused", command_refused, ["-a", "nowhere"], "No such file or directory"),
-])
+cases(
+    "rbd_snapshots",
+    [
+        ("name that is there is refused", command_refused, ["-c", "there"], "File exists"),
+        ("empty name is refused", command_refused, ["-c", ""], "Invalid argument"),
+        ("name of 128 bytes is refused", command_refused, ["-c", "n" * 128], "Numerical result out of range"),
+        ("delete of what is not there is refused", command_refused, ["-d", "nowhere"], "nowhere"),
+        (
+            "going to what is not there is refused",
+            command_refused,
+            ["-a", "nowhere"],
+            "No such file or directory",
+        ),
+    ],
+)
 
 
 @test()
@@ -104,7 +142,10 @@ def more_than_a_hundred_snapshots(t):
         for number in range(130):
             daemon.raw("blockdev-snapshot-internal-sync", {"device": "r", "name": f"s{number}"})
         (found,) = daemon.command("query-named-block-nodes")
-        check([snap["name"] for snap in found["image"]["snapshots"]] == [f"s{number}" for number in range(130)], found)
+        check(
+            [snap["name"] for snap in found["image"]["snapshots"]] == [f"s{number}" for number in range(130)],
+            found,
+        )
         check(daemon.quit() == 0, daemon.output())
     ours, c = img(t, "-l", name), img(t, "-l", name, cell=c_cell(t))
     check(len(listed(ours.out)) == 130 and listed(ours.out) == listed(c.out), ours)
@@ -125,7 +166,10 @@ def monitor_makes_lists_and_deletes_snapshots(t):
         (found,) = daemon.command("query-named-block-nodes")
         (snap,) = found["image"]["snapshots"]
         check((snap["id"], snap["name"], snap["vm-state-size"]) == ("one", "one", 4 * MIB), snap)
-        for arguments, word in (({"name": "one"}, "one"), ({"name": ""}, "name"), ):
+        for arguments, word in (
+            ({"name": "one"}, "one"),
+            ({"name": ""}, "name"),
+        ):
             try:
                 daemon.raw("blockdev-snapshot-internal-sync", {"device": "r", **arguments})
             except QmpError as error:
@@ -133,7 +177,9 @@ def monitor_makes_lists_and_deletes_snapshots(t):
             else:
                 check(False, arguments)
         try:
-            daemon.raw("blockdev-snapshot-delete-internal-sync", {"device": "r", "id": "other", "name": "one"})
+            daemon.raw(
+                "blockdev-snapshot-delete-internal-sync", {"device": "r", "id": "other", "name": "one"}
+            )
         except QmpError as error:
             check("one" in str(error) or "other" in str(error), error)
         else:
@@ -151,13 +197,14 @@ def snapshot_while_requests_are_in_flight_is_of_one_moment(t):
     make(t, "a", 8 * MIB)
     with Served(t) as client:
         for number in range(10):
-            # All of these have been answered before the snapshot, none of the next ones was sent before it was there.
+            # All of these have been answered before the snapshot, none of the next ones was sent before it
+            # was there.
             handles = [client.submit(1, at * 65536, data=bytes([number + 1]) * 65536) for at in range(32)]
             for _ in handles:
                 check(client.receive()[1] == 0, "write")
             client.daemon.raw("blockdev-snapshot-internal-sync", {"device": "r", "name": f"s{number}"})
     for number in range(10):
-        compare(bytes([number + 1]) * (2 * MIB), exported(t, f"a@s{number}")[:2 * MIB], f"snapshot {number}")
+        compare(bytes([number + 1]) * (2 * MIB), exported(t, f"a@s{number}")[: 2 * MIB], f"snapshot {number}")
 
 
 @test(core=True)

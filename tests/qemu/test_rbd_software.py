@@ -64,8 +64,11 @@ class Image:
         vm.crash()
         self.clone()
 
-    OPERATIONS = (snapshot_is_created_and_osd_restarts, image_is_flattened_and_resized_and_all_lose_power,
-                  operator_resizes_and_crashed_image_is_cloned)
+    OPERATIONS = (
+        snapshot_is_created_and_osd_restarts,
+        image_is_flattened_and_resized_and_all_lose_power,
+        operator_resizes_and_crashed_image_is_cloned,
+    )
 
 
 def nothing_is_lost(t):
@@ -92,7 +95,15 @@ def loss_is_found(t):
             raise Failure("no loss was found")
 
 
-cases("rbd_software", [
-    ("PostgreSQL and fio lose nothing while QEMU and OSDs are killed and an operator works", nothing_is_lost),
-    ("PostgreSQL and fio lose data without flushes", loss_is_found),
-], alone=True, only_in="debian13")
+cases(
+    "rbd_software",
+    [
+        (
+            "PostgreSQL and fio lose nothing while QEMU and OSDs are killed and an operator works",
+            nothing_is_lost,
+        ),
+        ("PostgreSQL and fio lose data without flushes", loss_is_found),
+    ],
+    alone=True,
+    only_in="debian13",
+)

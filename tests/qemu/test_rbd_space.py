@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""How much space images take in the cluster when disks are copied to them and zeroed: as much as with the C driver."""
+"""How much space images take in the cluster when disks are copied to them and zeroed: as much as with the C
+driver."""
 
 import os
 
@@ -69,7 +70,19 @@ def copied_to_a_server(t, cell, name):
 
 def converted(t, cell, name, *options):
     source(t)
-    done = cell.run("qemu-img", "convert", "-n", "-f", "raw", "-O", "raw", *options, t.path("source"), url(t, name), cwd=t.work)
+    done = cell.run(
+        "qemu-img",
+        "convert",
+        "-n",
+        "-f",
+        "raw",
+        "-O",
+        "raw",
+        *options,
+        t.path("source"),
+        url(t, name),
+        cwd=t.work,
+    )
     check(done.status == 0, done)
 
 
@@ -102,15 +115,22 @@ def same_space(t, use, *args):
     check(ours == c and ours < SIZE // MIB, f"{ours} MiB, with the C driver {c} MiB")
 
 
-cases("rbd_space", [(f"{title} takes the space that it takes with the C driver", same_space, *more) for title, *more in (
-    ("mirror", copied, "blockdev-mirror"),
-    ("mirror that may unmap", copied, "blockdev-mirror", "unmap"),
-    ("mirror to a server", copied_to_a_server),
-    ("backup", copied, "blockdev-backup"),
-    ("backup that may unmap", copied, "blockdev-backup", "unmap"),
-    ("conversion", converted),
-    ("conversion to a target of zeroes", converted, "--target-is-zero"),
-    ("write of zeroes", zeroed),
-    ("write in which zeroes are found", zeroes_found),
-    ("discard", discarded),
-)], core=True)
+cases(
+    "rbd_space",
+    [
+        (f"{title} takes the space that it takes with the C driver", same_space, *more)
+        for title, *more in (
+            ("mirror", copied, "blockdev-mirror"),
+            ("mirror that may unmap", copied, "blockdev-mirror", "unmap"),
+            ("mirror to a server", copied_to_a_server),
+            ("backup", copied, "blockdev-backup"),
+            ("backup that may unmap", copied, "blockdev-backup", "unmap"),
+            ("conversion", converted),
+            ("conversion to a target of zeroes", converted, "--target-is-zero"),
+            ("write of zeroes", zeroed),
+            ("write in which zeroes are found", zeroes_found),
+            ("discard", discarded),
+        )
+    ],
+    core=True,
+)

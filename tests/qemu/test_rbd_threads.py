@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Several threads at once: disks whose queues are served by threads of their own, on one image and on many."""
+"""Several threads at once: disks whose queues are served by threads of their own, on one image and on
+many."""
 
 import contextlib
 import re
@@ -35,14 +36,16 @@ def attach(t, machine, name="a", queues=4, node_name=None, **options):
 
 
 def check_flags(t):
-    """The object map is in use. What librbd's own check says of it is of no use after random zeroes and snapshots."""
+    """The object map is in use. What librbd's own check says of it is of no use after random zeroes and
+    snapshots."""
     found = info(t)["flags"]
     check(not found, f"the image is marked: {found}")
 
 
 @test(core=True)
 def four_threads_on_one_image_agree_with_a_model(t):
-    """In turn they share objects, and have objects of their own to remove; with snapshots, for which the lock is handed over."""
+    """In turn they share objects, and have objects of their own to remove; with snapshots, for which the lock
+    is handed over."""
     ceph, size, piece = plain(t), 8 * MIB, 65536
     make(t, "a", size, "--object-size", f"{piece}B", wanted=DEFAULT)
     shared, snapshots = Mix(1, size // UNIT), {}
@@ -52,10 +55,10 @@ def four_threads_on_one_image_agree_with_a_model(t):
         for number in range(3):
             storm({disk: shared}, 200)
             own = Mix(number, size // piece, piece, kinds="wwrrzuZZddd")
-            own.data = {unit: shared.image(size)[unit * piece:][:piece] for unit in own.data}
+            own.data = {unit: shared.image(size)[unit * piece :][:piece] for unit in own.data}
             storm({disk: own}, 150)
             whole = own.image(size)
-            shared.data = {unit: whole[unit * UNIT:][:UNIT] for unit in shared.data}
+            shared.data = {unit: whole[unit * UNIT :][:UNIT] for unit in shared.data}
             ceph.rbd("snap", "create", "--no-progress", f"{spec(t)}@s{number}")
             snapshots[f"s{number}"] = whole
         t.note(f"{shared.done + 3 * 150} requests in {time.monotonic() - begin:.1f} s")
@@ -114,8 +117,12 @@ def two_nodes_of_one_image_in_four_threads_pass_the_lock_on(t):
     half = size // UNIT // 2
     with guest(t, 4, shares_lock=True) as machine:
         # Either has every other unit.
-        mixes = {attach(t, machine, queues=2, node_name=f"n{number}"): Mix(number, half, place=lambda unit, number=number: (2 * unit + number) * UNIT)
-                 for number in range(2)}
+        mixes = {
+            attach(t, machine, queues=2, node_name=f"n{number}"): Mix(
+                number, half, place=lambda unit, number=number: (2 * unit + number) * UNIT
+            )
+            for number in range(2)
+        }
         for _ in range(3):
             storm(mixes, 60)
     whole = bytearray(size)
@@ -134,7 +141,10 @@ def many(t, **variables):
         mixes = {attach(t, machine, name): Mix(name, size // UNIT) for name in names}
         begin = time.monotonic()
         storm(mixes, 300)
-        t.note(f"{len(names) * 300} requests in {time.monotonic() - begin:.1f} s, {len(machine.threads())} threads")
+        t.note(
+            f"{len(names) * 300} requests in {time.monotonic() - begin:.1f} s, {len(machine.threads())} "
+            "threads"
+        )
     for name, mix in zip(names, mixes.values()):
         compare(mix.image(size), exported(t, name), f"what librbd reads of {name}")
         check_map(t, plain(t), spec(t, name))

@@ -26,7 +26,12 @@ def busy_disk_on_a_healthy_cluster_has_no_cause_and_no_look_up(t):
     filled(t, plain(t))
     with Served(t, cache={"direct": True}) as client:
         with Load(client, SIZE):
-            wait_for(lambda: top.disks(client.daemon.pid)["r"]["total"]["requests"]["read"]["count"] > 3000, 60, "the load", pause=1)
+            wait_for(
+                lambda: top.disks(client.daemon.pid)["r"]["total"]["requests"]["read"]["count"] > 3000,
+                60,
+                "the load",
+                pause=1,
+            )
         disk = top.disks(client.daemon.pid)["r"]
     check_latency((disk["cause"], disk["slow_operations"]) == (None, []), disk)
 
@@ -37,15 +42,28 @@ def figures_agree_with_query_blockstats_in_a_vm_with_seccomp(t):
     make(t)
     sandbox = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"
     has_sandbox = t.cell.suite is not None
-    with Machine(t.cell, t.work, "-name", f"guest={t.id},debug-threads=on", *(("-sandbox", sandbox) if has_sandbox else ()),
-                 "-drive", f"if=none,id=d,node-name=r,driver=rbd,pool=rbd,image={t.image('a')},conf={plain(t).conf},cache=none") as vm:
+    with Machine(
+        t.cell,
+        t.work,
+        "-name",
+        f"guest={t.id},debug-threads=on",
+        *(("-sandbox", sandbox) if has_sandbox else ()),
+        "-drive",
+        f"if=none,id=d,node-name=r,driver=rbd,pool=rbd,image={t.image('a')},conf={plain(t).conf},cache=none",
+    ) as vm:
         # Only the asynchronous commands are counted by QEMU.
         for request in ("aio_write -q 0 1M", "aio_read -q 0 512k") * 50:
             vm.io("d", request)
         vm.io("d", "aio_flush")
-        theirs, ours = vm.command("query-blockstats")[0]["stats"], json.loads(top.command("disk", "--json", f"{t.id}/r"))["total"]["requests"]
+        theirs, ours = (
+            vm.command("query-blockstats")[0]["stats"],
+            json.loads(top.command("disk", "--json", f"{t.id}/r"))["total"]["requests"],
+        )
     for operation, short in (("read", "rd"), ("write", "wr")):
-        check_equal((ours[operation]["count"], ours[operation]["bytes"]), (theirs[f"{short}_operations"], theirs[f"{short}_bytes"]))
+        check_equal(
+            (ours[operation]["count"], ours[operation]["bytes"]),
+            (theirs[f"{short}_operations"], theirs[f"{short}_bytes"]),
+        )
         # With the accelerator qtest, QEMU counts 1 ms for every request.
         if has_qtest(t.cell):
             continue
@@ -70,7 +88,12 @@ def stall_is_shown_while_the_process_is_stopped_and_its_line_names_the_osd(t):
             os.kill(client.daemon.pid, signal.SIGCONT)
             ceph.cont_osds()
         client.receive()
-    check(disk["in_flight"]["count"] == 1 and disk["in_flight"]["oldest_seconds"] >= 4 and disk["slow_operations"][0]["osds"] == [0], disk)
+    check(
+        disk["in_flight"]["count"] == 1
+        and disk["in_flight"]["oldest_seconds"] >= 4
+        and disk["slow_operations"][0]["osds"] == [0],
+        disk,
+    )
 
 
 @test(alone=True)
@@ -98,6 +121,7 @@ def look_up_while_the_monitors_are_away_delays_no_request_and_no_quit(t):
 @test(alone=True)
 def top_with_100_disks_takes_less_than_a_second_of_cpu_time(t):
     """Other steps of the check share the CPUs, so the elapsed time says little."""
+
     def cpu_time():
         return os.times().children_user + os.times().children_system
 

@@ -50,7 +50,15 @@ def cache_mode_changes_under_an_export(t):
 @test()
 def qemu_io_reopens_read_only_and_writable(t):
     t.img("create", "-q", "-f", "raw", t.url(), "1M")
-    t.io(t.url(), "write -P 1 0 1M", "reopen -r", "read -P 1 0 1M", "reopen -w", "write -P 2 0 1M", "read -P 2 0 1M")
+    t.io(
+        t.url(),
+        "write -P 1 0 1M",
+        "reopen -r",
+        "read -P 1 0 1M",
+        "reopen -w",
+        "write -P 2 0 1M",
+        "read -P 2 0 1M",
+    )
 
 
 def on_lockable_volume(t):
@@ -89,7 +97,10 @@ def failed_reopens_leak_nothing_and_a_later_one_succeeds(t):
                     must_fail(t, daemon)
                 after = daemon.descriptors(), len(daemon.threads())
                 # Gluster's client may end threads of its own meanwhile.
-                check(after[0] == before[0] and after[1] <= before[1], f"descriptors and threads: {before}, then {after}")
+                check(
+                    after[0] == before[0] and after[1] <= before[1],
+                    f"descriptors and threads: {before}, then {after}",
+                )
                 check(is_read_only(daemon), "still read-only")
                 check(client.read(0, 4096) == b"\5" * 4096, "read")
 

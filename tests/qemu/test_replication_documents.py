@@ -14,8 +14,20 @@ from lib.replication import children, free_port, image, status
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 # What the page calls the sets of commands, in its order.
-COMMANDS = ("server", "connect", "primary alone", "secondary alone", "copy", "connect again", "copy back", "become primary",
-            "begin", "take over", "go on alone", "with a replication node")
+COMMANDS = (
+    "server",
+    "connect",
+    "primary alone",
+    "secondary alone",
+    "copy",
+    "connect again",
+    "copy back",
+    "become primary",
+    "begin",
+    "take over",
+    "go on alone",
+    "with a replication node",
+)
 PORTS = ("9001", "9003", "9004", "9005", "9998", "9999")
 # What only COLO needs.
 COLO = ("migrate", "migrate-set-capabilities", "migrate-set-parameters")
@@ -27,9 +39,16 @@ def documented():
     """The arguments of the primary and of the secondary, and the monitor commands by name."""
     with open(os.path.join(TOP, "docs", "replication.md"), encoding="utf-8") as file:
         text = file.read()
-    lines = [line for block in re.findall(r"```sh\n(.*?)```", text, re.DOTALL) for line in block.replace("\\\n", "").splitlines()]
+    lines = [
+        line
+        for block in re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
+        for line in block.replace("\\\n", "").splitlines()
+    ]
     primary, secondary = [shlex.split(line)[1:] for line in lines if line.startswith("qemu-system-x86_64 ")]
-    blocks = [[json.loads(line) for line in block.splitlines()] for block in re.findall(r"```json\n(.*?)```", text, re.DOTALL)]
+    blocks = [
+        [json.loads(line) for line in block.splitlines()]
+        for block in re.findall(r"```json\n(.*?)```", text, re.DOTALL)
+    ]
     check(len(blocks) == len(COMMANDS), f"{len(blocks)} sets of commands")
     return primary, secondary, dict(zip(COMMANDS, blocks))
 
@@ -52,11 +71,14 @@ class Page:
         self._primary, self._secondary, self.commands = documented()
         if has_replication_node:
             add, delete = self.commands["with a replication node"]
-            attach = {"execute": "x-blockdev-change", "arguments": {"parent": "colo-disk0", "node": "replication0"}}
+            attach = {
+                "execute": "x-blockdev-change",
+                "arguments": {"parent": "colo-disk0", "node": "replication0"},
+            }
             for commands in self.commands.values():
                 for at, command in enumerate(commands):
                     if command["execute"] == "blockdev-add":
-                        commands[at:at + 2] = add, attach
+                        commands[at : at + 2] = add, attach
                     elif command["execute"] == "blockdev-del":
                         commands[at] = delete
         self._ports = {port: str(free_port()) for port in PORTS}
@@ -82,12 +104,15 @@ class Page:
             if word in ("-enable-kvm", "-S"):
                 words += [word] if word == "-S" else []
                 continue
-            value = self._here(next(pairs)).replace("$imagefolder", folder).replace("$primary_ip", "127.0.0.1")
+            value = (
+                self._here(next(pairs)).replace("$imagefolder", folder).replace("$primary_ip", "127.0.0.1")
+            )
             words += change(word, value)
         return kind(self._t.cell, self._t.work, *words)
 
     def _whole(self, word, value):
-        """An argument of a machine with everything that COLO wants; those that this test does without are left out."""
+        """An argument of a machine with everything that COLO wants; those that this test does without are
+        left out."""
         if word in ("-cpu", "-qmp") or (value.startswith("filter-rewriter") and not self._has_rewriter):
             return []
         if self._t.cell.version < (9, 2):
@@ -104,7 +129,9 @@ class Page:
         return self._machine(Pc if colo else Machine, words, folder, self._whole if colo else self._disks)
 
     def secondary(self, folder, colo):
-        return self._machine(Pc if colo else Machine, self._secondary, folder, self._whole if colo else self._disks)
+        return self._machine(
+            Pc if colo else Machine, self._secondary, folder, self._whole if colo else self._disks
+        )
 
     def say(self, machine, name, part=slice(None), colo=True):
         """Give a monitor a set of commands, or part of it."""
@@ -121,7 +148,11 @@ class Page:
 
 
 def node_of(machine):
-    (node,) = [node["node-name"] for node in machine.command("query-named-block-nodes") if node["drv"] == "replication"]
+    (node,) = [
+        node["node-name"]
+        for node in machine.command("query-named-block-nodes")
+        if node["drv"] == "replication"
+    ]
     return node
 
 
@@ -136,22 +167,31 @@ def wait_for_colo(primary, secondary):
         check("failed" not in states, f"{states}: {primary.output()} {secondary.output()}")
         # The disks are not in step as soon as that; a guest would not run yet.
         return states == ["colo", "colo"] and status(primary) is None and status(secondary) is None
+
     wait_for(both, 60, "COLO")
 
 
 def wait_until_alone(machine):
-    wait_for(lambda: machine.command("query-colo-status")["mode"] == "none" and machine.command("query-status")["running"], 60,
-             "the end of COLO")
+    wait_for(
+        lambda: (
+            machine.command("query-colo-status")["mode"] == "none"
+            and machine.command("query-status")["running"]
+        ),
+        60,
+        "the end of COLO",
+    )
 
 
 def wait_for_checkpoint(primary):
-    """A guest doesn't write during a checkpoint, so nor does a test: there are two seconds from the end of one to the next."""
+    """A guest doesn't write during a checkpoint, so nor does a test: there are two seconds from the end of
+    one to the next."""
     for runs in (False, True):
         wait_for(lambda: primary.command("query-status")["running"] == runs, 60, "the end of a checkpoint")
 
 
 def follow(primary, secondary, pattern):
-    """Have the secondary see, after a checkpoint, what the primary writes, and forget what it writes itself."""
+    """Have the secondary see, after a checkpoint, what the primary writes, and forget what it writes
+    itself."""
     try:
         wait_for_checkpoint(primary)
         secondary.io("colo-disk0", "write -P 0x77 1M 64k")
@@ -166,7 +206,10 @@ def follow(primary, secondary, pattern):
 def start_colo(page, secondary_folder, primary_folder):
     """A secondary, a primary that connects to it, and COLO."""
     if page.cell.suite and page.cell.version < (11, 1):
-        raise Skip("COLO hangs in Debian's QEMU 7.2 and 10.0 with an emulated processor, also with QEMU's own drivers")
+        raise Skip(
+            "COLO hangs in Debian's QEMU 7.2 and 10.0 with an emulated processor, also with QEMU's own "
+            "drivers"
+        )
     secondary = page.secondary(secondary_folder, True)
     try:
         # It waits for the secondary before it answers.
@@ -194,7 +237,8 @@ def fail_over(page, secondary):
 
 
 def resume(page, survivor, copy, connect):
-    """Give a machine that has gone on alone a new secondary, by these sets of commands, and take that one away, too."""
+    """Give a machine that has gone on alone a new secondary, by these sets of commands, and take that one
+    away, too."""
     survivor.io("colo-disk0", "write -P 0x22 64k 64k")
     with page.secondary(page.folder(), True) as secondary:
         page.say(secondary, "server")
@@ -225,7 +269,9 @@ def documented_colo_goes_on_with_the_secondary(t):
         secondary.io("colo-disk0", "write -P 0x22 64k 64k")
         check(secondary.quit() == 0, secondary.output())
     for pattern, where in (("0x11", "0"), ("0x22", "64k")):
-        found = t.cell.run("qemu-io", "-c", f"read -P {pattern} {where} 64k", os.path.join(folder, "primary.qcow2"))
+        found = t.cell.run(
+            "qemu-io", "-c", f"read -P {pattern} {where} 64k", os.path.join(folder, "primary.qcow2")
+        )
         check(found.status == 0 and "verification failed" not in found.out, found)
 
 
@@ -272,7 +318,9 @@ def documented_commands_work_on_both_sides(t, has_replication_node=False):
                 primary.kill()
                 page.say(secondary, "take over")
                 node = node_of(secondary)
-                wait_for(lambda: "hidden disk" not in children(secondary, node), 60, "the end of the failover")
+                wait_for(
+                    lambda: "hidden disk" not in children(secondary, node), 60, "the end of the failover"
+                )
                 check(holds(secondary, "11", "0"), "the primary's data is not there")
                 check(holds(secondary, "22", "64k"), "the secondary's data is not there")
                 check(secondary.quit() == 0, secondary.output())
@@ -301,7 +349,8 @@ def documented_commands_go_on_with_the_primary_beside_a_silent_secondary(t, has_
 
 
 def stall(primary, secondary):
-    """The secondary answers nothing for longer than a quorum's timeout, while a write and then a drain of the primary wait for it."""
+    """The secondary answers nothing for longer than a quorum's timeout, while a write and then a drain of the
+    primary wait for it."""
     os.kill(secondary.pid, signal.SIGSTOP)
     end = threading.Timer(STALL, os.kill, (secondary.pid, signal.SIGCONT))
     end.start()
@@ -310,7 +359,10 @@ def stall(primary, secondary):
         primary.io("colo-disk0", "aio_flush")
     finally:
         end.join()
-    check(not primary.take_events("QUORUM_REPORT_BAD", "COLO_EXIT") and status(primary) is None, primary.output())
+    check(
+        not primary.take_events("QUORUM_REPORT_BAD", "COLO_EXIT") and status(primary) is None,
+        primary.output(),
+    )
 
 
 @test()
@@ -347,8 +399,13 @@ def colo_ends_when_the_secondary_has_missed_a_write(t, has_replication_node=Fals
         secondary.command("nbd-server-stop")
         primary.io("colo-disk0", "write -P 0x22 0 64k")
         event = primary.wait_event("COLO_EXIT")
-        check(event["reason"] == "error" and "missed writes" in primary.output(), f"{event}: {primary.output()}")
-        check(not any(machine.command("query-status")["running"] for machine in (primary, secondary)), "a guest runs")
+        check(
+            event["reason"] == "error" and "missed writes" in primary.output(), f"{event}: {primary.output()}"
+        )
+        check(
+            not any(machine.command("query-status")["running"] for machine in (primary, secondary)),
+            "a guest runs",
+        )
         page.say(primary, "primary alone")
         wait_until_alone(primary)
         check(holds(primary, "22", "0"), "the primary's data is not there")
@@ -358,10 +415,16 @@ def colo_ends_when_the_secondary_has_missed_a_write(t, has_replication_node=Fals
         check(holds(secondary, "11", "0"), "the secondary is not as at the last checkpoint")
 
 
-cases("replication_documents", [(f"{function.__name__} with a replication node on the primary", function, True) for function in (
-    documented_colo_goes_on_with_the_primary_and_a_new_secondary,
-    documented_commands_work_on_both_sides,
-    documented_commands_go_on_with_the_primary_beside_a_silent_secondary,
-    checkpoints_continue_after_a_stall_of_the_secondary,
-    colo_ends_when_the_secondary_has_missed_a_write,
-)])
+cases(
+    "replication_documents",
+    [
+        (f"{function.__name__} with a replication node on the primary", function, True)
+        for function in (
+            documented_colo_goes_on_with_the_primary_and_a_new_secondary,
+            documented_commands_work_on_both_sides,
+            documented_commands_go_on_with_the_primary_beside_a_silent_secondary,
+            checkpoints_continue_after_a_stall_of_the_secondary,
+            colo_ends_when_the_secondary_has_missed_a_write,
+        )
+    ],
+)

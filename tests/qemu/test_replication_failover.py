@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A primary and a secondary under random writes, with checkpoints, until one of them is gone: the other has what it must have."""
+"""A primary and a secondary under random writes, with checkpoints, until one of them is gone: the other has
+what it must have."""
 
 import os
 
@@ -22,7 +23,8 @@ def checkpoint(primary, secondary):
 
 
 def end_by_killing_the_primary(pair, writer, guest):
-    """The secondary goes on with what it has, with what its own guest has written since the last checkpoint and writes meanwhile."""
+    """The secondary goes on with what it has, with what its own guest has written since the last checkpoint
+    and writes meanwhile."""
     pair.primary.machine.kill()
     pair.secondary.cut()
     pair.secondary.fail_over()
@@ -98,8 +100,12 @@ def run(t, end, seed):
     randomly = on_primary.random
     pair = Pair(t, on_primary.bytes)
     try:
-        with (pair.primary.client() as one, pair.secondary.client() as other, Load(one, on_primary, f"{seed}-writer") as writer,
-              Load(other, Content(0, on_primary.bytes), f"{seed}-guest") as guest):
+        with (
+            pair.primary.client() as one,
+            pair.secondary.client() as other,
+            Load(one, on_primary, f"{seed}-writer") as writer,
+            Load(other, Content(0, on_primary.bytes), f"{seed}-guest") as guest,
+        ):
             checkpoints = checkpoints_under_load(pair, writer, guest, randomly)
             for load in (writer, guest):
                 load.go()
@@ -181,10 +187,15 @@ def secondary_that_has_failed_over_gets_nothing_from_the_old_primary(t):
             found = refused(pair.primary.machine.command, "xen-colo-do-checkpoint")
             check("the secondary has missed writes" in found, found)
             pair.secondary.fail_over()
-            pair.secondary.machine.raw("block-export-add", {"type": "nbd", "id": "again", "node-name": "top", "name": "disk", "writable": True})
+            pair.secondary.machine.raw(
+                "block-export-add",
+                {"type": "nbd", "id": "again", "node-name": "top", "name": "disk", "writable": True},
+            )
             stop(pair.primary.machine, True, True)
             # A read of the node itself makes the client connect.
-            wait_for(lambda: "read 512/512" in pair.primary.machine.io("p", "read 0 512"), 60, "a new connection")
+            wait_for(
+                lambda: "read 512/512" in pair.primary.machine.io("p", "read 0 512"), 60, "a new connection"
+            )
             for at in range(20):
                 client.write(at * 4096, b"q" * 4096)
             client.flush()
@@ -213,7 +224,14 @@ def discard_and_fail_over(t, is_plain):
         pair.close()
 
 
-cases("replication_failover", [
-    ("discarded range reads the same after a failover", discard_and_fail_over, False),
-    ("discarded range reads the same after a failover from a plain NBD child", discard_and_fail_over, True),
-])
+cases(
+    "replication_failover",
+    [
+        ("discarded range reads the same after a failover", discard_and_fail_over, False),
+        (
+            "discarded range reads the same after a failover from a plain NBD child",
+            discard_and_fail_over,
+            True,
+        ),
+    ],
+)

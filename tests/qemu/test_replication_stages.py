@@ -11,8 +11,22 @@ from lib.nbd import Client, NbdError
 from lib.qcow2 import corrupt
 from lib.qmp import Machine
 from lib.quorum import answer
-from lib.replication import (BLOCK, SIZE, Content, Primary, Secondary, children, file_of, image, is_read_only, raw_image, refused, start,
-                             status, stop)
+from lib.replication import (
+    BLOCK,
+    SIZE,
+    Content,
+    Primary,
+    Secondary,
+    children,
+    file_of,
+    image,
+    is_read_only,
+    raw_image,
+    refused,
+    start,
+    status,
+    stop,
+)
 
 
 @test(core=True)
@@ -28,7 +42,9 @@ def start_that_fails_leaves_nothing_behind_and_can_be_repeated(t):
         machine.add({"driver": "raw", "node-name": "nobody", "file": "top"})
         start(machine, False)
         check(not is_read_only(machine, "hidden"), "the hidden disk is read-only")
-        check(set(children(machine, "r")) == {"file", "hidden disk", "secondary disk"}, children(machine, "r"))
+        check(
+            set(children(machine, "r")) == {"file", "hidden disk", "secondary disk"}, children(machine, "r")
+        )
         check(status(machine) is None, status(machine))
         check("running or done" in refused(start, machine, False), "another message")
         stop(machine, False, False)
@@ -101,7 +117,8 @@ def secondary_that_is_inactive_refuses_what_changes_its_disks_and_goes_on(t):
         start(machine, False)
         with Client(t.work, secondary.socket, "disk") as client:
             content.change(client)
-        # The disk is exported and stays active, so that this fails; but what is above has become inactive by then.
+        # The disk is exported and stays active, so that this fails; but what is above has become inactive by
+        # then.
         refused(machine.command, "blockdev-set-active", node_name="top", active=False)
         message = refused(machine.command, "xen-colo-do-checkpoint")
         check("inactive" in message, message)
@@ -109,7 +126,9 @@ def secondary_that_is_inactive_refuses_what_changes_its_disks_and_goes_on(t):
         # The command leaves the errors of a failover out.
         stop(machine, False, True)
         check("Permission denied" in (status(machine) or ""), status(machine))
-        check(set(children(machine, "r")) == {"file", "hidden disk", "secondary disk"}, children(machine, "r"))
+        check(
+            set(children(machine, "r")) == {"file", "hidden disk", "secondary disk"}, children(machine, "r")
+        )
         machine.command("blockdev-set-active", node_name="top", active=True)
         machine.command("xen-colo-do-checkpoint")
         check(status(machine) is None, status(machine))
@@ -125,13 +144,21 @@ def resize_is_refused_and_the_process_goes_on(t):
     secondary = Secondary(t, bytes(SIZE))
     with secondary.machine as machine:
         start(machine, False)
-        # The block layer refuses it already: because of who uses the node, and because the node on top is blocked.
+        # The block layer refuses it already: because of who uses the node, and because the node on top is
+        # blocked.
         refused(machine.command, "block_resize", node_name="r", size=2 * SIZE)
         refused(machine.command, "block_resize", node_name="top", size=2 * SIZE)
         stop(machine, False, False)
     # Nobody else uses this one, so that the driver is asked.
     with Machine(t.cell, t.work) as machine:
-        machine.add({"driver": "replication", "node-name": "p", "mode": "primary", "file": file_of(raw_image(t, "disk", bytes(SIZE)))})
+        machine.add(
+            {
+                "driver": "replication",
+                "node-name": "p",
+                "mode": "primary",
+                "file": file_of(raw_image(t, "disk", bytes(SIZE))),
+            }
+        )
         for begin in (lambda: None, lambda: start(machine, True), lambda: stop(machine, True, False)):
             begin()
             message = refused(machine.command, "block_resize", node_name="p", size=2 * SIZE)
@@ -149,18 +176,37 @@ def corrupt_image(t, name):
 
 def secondary_without_hidden_disk(t, before=lambda machine: None):
     """
-    A machine with a running secondary "r" whose hidden disk, which was made writable for that, has lost its image. What `before` adds
-    is started with it.
+    A machine with a running secondary "r" whose hidden disk, which was made writable for that, has lost its
+    image. What `before` adds is started with it.
     """
     hidden = t.path("hidden")
     t.img("create", "-q", "-f", "qcow2", "-o", "cluster_size=4k", hidden, "16M")
     machine = Machine(t.cell, t.work)
     before(machine)
-    machine.add({"driver": "raw", "node-name": "disk", "file": file_of(raw_image(t, "disk", bytes(16 << 20)))})
-    machine.add({"driver": "replication", "node-name": "r", "mode": "secondary", "top-id": "r",
-                 "file": {"driver": "qcow2", "node-name": "active", "file": file_of(image(t, "active", 16 << 20)),
-                          "backing": {"driver": "qcow2", "node-name": "hidden", "l2-cache-size": 8192, "l2-cache-entry-size": 4096,
-                                      "file": file_of(hidden), "backing": "disk"}}})
+    machine.add(
+        {"driver": "raw", "node-name": "disk", "file": file_of(raw_image(t, "disk", bytes(16 << 20)))}
+    )
+    machine.add(
+        {
+            "driver": "replication",
+            "node-name": "r",
+            "mode": "secondary",
+            "top-id": "r",
+            "file": {
+                "driver": "qcow2",
+                "node-name": "active",
+                "file": file_of(image(t, "active", 16 << 20)),
+                "backing": {
+                    "driver": "qcow2",
+                    "node-name": "hidden",
+                    "l2-cache-size": 8192,
+                    "l2-cache-entry-size": 4096,
+                    "file": file_of(hidden),
+                    "backing": "disk",
+                },
+            },
+        }
+    )
     socket = machine.export("disk")
     start(machine, False)
     # More tables than qcow2 keeps in memory, so that it has to read the first one again.
@@ -194,11 +240,28 @@ def failover_of_a_secondary_whose_hidden_disk_has_lost_its_image_fails_and_close
 @test(core=True)
 def failover_that_cannot_begin_on_one_secondary_reaches_the_others(t):
     def another(machine):
-        machine.add({"driver": "raw", "node-name": "disk2", "file": file_of(raw_image(t, "disk2", bytes(SIZE)))})
-        machine.add({"driver": "replication", "node-name": "r2", "mode": "secondary", "top-id": "r2",
-                     "file": {"driver": "qcow2", "node-name": "active2", "file": file_of(image(t, "active2")),
-                              "backing": {"driver": "qcow2", "node-name": "hidden2", "file": file_of(image(t, "hidden2")),
-                                          "backing": "disk2"}}})
+        machine.add(
+            {"driver": "raw", "node-name": "disk2", "file": file_of(raw_image(t, "disk2", bytes(SIZE)))}
+        )
+        machine.add(
+            {
+                "driver": "replication",
+                "node-name": "r2",
+                "mode": "secondary",
+                "top-id": "r2",
+                "file": {
+                    "driver": "qcow2",
+                    "node-name": "active2",
+                    "file": file_of(image(t, "active2")),
+                    "backing": {
+                        "driver": "qcow2",
+                        "node-name": "hidden2",
+                        "file": file_of(image(t, "hidden2")),
+                        "backing": "disk2",
+                    },
+                },
+            }
+        )
         machine.export("disk2")
 
     with secondary_without_hidden_disk(t, another) as machine:
@@ -222,8 +285,15 @@ def failover_reaches_a_disk_beside_one_that_was_never_started(t):
         with secondary.client() as guest:
             guest.write(0, bytes([7]) * 65536)
         # The core begins with the node that came last, and ends with the first error.
-        machine.add({"driver": "replication", "node-name": "r2", "mode": "secondary", "top-id": "r2",
-                     "file": {"driver": "qcow2", "node-name": "active2", "file": file_of(image(t, "active2"))}})
+        machine.add(
+            {
+                "driver": "replication",
+                "node-name": "r2",
+                "mode": "secondary",
+                "top-id": "r2",
+                "file": {"driver": "qcow2", "node-name": "active2", "file": file_of(image(t, "active2"))},
+            }
+        )
         secondary.cut()
         secondary.fail_over()
         check(machine.quit() == 0, machine.output())
@@ -242,8 +312,17 @@ def close_of_a_secondary_whose_hidden_disk_has_lost_its_image_works(t):
 def flush_of_a_secondary_whose_hidden_disk_has_lost_its_image_fails(t):
     with Machine(t.cell, t.work) as machine:
         machine.add({"driver": "qcow2", "node-name": "hidden", "file": file_of(corrupt_image(t, "hidden"))})
-        machine.add({"driver": "qcow2", "node-name": "active", "file": file_of(image(t, "active")), "backing": "hidden"})
-        machine.add({"driver": "replication", "node-name": "r", "mode": "secondary", "top-id": "r", "file": "active"})
+        machine.add(
+            {
+                "driver": "qcow2",
+                "node-name": "active",
+                "file": file_of(image(t, "active")),
+                "backing": "hidden",
+            }
+        )
+        machine.add(
+            {"driver": "replication", "node-name": "r", "mode": "secondary", "top-id": "r", "file": "active"}
+        )
         with Client(t.work, machine.export("r"), "r") as client:
             check(answer(client.flush)[0] == 0, "a flush has failed")
             machine.io("hidden", "read 0 4k")
@@ -343,10 +422,23 @@ def writes_beside_one_another_after_a_failed_failover_are_all_kept(t):
     with Machine(t.cell, t.work) as machine:
         # The first write there is the failover's.
         rule = {"event": "none", "iotype": "write", "sector": 0, "errno": errno.EIO, "once": True}
-        machine.add({"driver": "raw", "node-name": "disk", "file": {"driver": "blkdebug", "image": disk, "inject-error": [rule]}})
+        machine.add(
+            {
+                "driver": "raw",
+                "node-name": "disk",
+                "file": {"driver": "blkdebug", "image": disk, "inject-error": [rule]},
+            }
+        )
         hidden = {"driver": "qcow2", "file": file_of(image(t, "hidden", cluster * count)), "backing": "disk"}
-        machine.add({"driver": "replication", "node-name": "r", "mode": "secondary", "top-id": "r",
-                     "file": {"driver": "qcow2", "file": file_of(active), "backing": hidden}})
+        machine.add(
+            {
+                "driver": "replication",
+                "node-name": "r",
+                "mode": "secondary",
+                "top-id": "r",
+                "file": {"driver": "qcow2", "file": file_of(active), "backing": hidden},
+            }
+        )
         machine.export("disk")
         socket = machine.export("r")
         start(machine, False)
@@ -360,13 +452,22 @@ def writes_beside_one_another_after_a_failed_failover_are_all_kept(t):
         with ExitStack() as stack:
             clients = [stack.enter_context(Client(t.work, socket, "r")) for _ in range(writers)]
             for number in range(1, count):
-                # The first one's goes to the active disk, with the whole cluster around it, the others' to the secondary disk.
-                at_once([lambda own=own, client=client: client.write(number * cluster + own * piece, bytes([10 + own]) * 512)
-                         for own, client in enumerate(clients)])
+                # The first one's goes to the active disk, with the whole cluster around it, the others' to
+                # the secondary disk.
+                at_once(
+                    [
+                        lambda own=own, client=client: client.write(
+                            number * cluster + own * piece, bytes([10 + own]) * 512
+                        )
+                        for own, client in enumerate(clients)
+                    ]
+                )
             for number in range(1, count):
                 for own, client in enumerate(clients):
-                    check(client.read(number * cluster + own * piece, 512) == bytes([10 + own]) * 512,
-                          f"what was written to cluster {number} by writer {own} is gone")
+                    check(
+                        client.read(number * cluster + own * piece, 512) == bytes([10 + own]) * 512,
+                        f"what was written to cluster {number} by writer {own} is gone",
+                    )
         check(machine.quit() == 0, machine.output())
 
 
@@ -393,14 +494,25 @@ def at_once(calls):
 def zeroes_reach_the_disk_and_space_comes_back(t):
     path = raw_image(t, "disk", b"x" * SIZE)
     with Machine(t.cell, t.work) as machine:
-        machine.add({"driver": "replication", "node-name": "p", "mode": "primary", "discard": "unmap", "file": file_of(path)})
+        machine.add(
+            {
+                "driver": "replication",
+                "node-name": "p",
+                "mode": "primary",
+                "discard": "unmap",
+                "file": file_of(path),
+            }
+        )
         socket = machine.export("p")
         start(machine, True)
         with Client(t.work, socket, "p") as client:
             before = os.stat(path).st_blocks
             client.zero(0, SIZE // 4 * 3)
             client.flush()
-            check(os.stat(path).st_blocks * 512 <= SIZE // 4, f"{before} blocks before, {os.stat(path).st_blocks} now")
+            check(
+                os.stat(path).st_blocks * 512 <= SIZE // 4,
+                f"{before} blocks before, {os.stat(path).st_blocks} now",
+            )
         check(status(machine) is None, status(machine))
         check(machine.quit() == 0, machine.output())
 
@@ -421,8 +533,11 @@ def discards_of_either_guest_never_show_what_is_not_theirs(t):
             secondary.machine.command("xen-colo-do-checkpoint")
             # What is discarded may read as anything that was there, or as zeroes.
             now = guest.read(0, SIZE // 2)
-            check(all(new in (0, old) for new, old in zip(now, content.bytes)), "a discarded block has neither old data nor zeroes")
-            content.bytes[:SIZE // 4 * 3] = now + bytes(SIZE // 4)
+            check(
+                all(new in (0, old) for new, old in zip(now, content.bytes)),
+                "a discarded block has neither old data nor zeroes",
+            )
+            content.bytes[: SIZE // 4 * 3] = now + bytes(SIZE // 4)
             content.compare(guest, "the secondary after the checkpoint")
             guest.trim(SIZE // 4 * 3, SIZE // 8)
             guest.zero(SIZE // 8 * 7, SIZE // 8)
@@ -435,7 +550,11 @@ def discards_of_either_guest_never_show_what_is_not_theirs(t):
 def requests_before_the_start_fail(t):
     secondary = Secondary(t, bytes(SIZE))
     with secondary.machine as machine, secondary.client() as guest:
-        for call in (lambda: guest.read(0, 4096), lambda: guest.write(0, bytes(4096)), lambda: guest.zero(0, 4096)):
+        for call in (
+            lambda: guest.read(0, 4096),
+            lambda: guest.write(0, bytes(4096)),
+            lambda: guest.zero(0, 4096),
+        ):
             try:
                 call()
                 check(False, "it succeeded")
@@ -499,8 +618,18 @@ def close_in_an_iothread_in_the_middle_of_a_failover(t):
             machine.unexport("disk")
             machine.command("object-add", qom_type="iothread", id="loop")
             # All nodes move to the iothread, and this keeps them there.
-            machine.raw("block-export-add", {"type": "nbd", "id": "disk", "node-name": "disk", "name": "disk", "writable": True,
-                                             "iothread": "loop", "fixed-iothread": True})
+            machine.raw(
+                "block-export-add",
+                {
+                    "type": "nbd",
+                    "id": "disk",
+                    "node-name": "disk",
+                    "name": "disk",
+                    "writable": True,
+                    "iothread": "loop",
+                    "fixed-iothread": True,
+                },
+            )
             start(machine, False)
             machine.io("r", f"write -P 0x11 0 {size}")
             stop(machine, False, True)

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Every operation in every stage that can be held still, with our driver and with QEMU's own: what differs is listed here."""
+"""Every operation in every stage that can be held still, with our driver and with QEMU's own: what differs is
+listed here."""
 
 from contextlib import suppress
 
@@ -13,12 +14,16 @@ STAGES = {
     "secondary": ("none", "running", "failover failed", "stopped", "failed over"),
 }
 
-# (side, stage, operation): what the C driver answers, and what ours does. Messages count up to their first colon.
+# (side, stage, operation): what the C driver answers, and what ours does. Messages count up to their first
+# colon.
 DIFFERENCES = {
     # A write that can't be passed on fails, and there is no checkpoint after it.
     ("primary", "missed a write", "write"): ("ok", "EIO"),
     ("primary", "missed a write", "write of what nobody has"): ("ok", "EIO"),
-    ("primary", "missed a write", "checkpoint"): ("ok", "Block replication can't make a checkpoint, as the secondary has missed writes"),
+    ("primary", "missed a write", "checkpoint"): (
+        "ok",
+        "Block replication can't make a checkpoint, as the secondary has missed writes",
+    ),
     # A plain stop of a secondary works.
     ("secondary", "running", "stop"): ("Backup job was cancelled unexpectedly", "ok"),
     ("secondary", "stopped", "status"): ("I/O error occurred", "ok"),
@@ -36,17 +41,58 @@ class Side:
         self.machine = machine = Machine(cell, t.work)
         fails = stage in ("missed a write", "failover failed")
         failing = {"inject-error": [{"event": "none", "iotype": "write", "errno": 5}]} if fails else {}
-        machine.add({"driver": "raw", "node-name": "disk", "discard": "unmap", "file": {
-            "driver": "blkdebug", "discard": "unmap", "image": file_of(raw_image(t, "disk", b"d" * SIZE)), **failing}})
+        machine.add(
+            {
+                "driver": "raw",
+                "node-name": "disk",
+                "discard": "unmap",
+                "file": {
+                    "driver": "blkdebug",
+                    "discard": "unmap",
+                    "image": file_of(raw_image(t, "disk", b"d" * SIZE)),
+                    **failing,
+                },
+            }
+        )
         if side == "primary":
-            machine.add({"driver": "replication", "node-name": "r", "mode": "primary", "file": "disk", "discard": "unmap"})
+            machine.add(
+                {
+                    "driver": "replication",
+                    "node-name": "r",
+                    "mode": "primary",
+                    "file": "disk",
+                    "discard": "unmap",
+                }
+            )
         else:
             machine.export("disk")
-            machine.add({"driver": "qcow2", "node-name": "hidden", "file": file_of(image(t, "hidden")), "backing": "disk"})
-            machine.add({"driver": "qcow2", "node-name": "active", "file": file_of(image(t, "active")), "backing": "hidden",
-                         "discard": "unmap"})
-            machine.add({"driver": "replication", "node-name": "r", "mode": "secondary", "top-id": "r", "file": "active",
-                         "discard": "unmap"})
+            machine.add(
+                {
+                    "driver": "qcow2",
+                    "node-name": "hidden",
+                    "file": file_of(image(t, "hidden")),
+                    "backing": "disk",
+                }
+            )
+            machine.add(
+                {
+                    "driver": "qcow2",
+                    "node-name": "active",
+                    "file": file_of(image(t, "active")),
+                    "backing": "hidden",
+                    "discard": "unmap",
+                }
+            )
+            machine.add(
+                {
+                    "driver": "replication",
+                    "node-name": "r",
+                    "mode": "secondary",
+                    "top-id": "r",
+                    "file": "active",
+                    "discard": "unmap",
+                }
+            )
         self.socket = machine.export("r")
         self.bring(stage)
 
@@ -64,10 +110,15 @@ class Side:
                 client.write(0, b"a" * 65536)
             stop(self.machine, False, True)
             if stage == "failed over":
-                wait_for(lambda: "hidden disk" not in children(self.machine, "r"), 60, "the end of the failover")
+                wait_for(
+                    lambda: "hidden disk" not in children(self.machine, "r"), 60, "the end of the failover"
+                )
             else:
-                # The disk that takes no writes makes the job fail; then nothing is above the active disk any more.
-                wait_for(lambda: children(self.machine, "r")["file"] == "active", 60, "the failure of the failover")
+                # The disk that takes no writes makes the job fail; then nothing is above the active disk any
+                # more.
+                wait_for(
+                    lambda: children(self.machine, "r")["file"] == "active", 60, "the failure of the failover"
+                )
 
     def do(self, operation):
         calls = {
@@ -144,7 +195,15 @@ def operations_in_each_stage_answer_as_those_of_the_c_driver(t):
         raise Skip(f"no C driver to compare with: {missing}")
     ours, c = answers(t, t.cell), answers(t, t.c_drivers)
     different = {key: (c[key], ours[key]) for key in ours if ours[key] != c[key]}
-    check(different == DIFFERENCES, "\n".join(
-        [f"differs: {key}: {different[key]}" for key in different if DIFFERENCES.get(key) != different[key]]
-        + [f"no longer differs: {key}" for key in DIFFERENCES if key not in different]))
+    check(
+        different == DIFFERENCES,
+        "\n".join(
+            [
+                f"differs: {key}: {different[key]}"
+                for key in different
+                if DIFFERENCES.get(key) != different[key]
+            ]
+            + [f"no longer differs: {key}" for key in DIFFERENCES if key not in different]
+        ),
+    )
     t.note(f"{len(ours)} answers, {len(different)} of them different on purpose")

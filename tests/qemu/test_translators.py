@@ -8,8 +8,12 @@ def log_of(t, level):
     """What the library writes at a log level while an image is looked at."""
     log = t.path("client.log")
     t.img("create", "-q", "-f", "raw", t.url(), "1M")
-    t.img("info", "--image-opts", f"driver=gluster,volume=plain,path={t.image()},debug={level},logfile={log},"
-          f"server.0.type=inet,server.0.host={t.gluster.host},server.0.port={t.gluster.port}")
+    t.img(
+        "info",
+        "--image-opts",
+        f"driver=gluster,volume=plain,path={t.image()},debug={level},logfile={log},"
+        f"server.0.type=inet,server.0.host={t.gluster.host},server.0.port={t.gluster.port}",
+    )
     with open(log, encoding="utf-8", errors="replace") as lines:
         return lines.read()
 

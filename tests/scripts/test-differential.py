@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The parts of tests/differential that need no server: the verdict, the repeats, the shrinking, the content."""
+"""The parts of tests/differential that need no server: the verdict, the repeats, the shrinking, the
+content."""
 
 import collections
 import itertools
@@ -20,8 +21,12 @@ from storage import FAULTS, STORAGES  # noqa: E402
 from verdict import Cost, Outcome, Run, Status, verdict  # noqa: E402
 
 LAST = Step(9, "flush")
-SCENARIO = generate("rbd", 1)._replace(steps=[
-    *(Step(number, "flush", {}, Fault("silent", "osd", 1, False), True) for number in range(1, 9)), LAST])
+SCENARIO = generate("rbd", 1)._replace(
+    steps=[
+        *(Step(number, "flush", {}, Fault("silent", "osd", 1, False), True) for number in range(1, 9)),
+        LAST,
+    ]
+)
 FAILED = {"status": Status.FAILED}
 
 
@@ -60,7 +65,9 @@ def shrunk(fails):
 
 def documented_rows():
     with open(os.path.join(TOP, "docs", "divergences.md"), encoding="utf-8") as file:
-        return {re.sub(r"\[(.*)\]\(.*\)", r"\1", name) for name in re.findall(r"\n\| (\d+\. .*?) \|", file.read())}
+        return {
+            re.sub(r"\[(.*)\]\(.*\)", r"\1", name) for name in re.findall(r"\n\| (\d+\. .*?) \|", file.read())
+        }
 
 
 def checks():
@@ -71,12 +78,24 @@ def checks():
     yield "an error is worse than a wait", rules({"seconds": 70}, {"status": Status.RETRIED}), ["retried"]
     yield "a wait is worse than none", rules({"seconds": 1}, {"seconds": 20}), ["slow"]
     yield "a success where C fails is not worse", rules(FAILED, {"changes_data": True}), []
-    yield "a change that C refuses is worse", rules(refusal, {"changes_data": True}), ["changes data where C refuses"]
+    yield (
+        "a change that C refuses is worse",
+        rules(refusal, {"changes_data": True}),
+        ["changes data where C refuses"],
+    )
     yield "a crash of a process with C says nothing", rules({}, {"status": Status.VOID}), []
     yield "an error on an image that C has corrupted says nothing", rules({"is_corrupt": True}, FAILED), []
-    yield "a hang on that image is worse", rules({"is_corrupt": True}, {"status": Status.BLOCKED}), ["blocked"]
+    yield (
+        "a hang on that image is worse",
+        rules({"is_corrupt": True}, {"status": Status.BLOCKED}),
+        ["blocked"],
+    )
     yield "costs at the limit are not worse", rules({}, {"operations": 1400, "space": 134 * MIB}), []
-    yield "costs above it are worse", rules({}, {"operations": 1401, "space": 135 * MIB}), ["operations", "space"]
+    yield (
+        "costs above it are worse",
+        rules({}, {"operations": 1401, "space": 135 * MIB}),
+        ["operations", "space"],
+    )
     yield "a finding of every second run is confirmed", is_confirmed([False], [True, False]), True
     yield "a race that C has too is not confirmed", is_confirmed([False] * 5 + [True], [True]), False
     yield "shrinking keeps what is needed", shrunk(lambda parts: {"2", "5f"} <= parts), ["2", "5", "5f", "9"]
@@ -85,7 +104,11 @@ def checks():
     written = Content().resized(4).written(1, 3, frozenset({7}))
     yield "a writer has to read its write", written.violation(0, b"\0\7\0\0"), "byte 2 is 0, not one of [7]"
     yield "a kill may lose an unflushed write", written.uncached().violation(0, b"\0\7\0\0"), None
-    yield "a kill may not lose a flushed write", bool(written.flushed().uncached().violation(0, bytes(4))), True
+    yield (
+        "a kill may not lose a flushed write",
+        bool(written.flushed().uncached().violation(0, bytes(4))),
+        True,
+    )
 
     steps = [step for driver in STORAGES for seed in range(100) for step in generate(driver, seed).steps]
     yield "a seed always gives the same scenario", generate("rbd", 7), generate("rbd", 7)

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""scripts/build/integrate.py against the sources of every supported QEMU that is at hand (build/src/qemu-*), or of
-the versions that the arguments name.
+"""scripts/build/integrate.py against the sources of every supported QEMU that is at hand (build/src/qemu-*),
+or of the versions that the arguments name.
 
 Only the few files that it edits are copied, so this takes a second. Prints one line per test.
 """
@@ -16,16 +16,33 @@ import tempfile
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 BUILD = os.environ.get("QBR_BUILD") or os.path.join(TOP, "build")
 SOURCES = os.environ.get("QBR_SRC") or os.path.join(BUILD, "src")
-FILES = ["VERSION", "configure", "meson.build", "block/meson.build", "block/gluster.c", "block/rbd.c", "block/quorum.c",
-         "block/replication.c", "meson_options.txt", "scripts/meson-buildoptions.sh", "qapi/block-core.json",
-         "block/io.c", "block/nbd.c"]
+FILES = [
+    "VERSION",
+    "configure",
+    "meson.build",
+    "block/meson.build",
+    "block/gluster.c",
+    "block/rbd.c",
+    "block/quorum.c",
+    "block/replication.c",
+    "meson_options.txt",
+    "scripts/meson-buildoptions.sh",
+    "qapi/block-core.json",
+    "block/io.c",
+    "block/nbd.c",
+]
 failed = 0
 
 
 def integrate(*args, project=TOP):
     """Run the script; returns whether it succeeded, and what it printed."""
-    run = subprocess.run([sys.executable, os.path.join(project, "scripts/build/integrate.py"), *args], text=True,
-                         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+    run = subprocess.run(
+        [sys.executable, os.path.join(project, "scripts/build/integrate.py"), *args],
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        check=False,
+    )
     return run.returncode == 0, run.stdout
 
 
@@ -66,7 +83,9 @@ class Bench:
             shutil.copytree(os.path.join(TOP, name), os.path.join(self.project, name))
         os.makedirs(os.path.join(self.project, "scripts/build"))
         for name in ("integrate.py", "review-qemu.py", "review-qemu.json"):
-            shutil.copy2(os.path.join(TOP, "scripts/build", name), os.path.join(self.project, "scripts/build"))
+            shutil.copy2(
+                os.path.join(TOP, "scripts/build", name), os.path.join(self.project, "scripts/build")
+            )
         with open(self.archive, "wb") as stream:
             stream.write(b"!<arch>\n")
         self.before = snapshot(self.tree)
@@ -78,8 +97,10 @@ class Bench:
 
     def add_adapters(self):
         """Pretend that all four drivers have an adapter."""
-        shutil.copy(os.path.join(self.project, "adapter/gluster.c"),
-                    os.path.join(self.project, "adapter/replication.c"))
+        shutil.copy(
+            os.path.join(self.project, "adapter/gluster.c"),
+            os.path.join(self.project, "adapter/replication.c"),
+        )
 
 
 def apply_and_revert(bench):
@@ -96,7 +117,9 @@ def second_apply_touches_nothing(bench):
     times = {name: os.stat(os.path.join(bench.tree, name)).st_mtime_ns for name in snapshot(bench.tree)}
     done, output = bench.run("apply")
     assert done and "in place already" in output, output
-    assert times == {name: os.stat(os.path.join(bench.tree, name)).st_mtime_ns for name in snapshot(bench.tree)}
+    assert times == {
+        name: os.stat(os.path.join(bench.tree, name)).st_mtime_ns for name in snapshot(bench.tree)
+    }
 
 
 def new_adapter_is_taken_over(bench):
@@ -113,8 +136,12 @@ def all_four_drivers(bench):
     done, output = bench.run("apply")
     assert done, output
     meson = text_of(bench.tree, "block/meson.build")
-    for name, services in (("gluster", ""), ("rbd", ", 'qbr/qbr-image.c'"), ("quorum", ", 'qbr/qbr-child.c', 'qbr/qbr-quorum.c'"),
-                           ("replication", ", 'qbr/qbr-child.c', 'qbr/qbr-replication.c'")):
+    for name, services in (
+        ("gluster", ""),
+        ("rbd", ", 'qbr/qbr-image.c'"),
+        ("quorum", ", 'qbr/qbr-child.c', 'qbr/qbr-quorum.c'"),
+        ("replication", ", 'qbr/qbr-child.c', 'qbr/qbr-replication.c'"),
+    ):
         assert f"  [qbr_{name}, '{name}', files('{name}.c', 'qbr/qbr-host.c'{services})],\n" in meson, name
     assert "\n  'quorum.c',\n" not in meson and "block_ss.add(files('replication.c'))" not in meson
     assert bench.run("apply", "--drivers", "gluster")[0]
@@ -131,19 +158,27 @@ def rbd_looks_for_librados_alone(bench):
     assert bench.run("apply", "--drivers", "gluster")[0]
     assert "rbd = librados" not in text_of(bench.tree, "meson.build"), "still changed without rbd"
     assert bench.run("apply", "--drivers", "quorum")[0]
-    assert text_of(bench.tree, "meson.build") == text_of(bench.source, "meson.build"), "still changed without rbd and gluster"
+    assert text_of(bench.tree, "meson.build") == text_of(bench.source, "meson.build"), (
+        "still changed without rbd and gluster"
+    )
     assert bench.run("revert")[0] and snapshot(bench.tree) == bench.before
 
 
 def gluster_has_its_options_once(bench):
     """Whether QEMU still has them or has dropped them."""
     assert bench.run("apply")[0]
-    for name, text in (("qapi/block-core.json", "'struct': 'BlockdevOptionsGluster'"), ("qapi/block-core.json", "'struct': 'BlockdevCreateOptionsGluster'"),
-                       ("meson_options.txt", "option('glusterfs'"), ("scripts/meson-buildoptions.sh", "--enable-glusterfs)"),
-                       ("meson.build", "dependency('glusterfs-api'")):
+    for name, text in (
+        ("qapi/block-core.json", "'struct': 'BlockdevOptionsGluster'"),
+        ("qapi/block-core.json", "'struct': 'BlockdevCreateOptionsGluster'"),
+        ("meson_options.txt", "option('glusterfs'"),
+        ("scripts/meson-buildoptions.sh", "--enable-glusterfs)"),
+        ("meson.build", "dependency('glusterfs-api'"),
+    ):
         assert text_of(bench.tree, name).count(text) == 1, f"{name}: {text}"
     assert bench.run("apply", "--drivers", "rbd")[0]
-    assert text_of(bench.tree, "qapi/block-core.json") == text_of(bench.source, "qapi/block-core.json"), "still changed without gluster"
+    assert text_of(bench.tree, "qapi/block-core.json") == text_of(bench.source, "qapi/block-core.json"), (
+        "still changed without gluster"
+    )
 
 
 def foreign_change_is_refused(bench):
@@ -167,7 +202,9 @@ def unknown_text_is_refused(bench):
 
 
 def other_private_state_of_nbd_is_refused(bench):
-    nbd = text_of(bench.tree, "block/nbd.c").replace("struct BDRVNBDState {", "struct BDRVNBDState { int first;")
+    nbd = text_of(bench.tree, "block/nbd.c").replace(
+        "struct BDRVNBDState {", "struct BDRVNBDState { int first;"
+    )
     with open(os.path.join(bench.tree, "block/nbd.c"), "w", encoding="utf-8") as stream:
         stream.write(nbd)
     before = snapshot(bench.tree)
@@ -196,13 +233,18 @@ def add_to_rbd(bench, lines):
 def cache_default_of_a_distribution_is_kept(bench):
     assert bench.run("apply")[0] and "--wrap" not in text_of(bench.tree, "block/meson.build")
     assert text_of(bench.tree, "block/rbd.c") == text_of(TOP, "adapter/rbd.c") and bench.run("revert")[0]
-    add_to_rbd(bench, '    rados_conf_set(*cluster, "rbd_cache_writethrough_until_flush",\n                   "false");\n'
-                      '    /* rados_conf_set(*cluster, "rbd_cache_size", "0"); */\n')
+    add_to_rbd(
+        bench,
+        '    rados_conf_set(*cluster, "rbd_cache_writethrough_until_flush",\n                   "false");\n'
+        '    /* rados_conf_set(*cluster, "rbd_cache_size", "0"); */\n',
+    )
     for _ in range(2):
         done, output = bench.run("apply")
         assert done and "rbd_cache_writethrough_until_flush=false of block/rbd.c is kept" in output, output
-        assert text_of(bench.tree, "block/rbd.c").endswith('{\n    rados_conf_set(cluster, "rbd_cache_writethrough_until_flush", "false");\n'
-                                                           "    return __real_rados_connect(cluster);\n}\n")
+        assert text_of(bench.tree, "block/rbd.c").endswith(
+            '{\n    rados_conf_set(cluster, "rbd_cache_writethrough_until_flush", "false");\n'
+            "    return __real_rados_connect(cluster);\n}\n"
+        )
         assert text_of(bench.tree, "block/meson.build").count("--wrap=rados_connect") == 1
     assert bench.run("revert")[0] and snapshot(bench.tree) == bench.before
 
@@ -214,10 +256,20 @@ def setting_under_a_condition_is_refused(bench):
     assert snapshot(bench.tree) == bench.before and bench.run("apply", "--drivers", "quorum")[0]
 
 
-TESTS = [apply_and_revert, second_apply_touches_nothing, new_adapter_is_taken_over, all_four_drivers,
-         rbd_looks_for_librados_alone, gluster_has_its_options_once, foreign_change_is_refused, unknown_text_is_refused,
-         misleading_text_in_an_adapter_is_refused, cache_default_of_a_distribution_is_kept, setting_under_a_condition_is_refused,
-         other_private_state_of_nbd_is_refused]
+TESTS = [
+    apply_and_revert,
+    second_apply_touches_nothing,
+    new_adapter_is_taken_over,
+    all_four_drivers,
+    rbd_looks_for_librados_alone,
+    gluster_has_its_options_once,
+    foreign_change_is_refused,
+    unknown_text_is_refused,
+    misleading_text_in_an_adapter_is_refused,
+    cache_default_of_a_distribution_is_kept,
+    setting_under_a_condition_is_refused,
+    other_private_state_of_nbd_is_refused,
+]
 
 
 def main():

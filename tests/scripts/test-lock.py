@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""No crate that a lock file of `make check-all` names asks for a newer Rust than this project does, which is that of Debian.
+"""No crate that a lock file of `make check-all` names asks for a newer Rust than this project does, which is
+that of Debian.
 
 A machine with a newer Rust builds such a crate without a word.
 """
@@ -30,14 +31,25 @@ def failed(reasons):
 def main():
     packages = []
     for manifest in MANIFESTS:
-        command = ["cargo", "metadata", "--locked", "--format-version", "1", "--manifest-path", os.path.join(TOP, manifest)]
+        command = [
+            "cargo",
+            "metadata",
+            "--locked",
+            "--format-version",
+            "1",
+            "--manifest-path",
+            os.path.join(TOP, manifest),
+        ]
         run = subprocess.run(command, text=True, capture_output=True, check=False)
         if run.returncode:
             return failed(run.stderr.strip().splitlines())
         packages += json.loads(run.stdout)["packages"]
     ours = next(package["rust_version"] for package in packages if package["name"] == "qemu-block-rs")
-    newer = [f"{package['name']} {package['version']} asks for Rust {package['rust_version']}, and not {ours}"
-             for package in packages if number(package["rust_version"] or "1.0") > number(ours)]
+    newer = [
+        f"{package['name']} {package['version']} asks for Rust {package['rust_version']}, and not {ours}"
+        for package in packages
+        if number(package["rust_version"] or "1.0") > number(ours)
+    ]
     if newer:
         return failed(newer)
     print(f"ok - {NAME}")

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/qemu_block_rs/privileges.py: what a child process has, and whose a path is. All tests need root."""
+"""packaging/tools/qemu_block_rs/privileges.py: what a child process has, and whose a path is. All tests need
+root."""
 
 import os
 import pwd
@@ -46,22 +47,32 @@ def stranger_has_no_account_no_group_and_no_capability(_):
 
 def child_has_neither_the_terminal_nor_other_files_of_the_caller(folder):
     def files():
-        return os.getsid(0) == os.getpid(), [os.readlink(f"/proc/self/fd/{number}") for number in range(64) if os.path.lexists(f"/proc/self/fd/{number}")]
+        return os.getsid(0) == os.getpid(), [
+            os.readlink(f"/proc/self/fd/{number}")
+            for number in range(64)
+            if os.path.lexists(f"/proc/self/fd/{number}")
+        ]
 
     with open(make(f"{folder}/kept"), "rb") as kept, open(make(f"{folder}/secret"), "rb"):
         has_own_session, links = call(files, keep=[kept.fileno()])
-    assert has_own_session and [link for link in links if not link.startswith("pipe:")] == [os.devnull] * 3 + [kept.name], links
+    assert has_own_session and [link for link in links if not link.startswith("pipe:")] == [
+        os.devnull
+    ] * 3 + [kept.name], links
 
 
 def programs_of_a_child_get_only_the_variables_that_they_need(_):
     os.environ.update(TOKEN="secret", CEPH_ARGS="--debug_ms=0")
-    assert call(lambda: subprocess.getoutput('echo "$TOKEN,$CEPH_ARGS,$HOME"')) == ",--debug_ms=0,/nonexistent"
+    assert (
+        call(lambda: subprocess.getoutput('echo "$TOKEN,$CEPH_ARGS,$HOME"')) == ",--debug_ms=0,/nonexistent"
+    )
 
 
 def other_user_gets_no_secret_variable_and_no_private_directory(folder):
     os.environ.update(CEPH_ARGS="--key=secret", http_proxy="http://a:secret@proxy")
     os.chdir(make(f"{folder}/inner", is_directory=True))
-    found = call(lambda: subprocess.getoutput('echo "$CEPH_ARGS,$http_proxy,$(readlink /proc/self/cwd)"'), NOBODY)
+    found = call(
+        lambda: subprocess.getoutput('echo "$CEPH_ARGS,$http_proxy,$(readlink /proc/self/cwd)"'), NOBODY
+    )
     os.chdir("/")
     assert found == ",,/", found
 
@@ -78,10 +89,23 @@ def path_belongs_to_whoever_can_change_a_part_of_it(folder):
     os.symlink(f"{folder}/theirs/root", "link")
     os.symlink("../root", "theirs/back")
     os.link(make("linked"), "sticky/hard")
-    wanted = {make("root"): 0, "missing": 0, make("own", NOBODY): NOBODY, make("writable", mode=0o666): STRANGER,
-              make("theirs/root"): NOBODY, "theirs/missing": NOBODY, "theirs/back": NOBODY, "link": NOBODY, make("theirs/other", OTHER): STRANGER,
-              make("shared/root"): STRANGER, make("sticky/root"): 0, make("sticky/own", NOBODY): NOBODY, "sticky/missing": STRANGER,
-              "sticky/hard": STRANGER, make("private group", mode=0o664, group=0): 0}
+    wanted = {
+        make("root"): 0,
+        "missing": 0,
+        make("own", NOBODY): NOBODY,
+        make("writable", mode=0o666): STRANGER,
+        make("theirs/root"): NOBODY,
+        "theirs/missing": NOBODY,
+        "theirs/back": NOBODY,
+        "link": NOBODY,
+        make("theirs/other", OTHER): STRANGER,
+        make("shared/root"): STRANGER,
+        make("sticky/root"): 0,
+        make("sticky/own", NOBODY): NOBODY,
+        "sticky/missing": STRANGER,
+        "sticky/hard": STRANGER,
+        make("private group", mode=0o664, group=0): 0,
+    }
     found = {path: safe_user(controllers(path)) for path in wanted}
     os.chdir("/")
     assert found == wanted, found
@@ -96,11 +120,21 @@ def file_is_read_with_the_rights_of_the_user(folder):
 
 
 def only_the_build_of_the_packages_can_change_its_files(folder):
-    script = 'source "$0"; hand_to_builder .; exec "${AS_BUILDER[@]}" sh -c "echo own > postinst; echo; read line"'
-    with subprocess.Popen(["bash", "-ec", script, LIB], cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as build:
+    script = (
+        'source "$0"; hand_to_builder .; exec "${AS_BUILDER[@]}" sh -c "echo own > postinst; echo; read line"'
+    )
+    with subprocess.Popen(
+        ["bash", "-ec", script, LIB], cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as build:
         build.stdout.readline()
-        subprocess.run(["sh", "-c", f"echo foreign >> /proc/{build.pid}/cwd/postinst"], user=NOBODY, group=NOBODY,
-                       extra_groups=[], stderr=subprocess.DEVNULL, check=False)
+        subprocess.run(
+            ["sh", "-c", f"echo foreign >> /proc/{build.pid}/cwd/postinst"],
+            user=NOBODY,
+            group=NOBODY,
+            extra_groups=[],
+            stderr=subprocess.DEVNULL,
+            check=False,
+        )
     with open(f"{folder}/postinst", encoding="ascii") as file:
         assert file.read() == "own\n", "another process has changed the file"
         assert os.fstat(file.fileno()).st_uid not in [account.pw_uid for account in pwd.getpwall()]
@@ -108,10 +142,16 @@ def only_the_build_of_the_packages_can_change_its_files(folder):
 
 def main():
     failed = 0
-    for test in (stranger_has_no_account_no_group_and_no_capability, child_has_neither_the_terminal_nor_other_files_of_the_caller,
-                 programs_of_a_child_get_only_the_variables_that_they_need, child_that_hangs_or_dies_is_a_failure,
-                 path_belongs_to_whoever_can_change_a_part_of_it, file_is_read_with_the_rights_of_the_user,
-                 only_the_build_of_the_packages_can_change_its_files, other_user_gets_no_secret_variable_and_no_private_directory):
+    for test in (
+        stranger_has_no_account_no_group_and_no_capability,
+        child_has_neither_the_terminal_nor_other_files_of_the_caller,
+        programs_of_a_child_get_only_the_variables_that_they_need,
+        child_that_hangs_or_dies_is_a_failure,
+        path_belongs_to_whoever_can_change_a_part_of_it,
+        file_is_read_with_the_rights_of_the_user,
+        only_the_build_of_the_packages_can_change_its_files,
+        other_user_gets_no_secret_variable_and_no_private_directory,
+    ):
         name = f"privileges: {test.__name__.replace('_', ' ')}"
         if os.geteuid():
             print(f"skip - {name} # needs root")

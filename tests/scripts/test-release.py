@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""scripts/release.sh and scripts/build/version.sh, in a small repository whose make check-all has two small steps."""
+"""scripts/release.sh and scripts/build/version.sh, in a small repository whose make check-all has two small
+steps."""
 
 import os
 import shutil
@@ -9,9 +10,22 @@ import sys
 import tempfile
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-COPIED = ("scripts/lib.sh", "scripts/release.sh", "scripts/build/version.sh", "Cargo.toml", "Cargo.lock", "fuzz/Cargo.lock", "meson.build",
-          "src/abi.rs", "adapter/qbr-host.h", "tests/abi/symbols.txt", ".gitignore", "scripts/test/runner.py",
-          "scripts/test/inputs.py", "scripts/test/steps.py")
+COPIED = (
+    "scripts/lib.sh",
+    "scripts/release.sh",
+    "scripts/build/version.sh",
+    "Cargo.toml",
+    "Cargo.lock",
+    "fuzz/Cargo.lock",
+    "meson.build",
+    "src/abi.rs",
+    "adapter/qbr-host.h",
+    "tests/abi/symbols.txt",
+    ".gitignore",
+    "scripts/test/runner.py",
+    "scripts/test/inputs.py",
+    "scripts/test/steps.py",
+)
 CHECK_ALL = f"#!/bin/sh\nexec {sys.executable} scripts/test/runner.py check-all trixie\n"
 STEPS = """
 def steps(*_):
@@ -41,8 +55,14 @@ class Project:
 
     def run(self, *words, **variables):
         kept = {name: value for name, value in os.environ.items() if name in ("PATH", "HOME")}
-        author = {f"GIT_{who}_{what}": "a@example.org" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")}
-        return subprocess.run(words, cwd=self.folder, env=kept | author | variables, capture_output=True, text=True, check=False)
+        author = {
+            f"GIT_{who}_{what}": "a@example.org"
+            for who in ("AUTHOR", "COMMITTER")
+            for what in ("NAME", "EMAIL")
+        }
+        return subprocess.run(
+            words, cwd=self.folder, env=kept | author | variables, capture_output=True, text=True, check=False
+        )
 
     def git(self, *words):
         done = self.run("git", *words)
@@ -70,7 +90,12 @@ class Project:
 
 
 def is_below(first, second):
-    return subprocess.run(["dpkg", "--compare-versions", f"{first}-1", "lt", f"{second}-1"], check=False).returncode == 0
+    return (
+        subprocess.run(
+            ["dpkg", "--compare-versions", f"{first}-1", "lt", f"{second}-1"], check=False
+        ).returncode
+        == 0
+    )
 
 
 def release_has_its_version_without_a_tag_and_other_commits_sort_around_it(project):
@@ -78,9 +103,18 @@ def release_has_its_version_without_a_tag_and_other_commits_sort_around_it(proje
     done = project.release()
     assert done.returncode == 0 and project.version() == NEW, done
     assert "2 passed, 1 skipped, in 0 minutes" in project.git("log", "-1")
-    assert project.git("show", "--name-only", "--format=").split() == ["CHANGELOG.md", "Cargo.lock", "Cargo.toml", "fuzz/Cargo.lock", "meson.build"]
+    assert project.git("show", "--name-only", "--format=").split() == [
+        "CHANGELOG.md",
+        "Cargo.lock",
+        "Cargo.toml",
+        "fuzz/Cargo.lock",
+        "meson.build",
+    ]
     project.commit("docs: later")
-    assert is_below(project.old, before) and is_below(before, NEW) and is_below(NEW, project.version()), (before, project.version())
+    assert is_below(project.old, before) and is_below(before, NEW) and is_below(NEW, project.version()), (
+        before,
+        project.version(),
+    )
 
 
 def changed_checkout_of_a_release_is_not_that_release(project):
@@ -129,10 +163,17 @@ def removed_export_needs_a_higher_number(project):
     project.check_refuses("raise QBR_ABI_VERSION")
 
 
-TESTS = [release_has_its_version_without_a_tag_and_other_commits_sort_around_it, changed_checkout_of_a_release_is_not_that_release,
-         failed_or_skipped_step_prevents_the_release, version_has_to_be_higher, changed_host_services_need_a_higher_number,
-         removed_export_needs_a_higher_number, second_run_repeats_only_the_steps_that_a_change_affects,
-         results_of_other_files_do_not_count, change_during_the_run_prevents_the_release]
+TESTS = [
+    release_has_its_version_without_a_tag_and_other_commits_sort_around_it,
+    changed_checkout_of_a_release_is_not_that_release,
+    failed_or_skipped_step_prevents_the_release,
+    version_has_to_be_higher,
+    changed_host_services_need_a_higher_number,
+    removed_export_needs_a_higher_number,
+    second_run_repeats_only_the_steps_that_a_change_affects,
+    results_of_other_files_do_not_count,
+    change_during_the_run_prevents_the_release,
+]
 
 
 def main():

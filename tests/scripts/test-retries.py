@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Which tests tests/qemu/run.py tries a second time: its main function, with one probe in place of the real tests."""
+"""Which tests tests/qemu/run.py tries a second time: its main function, with one probe in place of the real
+tests."""
 
 import contextlib
 import io
@@ -21,14 +22,20 @@ from lib.harness import Environment, check, check_latency, wait_for  # noqa: E40
 
 
 def outcome(first_try, second_try=None, load=0):
-    """The exit status and the output of a run whose only test does `first_try`, and the next time `second_try` or nothing."""
+    """The exit status and the output of a run whose only test does `first_try`, and the next time
+    `second_try` or nothing."""
     tries = [first_try, second_try or (lambda _: None)]
     harness.TESTS.clear()
     harness.cases("rbd_probe", [("probe", lambda t: tries.pop(0)(t))])
     said = io.StringIO()
-    with (contextlib.redirect_stdout(said), mock.patch("sys.argv", ["run.py", "--cell", "qemu-10.0"]), mock.patch.object(run, "importlib"),
-          mock.patch.object(run.Cell, "missing", return_value=None), mock.patch.object(run, "kill_all"),
-          mock.patch.object(os, "getloadavg", return_value=(load, 0, 0))):
+    with (
+        contextlib.redirect_stdout(said),
+        mock.patch("sys.argv", ["run.py", "--cell", "qemu-10.0"]),
+        mock.patch.object(run, "importlib"),
+        mock.patch.object(run.Cell, "missing", return_value=None),
+        mock.patch.object(run, "kill_all"),
+        mock.patch.object(os, "getloadavg", return_value=(load, 0, 0)),
+    ):
         return run.main(), said.getvalue()
 
 
@@ -79,14 +86,29 @@ def is_retried(*tries, **more):
 
 
 def main():
-    results = [(f"{fault.__name__.replace('_', ' ')} is red at once", is_red(fault))
-               for fault in (wrong_data, hang, tool_without_an_answer, crash_that_the_test_ignores, server_fault_after_a_crash,
-                             server_fault_in_the_cleanup_after_wrong_data, high_latency)]
-    results += [("server fault gets a second try", is_retried(server_fault)),
-                ("server fault gets no third try", is_red(server_fault, server_fault)),
-                ("high latency on an overloaded host gets a second try", is_retried(high_latency, load=10000))]
+    results = [
+        (f"{fault.__name__.replace('_', ' ')} is red at once", is_red(fault))
+        for fault in (
+            wrong_data,
+            hang,
+            tool_without_an_answer,
+            crash_that_the_test_ignores,
+            server_fault_after_a_crash,
+            server_fault_in_the_cleanup_after_wrong_data,
+            high_latency,
+        )
+    ]
+    results += [
+        ("server fault gets a second try", is_retried(server_fault)),
+        ("server fault gets no third try", is_red(server_fault, server_fault)),
+        ("high latency on an overloaded host gets a second try", is_retried(high_latency, load=10000)),
+    ]
     for name, (holds, said) in results:
-        print(f"ok - retries: {name}" if holds else f"not ok - retries: {name}\n# " + said.strip().replace("\n", "\n# "))
+        print(
+            f"ok - retries: {name}"
+            if holds
+            else f"not ok - retries: {name}\n# " + said.strip().replace("\n", "\n# ")
+        )
     return 0 if all(holds for _, (holds, _) in results) else 1
 
 

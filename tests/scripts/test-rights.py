@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What the commands say and do where they may not mount or install, and where not all of Debian's package lists can be read."""
+"""What the commands say and do where they may not mount or install, and where not all of Debian's package
+lists can be read."""
 
 import os
 import shutil
@@ -10,7 +11,8 @@ import tempfile
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 NOBODY = 65534
-# apt-get on a machine whose lists are old: it finds packages after an update only, and one of the lists can't be had.
+# apt-get on a machine whose lists are old: it finds packages after an update only, and one of the lists can't
+# be had.
 APT = """#!/bin/sh
 case "$*" in
 *" update"*) touch "$FAKE/updated"; echo "E: Release file for sid is expired"; exit 100 ;;
@@ -59,11 +61,30 @@ class Bench:
         os.chmod(path, 0o755)
 
     def run(self, rights, *words):
-        """Run a script with less than root's rights (options of setpriv); its exit status and what it says."""
-        env = {**os.environ, "PATH": f"{self.tools}:{os.environ['PATH']}", "FAKE": self.folder, "QBR_BUILD": self.folder + "/build",
-               "QBR_NO_ROOT": "1", "QBR_LOCKS": "", "QBR_NO_INSTALL": "", "CCACHE_DISABLE": "1", "DRIVER": "", "STEPS": ""}
-        done = subprocess.run(["setpriv", *rights, *words], cwd=self.folder, env=env, text=True, stdin=subprocess.DEVNULL,
-                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+        """Run a script with less than root's rights (options of setpriv); its exit status and what it
+        says."""
+        env = {
+            **os.environ,
+            "PATH": f"{self.tools}:{os.environ['PATH']}",
+            "FAKE": self.folder,
+            "QBR_BUILD": self.folder + "/build",
+            "QBR_NO_ROOT": "1",
+            "QBR_LOCKS": "",
+            "QBR_NO_INSTALL": "",
+            "CCACHE_DISABLE": "1",
+            "DRIVER": "",
+            "STEPS": "",
+        }
+        done = subprocess.run(
+            ["setpriv", *rights, *words],
+            cwd=self.folder,
+            env=env,
+            text=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            check=False,
+        )
         return done.returncode, done.stdout
 
     def function(self, rights, text):
@@ -125,10 +146,15 @@ def quick_skips_nothing_for_an_ordinary_user(bench):
     assert status == 0 and said.endswith(" passed, 0 failed\n"), said
 
 
-TESTS = [quick_skips_nothing_for_an_ordinary_user,
-         check_runs_what_can_run_and_says_why_the_rest_is_skipped, servers_in_a_container_say_which_right_they_lack,
-         servers_of_an_ordinary_user_say_that_they_need_root, missing_packages_of_an_ordinary_user_are_named,
-         ordinary_user_builds_without_root, packages_are_installed_though_a_list_is_expired]
+TESTS = [
+    quick_skips_nothing_for_an_ordinary_user,
+    check_runs_what_can_run_and_says_why_the_rest_is_skipped,
+    servers_in_a_container_say_which_right_they_lack,
+    servers_of_an_ordinary_user_say_that_they_need_root,
+    missing_packages_of_an_ordinary_user_are_named,
+    ordinary_user_builds_without_root,
+    packages_are_installed_though_a_list_is_expired,
+]
 
 
 def main():

@@ -32,34 +32,60 @@ def chosen(tier, patterns=(), driver=None, earlier=None, host="bookworm"):
 
 
 def last_line_sums_our_tests_and_cargos(folder):
-    succeeded, said, _ = run(folder, Step("a", QUICK, 1, "echo 'ok - one'; echo 'skip - two # why'"),
-                             Step("b", QUICK, 1, "echo 'test result: ok. 5 passed; 0 failed; 2 ignored; 0 measured'"))
+    succeeded, said, _ = run(
+        folder,
+        Step("a", QUICK, 1, "echo 'ok - one'; echo 'skip - two # why'"),
+        Step("b", QUICK, 1, "echo 'test result: ok. 5 passed; 0 failed; 2 ignored; 0 measured'"),
+    )
     assert succeeded and said.endswith("\n6 passed, 0 failed, 3 skipped\n"), said
 
 
 def every_kind_of_failure_fails_the_run(folder):
-    for command in ("echo 'not ok - one'", "echo 'ok - one'; exit 3", "echo 'ok - one'; kill -KILL $$", "true",
-                    "echo 'not ok - one'; exit 77"):
-        succeeded, said, _ = run(folder, Step("bad", QUICK, 1, command), Step("good", QUICK, 1, "echo 'ok - two'"))
+    for command in (
+        "echo 'not ok - one'",
+        "echo 'ok - one'; exit 3",
+        "echo 'ok - one'; kill -KILL $$",
+        "true",
+        "echo 'not ok - one'; exit 77",
+    ):
+        succeeded, said, _ = run(
+            folder, Step("bad", QUICK, 1, command), Step("good", QUICK, 1, "echo 'ok - two'")
+        )
         assert not succeeded and said.endswith(" passed, 1 failed\n"), f"{command}: {said}"
 
 
 def failed_setup_stops_only_the_steps_that_need_it(folder):
-    succeeded, said, results = run(folder, Step("build", SETUP, 1, "false"), Step("needs", QUICK, 1, "echo 'ok - a'", ("build",)),
-                                   Step("wants", QUICK, 1, "echo 'ok - b'", wants=("build",)))
-    assert not succeeded and [result.state for result in results.values()] == ["failed", "unfinished", "ok"], said
+    succeeded, said, results = run(
+        folder,
+        Step("build", SETUP, 1, "false"),
+        Step("needs", QUICK, 1, "echo 'ok - a'", ("build",)),
+        Step("wants", QUICK, 1, "echo 'ok - b'", wants=("build",)),
+    )
+    assert not succeeded and [result.state for result in results.values()] == [
+        "failed",
+        "unfinished",
+        "ok",
+    ], said
 
 
 def reason_for_a_skipped_setup_is_given_for_all_that_need_it(folder):
-    succeeded, said, _ = run(folder, Step("tree", SETUP, 1, "echo 'error: no root'; exit 77"), Step("build", SETUP, 1, "true", ("tree",)),
-                             Step("a", QUICK, 1, "false", ("build",)), Step("b", QUICK, 1, "echo 'ok - b'"))
+    succeeded, said, _ = run(
+        folder,
+        Step("tree", SETUP, 1, "echo 'error: no root'; exit 77"),
+        Step("build", SETUP, 1, "true", ("tree",)),
+        Step("a", QUICK, 1, "false", ("build",)),
+        Step("b", QUICK, 1, "echo 'ok - b'"),
+    )
     assert succeeded and "\nskipped: tree build a: no root\n" in said, said
 
 
 def steps_run_side_by_side_while_a_processor_is_idle(folder):
     os.mkfifo(f"{folder}/pipe")
-    succeeded, said, _ = run(folder, Step("a", QUICK, 1.5, f"timeout 60 cat {folder}/pipe"),
-                             Step("b", QUICK, 1.5, f"echo 'ok - a' | timeout 60 tee {folder}/pipe"))
+    succeeded, said, _ = run(
+        folder,
+        Step("a", QUICK, 1.5, f"timeout 60 cat {folder}/pipe"),
+        Step("b", QUICK, 1.5, f"echo 'ok - a' | timeout 60 tee {folder}/pipe"),
+    )
     assert succeeded, said
 
 
@@ -71,20 +97,30 @@ def step_waits_while_all_processors_are_busy(folder):
 def processor_time_of_a_detached_server_counts(folder):
     server = "import time\nwhile time.process_time() < 0.6: pass"
     # The subshell ends at once, so the server is an orphan. /proc has it until it is reaped.
-    _, said, results = run(folder, Step("a", SETUP, 1, f"pid=$({sys.executable} -c '{server}' > /dev/null & echo $!); "
-                                                       "while [ -e /proc/$pid ]; do sleep 0.1; done"))
+    _, said, results = run(
+        folder,
+        Step(
+            "a",
+            SETUP,
+            1,
+            f"pid=$({sys.executable} -c '{server}' > /dev/null & echo $!); "
+            "while [ -e /proc/$pid ]; do sleep 0.1; done",
+        ),
+    )
     assert results["a"].processor >= 1, said
 
 
 def twenty_slowest_tests_are_kept(folder):
-    run(folder, Step("a", QUICK, 1, "for i in $(seq 30); do echo \"ok - test ($i) ($i.5 s)\"; done"))
+    run(folder, Step("a", QUICK, 1, 'for i in $(seq 30); do echo "ok - test ($i) ($i.5 s)"; done'))
     with open(f"{folder}/slowest.txt", encoding="utf-8") as file:
         lines = file.read().splitlines()
     assert len(lines) == 20 and lines[0] == "  30.5 s  a: test (30)" and lines[-1].endswith("(11)"), lines
 
 
 def interrupted_run_lets_its_steps_clean_up(folder):
-    command = f"trap 'touch {folder}/cleaned; exit 143' TERM; kill -TERM {os.getpid()}; while :; do sleep 0.1; done"
+    command = (
+        f"trap 'touch {folder}/cleaned; exit 143' TERM; kill -TERM {os.getpid()}; while :; do sleep 0.1; done"
+    )
     succeeded, said, results = run(folder, Step("a", QUICK, 2, command), Step("b", QUICK, 1, "echo 'ok - b'"))
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     assert not succeeded and os.path.exists(f"{folder}/cleaned"), said
@@ -112,24 +148,39 @@ def check_needs_one_tree_and_one_source(_):
 
 def check_all_runs_every_test_in_some_cell(_):
     def listed(words):
-        return subprocess.run([*words, "--list"], cwd=TOP, capture_output=True, text=True, check=True).stdout.splitlines()
+        return subprocess.run(
+            [*words, "--list"], cwd=TOP, capture_output=True, text=True, check=True
+        ).stdout.splitlines()
 
     program = ["python3", "tests/qemu/run.py", "--cell"]
     cells = ("debian13", "qemu-10.0")
     commands = [shlex.split(step.command) for step in steps(None, "bookworm") if "check-all" in step.tiers]
-    titles = {title for words in commands if words[:3] == program and words[3] in cells for title in listed(words)}
+    titles = {
+        title for words in commands if words[:3] == program and words[3] in cells for title in listed(words)
+    }
     assert titles and titles >= {title for cell in cells for title in listed([*program, cell])}
 
 
 def test_that_every_cell_skips_is_named(folder):
-    run(folder, Step("a", QUICK, 1, "echo 'skip - one rbd_io: reads # why'; echo 'skip - one rbd_io: writes # why'"),
-        Step("b", QUICK, 1, "echo 'ok - two rbd_io: reads (0.1 s)'; echo 'skip - two rbd_io: writes # why'"))
+    run(
+        folder,
+        Step("a", QUICK, 1, "echo 'skip - one rbd_io: reads # why'; echo 'skip - one rbd_io: writes # why'"),
+        Step("b", QUICK, 1, "echo 'ok - two rbd_io: reads (0.1 s)'; echo 'skip - two rbd_io: writes # why'"),
+    )
     assert runner.Records(folder).never_run() == ["rbd_io: writes"]
 
 
 def named_steps_bring_only_what_they_need(_):
     names = chosen("check-all", ["*@debian13"], "gluster")
-    assert names == ["tree-trixie", "source-10.0", "build@debian13", "differential-gluster@debian13", "gluster-alone@debian13", "gluster@debian13", "gluster-software@debian13"], names
+    assert names == [
+        "tree-trixie",
+        "source-10.0",
+        "build@debian13",
+        "differential-gluster@debian13",
+        "gluster-alone@debian13",
+        "gluster@debian13",
+        "gluster-software@debian13",
+    ], names
 
 
 def cells_on_request_run_only_when_named(_):
@@ -138,18 +189,33 @@ def cells_on_request_run_only_when_named(_):
 
 
 def failed_names_the_steps_that_failed_or_did_not_finish(_):
-    earlier = {"format": runner.Result("failed"), "loom": runner.Result("unfinished"), "rustdoc": runner.Result("ok")}
+    earlier = {
+        "format": runner.Result("failed"),
+        "loom": runner.Result("unfinished"),
+        "rustdoc": runner.Result("ok"),
+    }
     assert chosen("check", ["failed"], earlier=earlier) == ["format", "loom"]
 
 
-TESTS = [last_line_sums_our_tests_and_cargos, every_kind_of_failure_fails_the_run, failed_setup_stops_only_the_steps_that_need_it,
-         reason_for_a_skipped_setup_is_given_for_all_that_need_it, steps_run_side_by_side_while_a_processor_is_idle,
-         step_waits_while_all_processors_are_busy, processor_time_of_a_detached_server_counts, twenty_slowest_tests_are_kept,
-         interrupted_run_lets_its_steps_clean_up, every_step_stands_behind_those_that_it_needs,
-         quick_sets_up_nothing_but_the_unoptimised_archive, check_needs_one_tree_and_one_source,
-         check_all_runs_every_test_in_some_cell, test_that_every_cell_skips_is_named,
-         named_steps_bring_only_what_they_need, cells_on_request_run_only_when_named,
-         failed_names_the_steps_that_failed_or_did_not_finish]
+TESTS = [
+    last_line_sums_our_tests_and_cargos,
+    every_kind_of_failure_fails_the_run,
+    failed_setup_stops_only_the_steps_that_need_it,
+    reason_for_a_skipped_setup_is_given_for_all_that_need_it,
+    steps_run_side_by_side_while_a_processor_is_idle,
+    step_waits_while_all_processors_are_busy,
+    processor_time_of_a_detached_server_counts,
+    twenty_slowest_tests_are_kept,
+    interrupted_run_lets_its_steps_clean_up,
+    every_step_stands_behind_those_that_it_needs,
+    quick_sets_up_nothing_but_the_unoptimised_archive,
+    check_needs_one_tree_and_one_source,
+    check_all_runs_every_test_in_some_cell,
+    test_that_every_cell_skips_is_named,
+    named_steps_bring_only_what_they_need,
+    cells_on_request_run_only_when_named,
+    failed_names_the_steps_that_failed_or_did_not_finish,
+]
 
 
 def main():
@@ -162,7 +228,10 @@ def main():
                 print(f"ok - {name}", flush=True)
             except AssertionError as error:
                 failed += 1
-                print(f"not ok - {name}\n# " + (str(error).strip() or "assertion").replace("\n", "\n# "), flush=True)
+                print(
+                    f"not ok - {name}\n# " + (str(error).strip() or "assertion").replace("\n", "\n# "),
+                    flush=True,
+                )
     return 1 if failed else 0
 
 

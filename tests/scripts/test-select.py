@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/select: which module QEMU finds after which change. On folders of its own, with files in the place of modules."""
+"""packaging/tools/select: which module QEMU finds after which change. On folders of its own, with files in
+the place of modules."""
 
 import fcntl
 import os
@@ -30,14 +31,26 @@ class Bench:
         self.write(os.path.join(self.ours, OLD, "block-rbd.so"), "ours")
         self.dpkg_lock = os.path.join(folder, "lock-frontend")
         os.mkdir(os.path.join(folder, "qemu_block_rs"))
-        for name in ("select", "setting", "main", *(f"qemu_block_rs/{module}.py" for module in ("command", "updates", "installation"))):
+        for name in (
+            "select",
+            "setting",
+            "main",
+            *(f"qemu_block_rs/{module}.py" for module in ("command", "updates", "installation")),
+        ):
             with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
                 text = file.read()
-            for path, here in (("/usr/lib/x86_64-linux-gnu/qemu-block-rs", self.ours), ("/usr/lib/x86_64-linux-gnu/qemu", self.modules),
-                               ("/etc/default/qemu-block-rs", self.settings), ("/run/qemu-block-rs", os.path.join(folder, "run")),
-                               ("/usr/lib/qemu-block-rs", folder), ("/var/lib/dpkg", folder)):
+            for path, here in (
+                ("/usr/lib/x86_64-linux-gnu/qemu-block-rs", self.ours),
+                ("/usr/lib/x86_64-linux-gnu/qemu", self.modules),
+                ("/etc/default/qemu-block-rs", self.settings),
+                ("/run/qemu-block-rs", os.path.join(folder, "run")),
+                ("/usr/lib/qemu-block-rs", folder),
+                ("/var/lib/dpkg", folder),
+            ):
                 text = text.replace(path, here)
-            assert "=/usr" not in text and "=/etc" not in text and "=/run" not in text, f"{name} has another path"
+            assert "=/usr" not in text and "=/etc" not in text and "=/run" not in text, (
+                f"{name} has another path"
+            )
             self.write(os.path.join(folder, name), text)
             os.chmod(os.path.join(folder, name), 0o755)
         self.script = os.path.join(folder, "select")
@@ -52,8 +65,14 @@ class Bench:
 
     def select(self, *args, packages="", status=0):
         """Run it; returns what it says."""
-        run = subprocess.run(["sh", self.script, *args], input=packages, text=True, stdout=subprocess.PIPE,
-                             stderr=subprocess.STDOUT, check=False)
+        run = subprocess.run(
+            ["sh", self.script, *args],
+            input=packages,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            check=False,
+        )
         assert run.returncode == status, run.stdout
         return run.stdout
 
@@ -102,7 +121,9 @@ def own_module_of_qemu_is_chosen_until_apt_has_ended(bench):
         fcntl.lockf(lock, fcntl.LOCK_EX)
         bench.select("--before-install", packages="/var/cache/apt/archives/qemu-utils_1_amd64.deb\n")
         assert bench.chosen() != DISTRIBUTION, "a package without modules matters"
-        bench.select("--before-install", packages="/a/tar_1_amd64.deb\n/a/qemu-block-extra_1%3a10_amd64.deb\n")
+        bench.select(
+            "--before-install", packages="/a/tar_1_amd64.deb\n/a/qemu-block-extra_1%3a10_amd64.deb\n"
+        )
         assert bench.chosen() == DISTRIBUTION
     end = time.monotonic() + 60
     while bench.chosen() == DISTRIBUTION:
@@ -121,7 +142,10 @@ def canary_gets_our_module_whatever_the_settings_say(bench):
         bench.select("--distribution")
         bench.write(bench.settings, text)
         bench.select(status=status)
-        assert (bench.chosen(), os.readlink(bench.canary)) == (DISTRIBUTION, f"{bench.ours}/{OLD}/block-rbd.so"), text
+        assert (bench.chosen(), os.readlink(bench.canary)) == (
+            DISTRIBUTION,
+            f"{bench.ours}/{OLD}/block-rbd.so",
+        ), text
 
 
 def canary_never_finds_a_module_of_another_build(bench):
@@ -135,8 +159,17 @@ def canary_never_finds_a_module_of_another_build(bench):
 
 
 def settings_have_the_spellings_of_the_shell(bench):
-    for text in ("DRIVERS=rbd", "DRIVERS='rbd'", 'DRIVERS="rbd" # only Ceph', "DRIVERS=rbd\t# it's \"Ceph\"", ' export DRIVERS="gluster\trbd" ',
-                 'DRIVERS="rbd"\r\n\r\n', "DRIVERS=\nDRIVERS=rbd", '#DRIVERS="gluster"\nSCRATCH_IMAGES="rbd:a/b:mon_host=c\\:1"\n', ""):
+    for text in (
+        "DRIVERS=rbd",
+        "DRIVERS='rbd'",
+        'DRIVERS="rbd" # only Ceph',
+        'DRIVERS=rbd\t# it\'s "Ceph"',
+        ' export DRIVERS="gluster\trbd" ',
+        'DRIVERS="rbd"\r\n\r\n',
+        "DRIVERS=\nDRIVERS=rbd",
+        '#DRIVERS="gluster"\nSCRATCH_IMAGES="rbd:a/b:mon_host=c\\:1"\n',
+        "",
+    ):
         bench.select("--distribution")
         bench.write(bench.settings, text)
         assert bench.select() == "" and bench.chosen() != DISTRIBUTION, text
@@ -150,11 +183,19 @@ def wrong_settings_are_refused_and_change_nothing(bench):
         bench.write(bench.settings, "")
         bench.select(first)
         before = bench.chosen()
-        for text, words in (('DRIVERS="rbd ceph"', 'not "ceph"'), ("DRIVERS=gluster,rbd", 'not "gluster,rbd"'), ("DRIVERS=gluster rbd", "quotes"),
-                            ('DRIVERS="rbd', "quotes"), ("DRIVER=rbd", "no setting DRIVER"), ("DRIVERS = rbd", "expected NAME=")):
+        for text, words in (
+            ('DRIVERS="rbd ceph"', 'not "ceph"'),
+            ("DRIVERS=gluster,rbd", 'not "gluster,rbd"'),
+            ("DRIVERS=gluster rbd", "quotes"),
+            ('DRIVERS="rbd', "quotes"),
+            ("DRIVER=rbd", "no setting DRIVER"),
+            ("DRIVERS = rbd", "expected NAME="),
+        ):
             bench.write(bench.settings, f"# Comment\n{text}\n")
             said = bench.select(status=1)
-            assert f"{bench.settings}, line 2: " in said and words in said and bench.chosen() == before, f"{text}: {said}"
+            assert f"{bench.settings}, line 2: " in said and words in said and bench.chosen() == before, (
+                f"{text}: {said}"
+            )
 
 
 def module_of_another_build_is_deselected_despite_wrong_settings(bench):
@@ -173,13 +214,21 @@ def file_that_is_no_link_stays(bench):
     assert not os.path.islink(path)
 
 
-TESTS = [our_module_of_the_same_build_is_chosen, own_module_of_qemu_is_chosen_for_another_build,
-         rebuilt_module_is_chosen_for_another_build, module_that_qemu_has_dropped_is_deselected_silently,
-         lock_that_cannot_be_made_stops_nothing, own_module_of_qemu_is_chosen_until_apt_has_ended,
-         own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted, canary_gets_our_module_whatever_the_settings_say,
-         canary_never_finds_a_module_of_another_build, settings_have_the_spellings_of_the_shell,
-         wrong_settings_are_refused_and_change_nothing, module_of_another_build_is_deselected_despite_wrong_settings,
-         file_that_is_no_link_stays]
+TESTS = [
+    our_module_of_the_same_build_is_chosen,
+    own_module_of_qemu_is_chosen_for_another_build,
+    rebuilt_module_is_chosen_for_another_build,
+    module_that_qemu_has_dropped_is_deselected_silently,
+    lock_that_cannot_be_made_stops_nothing,
+    own_module_of_qemu_is_chosen_until_apt_has_ended,
+    own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted,
+    canary_gets_our_module_whatever_the_settings_say,
+    canary_never_finds_a_module_of_another_build,
+    settings_have_the_spellings_of_the_shell,
+    wrong_settings_are_refused_and_change_nothing,
+    module_of_another_build_is_deselected_despite_wrong_settings,
+    file_that_is_no_link_stays,
+]
 
 
 def main():

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""qemu-block-rs status: what it says of which installation. On folders of its own, with files in the place of modules and of /proc.
+"""qemu-block-rs status: what it says of which installation. On folders of its own, with files in the place of
+modules and of /proc.
 
 Hostile processes are real ones, to which that /proc has a link.
 """
@@ -18,7 +19,8 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 OLD, NEW = "a" * 40, "b" * 40
 QEMU, OURS = "usr/lib/x86_64-linux-gnu/qemu", "usr/lib/x86_64-linux-gnu/qemu-block-rs"
 TOOLS = "usr/lib/qemu-block-rs"
-# A process that runs the statements in its first argument, as the user nobody if it can, and waits for the end of its input.
+# A process that runs the statements in its first argument, as the user nobody if it can, and waits for the
+# end of its input.
 HOSTILE = """
 import ctypes, os, sys
 libc = ctypes.CDLL(None)
@@ -38,7 +40,14 @@ class Bench:
 
     def __init__(self, folder):
         self.folder = os.path.realpath(folder)
-        for name in ("main", "setting", *(f"qemu_block_rs/{module}.py" for module in ("command", "status", "installation", "privileges", "processes"))):
+        for name in (
+            "main",
+            "setting",
+            *(
+                f"qemu_block_rs/{module}.py"
+                for module in ("command", "status", "installation", "privileges", "processes")
+            ),
+        ):
             with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for top in ("usr", "etc", "run", "proc"):
@@ -74,7 +83,9 @@ class Bench:
         shutil.rmtree(self.path(f"{OURS}/{folder}"), ignore_errors=True)
         note = f'{{"type":"deb","name":"qemu-block-rs","version":"{version}"}}' if version else ""
         for driver in ("gluster", "quorum", "rbd", "replication"):
-            self.write(f"{OURS}/{folder}/block-{driver}.so", f"{note} qemu_stamp_{folder[-40:]} qemu-block-rs ABI")
+            self.write(
+                f"{OURS}/{folder}/block-{driver}.so", f"{note} qemu_stamp_{folder[-40:]} qemu-block-rs ABI"
+            )
 
     def install_qemu(self, stamp):
         for driver in ("gluster", "rbd"):
@@ -89,14 +100,19 @@ class Bench:
         self.install_qemu(NEW)
         self.select()
         self.write(f"{TOOLS}/rebuild", "")
-        self.write("run/qemu-block-rs/rebuild.json", json.dumps({"stamp": NEW, "version": "1.0", "pid": 99, **state}))
+        self.write(
+            "run/qemu-block-rs/rebuild.json", json.dumps({"stamp": NEW, "version": "1.0", "pid": 99, **state})
+        )
 
     def start(self, pid, words, module, shown=None, environment="", user=0):
         """A process that has mapped the file `module`, which its maps name as `shown`."""
         self.write(f"proc/{pid}/cmdline", "\0".join(words) + "\0")
         self.write(f"proc/{pid}/status", f"Name:\tkvm\nUid:\t{user}\t0\t0\t0\n")
         self.write(f"proc/{pid}/environ", environment)
-        self.write(f"proc/{pid}/maps", f"00007f00-00007f10 r--p 00000000 fe:00 12      {self.path(shown or module)}\n")
+        self.write(
+            f"proc/{pid}/maps",
+            f"00007f00-00007f10 r--p 00000000 fe:00 12      {self.path(shown or module)}\n",
+        )
         os.symlink(os.path.join("/usr/bin", words[0]), self.path(f"proc/{pid}/exe"))
         os.mkdir(self.path(f"proc/{pid}/map_files"))
         os.link(self.path(module), self.path(f"proc/{pid}/map_files/7f00-7f10"))
@@ -107,8 +123,13 @@ class Bench:
         os.mkdir(self.path("home"))
         os.chmod(self.path("home"), 0o777)
         binary = shutil.copy("/usr/bin/python3", self.path(program))
-        with subprocess.Popen(["/usr/bin/python3", "-c", HOSTILE, statements, *words], executable=binary, cwd=self.path("home"),
-                              stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        with subprocess.Popen(
+            ["/usr/bin/python3", "-c", HOSTILE, statements, *words],
+            executable=binary,
+            cwd=self.path("home"),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        ) as process:
             assert process.stdout.readline() == b"ready\n", "the hostile process has failed"
             os.symlink(f"/proc/{process.pid}", self.path(f"proc/{process.pid}"))
             yield
@@ -116,16 +137,24 @@ class Bench:
     def run(self, *words):
         """With 256 MiB of address space."""
         try:
-            return subprocess.run([sys.executable, "-B", self.path(f"{TOOLS}/main"), "status", *words], capture_output=True, text=True, check=False,
-                                  env={"PATH": f"{self.path('bin')}:/usr/bin"}, timeout=60,
-                                  preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (256 << 20, 256 << 20)))
+            return subprocess.run(
+                [sys.executable, "-B", self.path(f"{TOOLS}/main"), "status", *words],
+                capture_output=True,
+                text=True,
+                check=False,
+                env={"PATH": f"{self.path('bin')}:/usr/bin"},
+                timeout=60,
+                preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (256 << 20, 256 << 20)),
+            )
         except subprocess.TimeoutExpired as error:
             raise AssertionError("status hangs") from error
 
     def status(self, exit_status):
         """The JSON. The text has the same state, and both have this exit status."""
         text, as_json = self.run(), self.run("--json")
-        assert text.returncode == as_json.returncode == exit_status and not text.stderr, f"{text.returncode}: {text.stdout}{text.stderr}"
+        assert text.returncode == as_json.returncode == exit_status and not text.stderr, (
+            f"{text.returncode}: {text.stdout}{text.stderr}"
+        )
         found = json.loads(as_json.stdout)
         assert text.stdout.startswith(f"{found['state'].upper()}: "), text.stdout
         return found
@@ -137,7 +166,12 @@ def providers(found):
 
 def selected_modules_are_ok(bench):
     found = providers(bench.status(0))
-    assert found == {"gluster": "qemu-block-rs", "quorum": "on-request", "rbd": "qemu-block-rs", "replication": "on-request"}, found
+    assert found == {
+        "gluster": "qemu-block-rs",
+        "quorum": "on-request",
+        "rbd": "qemu-block-rs",
+        "replication": "on-request",
+    }, found
 
 
 def driver_that_is_not_wanted_is_ok(bench):
@@ -148,10 +182,18 @@ def driver_that_is_not_wanted_is_ok(bench):
 
 
 def wrong_setting_is_a_warning(bench):
-    for line, words in (("DRIVERS=ceph", 'not "ceph"'), ("SCRATCH_IMAGES=rbd:a/b:key=SECRET", "has a key"), ("MIRROR=http://a:SECRET@b", "password")):
+    for line, words in (
+        ("DRIVERS=ceph", 'not "ceph"'),
+        ("SCRATCH_IMAGES=rbd:a/b:key=SECRET", "has a key"),
+        ("MIRROR=http://a:SECRET@b", "password"),
+    ):
         bench.write("etc/default/qemu-block-rs", f"\n{line}\n")
         (problem,) = bench.status(1)["problems"]
-        assert "qemu-block-rs, line 2: " in problem["reason"] and words in problem["reason"] and "SECRET" not in problem["reason"], problem
+        assert (
+            "qemu-block-rs, line 2: " in problem["reason"]
+            and words in problem["reason"]
+            and "SECRET" not in problem["reason"]
+        ), problem
 
 
 def gluster_is_on_request_where_qemu_has_none(bench):
@@ -164,13 +206,18 @@ def build_without_modules_is_a_warning(bench):
     bench.install_qemu(NEW)
     bench.select()
     found = bench.status(1)
-    assert set(providers(found).values()) == {"qemu"} and "upgrade qemu-block-rs-modules" in found["drivers"]["rbd"]["reason"], found
+    assert (
+        set(providers(found).values()) == {"qemu"}
+        and "upgrade qemu-block-rs-modules" in found["drivers"]["rbd"]["reason"]
+    ), found
 
 
 def failed_rebuild_gives_its_reason(bench):
     bench.update_with_rebuild(result="failed", reason="no network")
     found = bench.status(1)
-    assert found["rebuild_failed"] and found["drivers"]["rbd"]["reason"].endswith("has failed: no network"), found
+    assert found["rebuild_failed"] and found["drivers"]["rbd"]["reason"].endswith("has failed: no network"), (
+        found
+    )
 
 
 def killed_rebuild_is_told_from_a_running_one(bench):
@@ -187,14 +234,18 @@ def selected_module_of_an_earlier_version_is_a_warning(bench):
     for version in ("1.0", None):
         bench.add_modules(f"rebuilt/{NEW}", version)
         for entry in bench.status(1)["drivers"].values():
-            assert (entry["state"], entry["version"]) == ("warning", version) and entry["reason"].endswith("has failed: no network"), entry
+            assert (entry["state"], entry["version"]) == ("warning", version) and entry["reason"].endswith(
+                "has failed: no network"
+            ), entry
     bench.add_modules(f"rebuilt/{NEW}", "2.0")
     bench.status(0)
 
 
 def packaged_module_of_an_earlier_version_names_its_package(bench):
     bench.install_package("2.0")
-    assert bench.status(1)["drivers"]["rbd"]["reason"].endswith("upgrade or remove its package, qemu-block-rs-modules-*")
+    assert bench.status(1)["drivers"]["rbd"]["reason"].endswith(
+        "upgrade or remove its package, qemu-block-rs-modules-*"
+    )
 
 
 def failure_of_an_earlier_version_is_not_reported(bench):
@@ -225,11 +276,19 @@ def module_of_another_build_is_critical(bench):
 
 
 def running_machine_is_listed_with_its_name_and_driver(bench):
-    bench.start(7, ["/usr/bin/qemu-system-x86_64", "-name", "guest=web,debug-threads=on"], f"{OURS}/{OLD}/block-rbd.so",
-                shown=f"{OURS}/rebuilt/{NEW}/block-rbd.so (deleted)")
+    bench.start(
+        7,
+        ["/usr/bin/qemu-system-x86_64", "-name", "guest=web,debug-threads=on"],
+        f"{OURS}/{OLD}/block-rbd.so",
+        shown=f"{OURS}/rebuilt/{NEW}/block-rbd.so (deleted)",
+    )
     bench.start(8, ["less"], f"{QEMU}/block-rbd.so.distrib")
     (entry,) = bench.status(0)["running"]
-    assert (entry["pid"], entry["name"], entry["drivers"]["rbd"]["provider"]) == (7, "web", "qemu-block-rs"), entry
+    assert (entry["pid"], entry["name"], entry["drivers"]["rbd"]["provider"]) == (
+        7,
+        "web",
+        "qemu-block-rs",
+    ), entry
 
 
 def running_machine_with_the_driver_of_qemu_is_a_warning(bench):
@@ -238,7 +297,12 @@ def running_machine_with_the_driver_of_qemu_is_a_warning(bench):
 
 
 def vm_that_asks_for_the_driver_of_qemu_is_ok(bench):
-    bench.start(7, ["kvm"], f"{QEMU}/block-rbd.so.distrib", environment=f"HOME=/\0QEMU_MODULE_DIR={bench.path(TOOLS)}/off/\0")
+    bench.start(
+        7,
+        ["kvm"],
+        f"{QEMU}/block-rbd.so.distrib",
+        environment=f"HOME=/\0QEMU_MODULE_DIR={bench.path(TOOLS)}/off/\0",
+    )
     assert bench.status(0)["running"][0]["override"] == "off"
     assert "rbd: QEMU's own; overridden: off\n" in bench.run().stdout
 
@@ -246,9 +310,19 @@ def vm_that_asks_for_the_driver_of_qemu_is_ok(bench):
 def canary_that_has_not_got_our_driver_is_a_warning(bench):
     bench.write("etc/default/qemu-block-rs", "DRIVERS=\n")
     bench.select()
-    bench.start(7, ["kvm"], f"{QEMU}/block-rbd.so.distrib", environment=f"OLD_QEMU_MODULE_DIR={bench.path(TOOLS)}/on\0")
-    bench.start(8, ["kvm"], f"{QEMU}/block-rbd.so.distrib", environment=f"QEMU_MODULE_DIR={bench.path(TOOLS)}/on\0")
-    assert [(entry["override"], entry["state"]) for entry in bench.status(1)["running"]] == [(None, "ok"), ("on", "warning")]
+    bench.start(
+        7,
+        ["kvm"],
+        f"{QEMU}/block-rbd.so.distrib",
+        environment=f"OLD_QEMU_MODULE_DIR={bench.path(TOOLS)}/on\0",
+    )
+    bench.start(
+        8, ["kvm"], f"{QEMU}/block-rbd.so.distrib", environment=f"QEMU_MODULE_DIR={bench.path(TOOLS)}/on\0"
+    )
+    assert [(entry["override"], entry["state"]) for entry in bench.status(1)["running"]] == [
+        (None, "ok"),
+        ("on", "warning"),
+    ]
 
 
 def start_with_module_dir(bench, pid, directory):
@@ -261,14 +335,19 @@ def start_with_module_dir(bench, pid, directory):
 def mistyped_override_is_a_warning(bench):
     for pid, ending in enumerate(("/On", "/on ", "/of", "/on/block-rbd.so", "/", "")):
         start_with_module_dir(bench, pid + 1, bench.path(TOOLS) + ending)
-    assert {(entry["override"], entry["state"]) for entry in bench.status(1)["running"]} == {(None, "warning")}
-    assert f"QEMU's own; QEMU_MODULE_DIR is \"{bench.path(TOOLS)}/on \", not {bench.path(TOOLS)}/on or .../off\n" in bench.run().stdout
+    assert {(entry["override"], entry["state"]) for entry in bench.status(1)["running"]} == {
+        (None, "warning")
+    }
+    assert (
+        f'QEMU\'s own; QEMU_MODULE_DIR is "{bench.path(TOOLS)}/on ", not {bench.path(TOOLS)}/on or .../off\n'
+        in bench.run().stdout
+    )
 
 
 def other_module_directory_is_shown_without_a_warning(bench):
     start_with_module_dir(bench, 7, f"{bench.path(TOOLS)}-mine")
     assert bench.status(0)["running"][0]["module_dir"] == f"{bench.path(TOOLS)}-mine"
-    assert f"QEMU_MODULE_DIR is \"{bench.path(TOOLS)}-mine\", not " in bench.run().stdout
+    assert f'QEMU_MODULE_DIR is "{bench.path(TOOLS)}-mine", not ' in bench.run().stdout
 
 
 def override_with_redundant_slashes_is_recognised(bench):
@@ -279,7 +358,9 @@ def override_with_redundant_slashes_is_recognised(bench):
 def module_directory_is_escaped_and_short(bench):
     start_with_module_dir(bench, 7, "\x1b[2J\nOK: " + "x" * 100000)
     said = bench.run().stdout
-    assert '"\\x1b[2J\\nOK: xxx' in said and said.replace("\n", "").isprintable() and len(said) < 2000, said[:2000]
+    assert '"\\x1b[2J\\nOK: xxx' in said and said.replace("\n", "").isprintable() and len(said) < 2000, said[
+        :2000
+    ]
 
 
 def vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load(bench):
@@ -290,6 +371,7 @@ def vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load(bench):
 
     def marks(exit_status):
         return [(entry["state"], entry["cannot_load"]) for entry in bench.status(exit_status)["running"]]
+
     assert marks(0) == [("ok", []), ("ok", [])], "the same build was installed again"
     bench.update_with_rebuild(result="running", reason="compiling")
     assert marks(1) == [("warning", ["gluster", "rbd"]), ("warning", ["gluster"])]
@@ -309,19 +391,27 @@ def rbd_of_the_process_is_unknown(bench):
 
 
 def huge_mapped_file_is_not_read(bench):
-    with bench.hostile("file = os.memfd_create('x/block-rbd.so'); os.fchmod(file, 0o644); os.ftruncate(file, 1 << 30); map_page(file)"):
+    with bench.hostile(
+        "file = os.memfd_create('x/block-rbd.so'); os.fchmod(file, 0o644); os.ftruncate(file, 1 << 30); "
+        "map_page(file)"
+    ):
         rbd_of_the_process_is_unknown(bench)
 
 
 def fifo_in_the_place_of_a_mapped_file_is_not_opened(bench):
-    with bench.hostile("map_page(os.open('block-rbd.so', os.O_CREAT)); os.remove('block-rbd.so'); os.mkfifo('block-rbd.so')"):
+    with bench.hostile(
+        "map_page(os.open('block-rbd.so', os.O_CREAT)); os.remove('block-rbd.so'); os.mkfifo('block-rbd.so')"
+    ):
         (entry,) = json.loads(bench.run("--json").stdout)["running"]
         assert entry["drivers"]["rbd"]["provider"] != "qemu-block-rs", entry
 
 
 def link_in_the_place_of_a_mapped_file_is_not_followed(bench):
     ours = bench.path(f"{OURS}/{OLD}/block-rbd.so")
-    with bench.hostile(f"map_page(os.open('block-rbd.so', os.O_CREAT)); os.remove('block-rbd.so'); os.symlink({ours!r}, 'block-rbd.so')"):
+    with bench.hostile(
+        f"map_page(os.open('block-rbd.so', os.O_CREAT)); os.remove('block-rbd.so'); os.symlink({ours!r}, "
+        "'block-rbd.so')"
+    ):
         (entry,) = json.loads(bench.run("--json").stdout)["running"]
         assert entry["drivers"]["rbd"]["provider"] != "qemu-block-rs", entry
 
@@ -334,15 +424,21 @@ def mapped_device_is_not_opened(bench):
 
 
 def module_that_other_users_can_write_is_not_believed(bench):
-    with bench.hostile("file = os.open('block-rbd.so', os.O_CREAT | os.O_RDWR); os.write(file, b'qemu-block-rs ABI'); map_page(file); "
-                       "os.fchmod(file, 0o644 if os.geteuid() == 65534 else 0o666)"):
+    with bench.hostile(
+        "file = os.open('block-rbd.so', os.O_CREAT | os.O_RDWR); os.write(file, b'qemu-block-rs ABI'); "
+        "map_page(file); os.fchmod(file, 0o644 if os.geteuid() == 65534 else 0o666)"
+    ):
         rbd_of_the_process_is_unknown(bench)
 
 
 def names_are_escaped_and_short(bench):
     with bench.hostile("", "-name", "\x1b[2J\nOK: \u202e" + "x" * 100000, program="qemu-system-\x1b[1m"):
         said = bench.run().stdout
-    assert "qemu-system-\\x1b[1m (\\x1b[2J\\nOK: \\u202exxx" in said and said.replace("\n", "").isprintable() and len(said) < 2000, said[:2000]
+    assert (
+        "qemu-system-\\x1b[1m (\\x1b[2J\\nOK: \\u202exxx" in said
+        and said.replace("\n", "").isprintable()
+        and len(said) < 2000
+    ), said[:2000]
 
 
 def endless_files_of_a_process_are_read_with_a_limit(bench):
@@ -365,7 +461,10 @@ def process_that_blocks_a_read_hides_no_other(bench):
     start_blocking(bench, 7)
     bench.start(8, ["kvm"], f"{QEMU}/block-rbd.so.distrib")
     found = json.loads(bench.run("--json").stdout)
-    assert [(entry["pid"], entry["state"]) for entry in found["running"]] == [(7, "unknown"), (8, "warning")], found
+    assert [(entry["pid"], entry["state"]) for entry in found["running"]] == [
+        (7, "unknown"),
+        (8, "warning"),
+    ], found
 
 
 def many_processes_that_block_share_one_deadline(bench):
@@ -383,8 +482,12 @@ def users_whose_processes_block_hide_no_vm_of_another_user(bench):
     for pid in range(100, 112):
         bench.start(pid, ["kvm"], f"{OURS}/{OLD}/block-rbd.so", user=64055)
     found = json.loads(bench.run("--json").stdout)
-    assert [entry["pid"] for entry in found["running"] if entry["state"] == "ok"] == list(range(100, 112)), found
-    assert len(found["problems"]) == 2 and "ids from 65536 on" in found["problems"][1]["reason"], found["problems"]
+    assert [entry["pid"] for entry in found["running"] if entry["state"] == "ok"] == list(range(100, 112)), (
+        found
+    )
+    assert len(found["problems"]) == 2 and "ids from 65536 on" in found["problems"][1]["reason"], found[
+        "problems"
+    ]
 
 
 def exception_is_the_state_unknown(bench):
@@ -392,20 +495,42 @@ def exception_is_the_state_unknown(bench):
     assert "FileNotFoundError" in bench.status(3)["problems"][0]["reason"]
 
 
-TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, wrong_setting_is_a_warning, gluster_is_on_request_where_qemu_has_none,
-         build_without_modules_is_a_warning, failed_rebuild_gives_its_reason, killed_rebuild_is_told_from_a_running_one,
-         selected_module_of_an_earlier_version_is_a_warning, packaged_module_of_an_earlier_version_names_its_package,
-         failure_of_an_earlier_version_is_not_reported,
-         running_vm_with_an_earlier_version_is_a_warning, module_that_was_built_by_hand_has_no_version_to_compare,
-         module_of_another_build_is_critical, running_machine_is_listed_with_its_name_and_driver,
-         running_machine_with_the_driver_of_qemu_is_a_warning, vm_that_asks_for_the_driver_of_qemu_is_ok,
-         canary_that_has_not_got_our_driver_is_a_warning, mistyped_override_is_a_warning, other_module_directory_is_shown_without_a_warning,
-         override_with_redundant_slashes_is_recognised, module_directory_is_escaped_and_short,
-         vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load, unknown_option_is_the_state_unknown,
-         huge_mapped_file_is_not_read, fifo_in_the_place_of_a_mapped_file_is_not_opened, link_in_the_place_of_a_mapped_file_is_not_followed,
-         mapped_device_is_not_opened, module_that_other_users_can_write_is_not_believed, names_are_escaped_and_short,
-         endless_files_of_a_process_are_read_with_a_limit, process_that_blocks_a_read_hides_no_other,
-         many_processes_that_block_share_one_deadline, users_whose_processes_block_hide_no_vm_of_another_user, exception_is_the_state_unknown]
+TESTS = [
+    selected_modules_are_ok,
+    driver_that_is_not_wanted_is_ok,
+    wrong_setting_is_a_warning,
+    gluster_is_on_request_where_qemu_has_none,
+    build_without_modules_is_a_warning,
+    failed_rebuild_gives_its_reason,
+    killed_rebuild_is_told_from_a_running_one,
+    selected_module_of_an_earlier_version_is_a_warning,
+    packaged_module_of_an_earlier_version_names_its_package,
+    failure_of_an_earlier_version_is_not_reported,
+    running_vm_with_an_earlier_version_is_a_warning,
+    module_that_was_built_by_hand_has_no_version_to_compare,
+    module_of_another_build_is_critical,
+    running_machine_is_listed_with_its_name_and_driver,
+    running_machine_with_the_driver_of_qemu_is_a_warning,
+    vm_that_asks_for_the_driver_of_qemu_is_ok,
+    canary_that_has_not_got_our_driver_is_a_warning,
+    mistyped_override_is_a_warning,
+    other_module_directory_is_shown_without_a_warning,
+    override_with_redundant_slashes_is_recognised,
+    module_directory_is_escaped_and_short,
+    vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load,
+    unknown_option_is_the_state_unknown,
+    huge_mapped_file_is_not_read,
+    fifo_in_the_place_of_a_mapped_file_is_not_opened,
+    link_in_the_place_of_a_mapped_file_is_not_followed,
+    mapped_device_is_not_opened,
+    module_that_other_users_can_write_is_not_believed,
+    names_are_escaped_and_short,
+    endless_files_of_a_process_are_read_with_a_limit,
+    process_that_blocks_a_read_hides_no_other,
+    many_processes_that_block_share_one_deadline,
+    users_whose_processes_block_hide_no_vm_of_another_user,
+    exception_is_the_state_unknown,
+]
 
 
 def main():

@@ -1,14 +1,16 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What the search does to the ledger's private state. This is a module of the ledger, in the search's package only.
+//! What the search does to the ledger's private state. This is a module of the ledger, in the search's
+//! package only.
 
 use super::dated::{Dated, Period};
 use super::written::Log;
 use super::{ChildId, Flush, Ledger, Ranges, Stamp};
 use crate::range::ByteRange;
 
-/// How many of the `marks` are below `value`. That keeps the result of each comparison of a value with a mark.
+/// How many of the `marks` are below `value`. That keeps the result of each comparison of a value with a
+/// mark.
 fn rank<T: Ord>(marks: &[T], value: &T) -> u64 {
     marks.iter().filter(|mark| *mark < value).count() as u64
 }
@@ -21,8 +23,8 @@ fn sorted<T: Ord>(values: impl Iterator<Item = T>) -> Vec<T> {
 }
 
 impl Ledger {
-    /// Makes the number of states finite. The ledger compares its times only with those of operations in flight, so all that matters of a
-    /// time is how many of these lie before it.
+    /// Makes the number of states finite. The ledger compares its times only with those of operations in
+    /// flight, so all that matters of a time is how many of these lie before it.
     pub(crate) fn renumber(&mut self, stamps: Vec<&mut Stamp>, flushes: Vec<&mut Flush>) {
         // With a shorter lifetime, so that the ledger's own stamps fit in.
         let mut stamps: Vec<&mut Stamp> = stamps;

@@ -1,10 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! An exhaustive search over the quorum's real ledger and roster: all sequences of events up to a depth, with no promise that any child is in sync.
-//! `world/` has the disks, the events and the properties, and for children with superblocks the crashes and opens.
+//! An exhaustive search over the quorum's real ledger and roster: all sequences of events up to a depth, with
+//! no promise that any child is in sync.
+//! `world/` has the disks, the events and the properties, and for children with superblocks the crashes and
+//! opens.
 //!
-//! Usage: `search [--long] [PART-OF-NAME]`, or `search CHILDREN THRESHOLD fifo|quorum SECTORS OVERLAP all|main DEPTH [set]`.
+//! Usage: `search [--long] [PART-OF-NAME]`, or `search CHILDREN THRESHOLD fifo|quorum SECTORS OVERLAP
+//!            all|main DEPTH [set]`.
 
 #[expect(dead_code, reason = "the search needs only a part")]
 #[path = "../../src/errno.rs"]
@@ -37,14 +40,15 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use driver::quorum::ledger::{Ledger, Rules};
 use world::{
-    Action, OldRule, Outside, Setup, World, RESTORES_WELL, COPIES_NEW_DATA, HEALS, IS_AVAILABLE, KEEPS_DATA,
-    KNOWS_ROLES, NEEDS_NO_COMMAND, OPENS, OUTVOTES, READS_NEW_DATA, SPARES_OTHERS,
+    Action, OldRule, Outside, Setup, World, COPIES_NEW_DATA, HEALS, IS_AVAILABLE, KEEPS_DATA, KNOWS_ROLES,
+    NEEDS_NO_COMMAND, OPENS, OUTVOTES, READS_NEW_DATA, RESTORES_WELL, SPARES_OTHERS,
 };
 
 /// A depth at which no search has new states.
 const UNLIMITED: usize = 1000;
 
-/// The searches of each threshold and read pattern: children, sectors, overlap, all events, and the depths of the short and the long run.
+/// The searches of each threshold and read pattern: children, sectors, overlap, all events, and the depths of
+/// the short and the long run.
 const SEARCHES: [(usize, usize, usize, bool, [usize; 2]); 9] = [
     (2, 1, 0, false, [6, UNLIMITED]),
     (2, 1, 1, false, [4, 8]),
@@ -57,7 +61,8 @@ const SEARCHES: [(usize, usize, usize, bool, [usize; 2]); 9] = [
     (3, 2, 1, true, [2, 3]),
 ];
 
-/// The searches of children with superblocks: children, threshold, and then as above. One action may write several records.
+/// The searches of children with superblocks: children, threshold, and then as above. One action may write
+/// several records.
 const SET_SEARCHES: [(usize, usize, usize, usize, bool, [usize; 2]); 9] = [
     (2, 1, 1, 0, false, [3, 4]),
     (2, 1, 2, 1, false, [2, 3]),
@@ -79,7 +84,8 @@ const IMMORTAL_SEARCHES: [(usize, usize, usize, usize, [usize; 2]); 5] = [
     (3, 2, 2, 1, [3, 4]),
 ];
 
-/// The depth of the random walks through each of these, and how many states they visit in the short and the long run.
+/// The depth of the random walks through each of these, and how many states they visit in the short and the
+/// long run.
 const WALK: usize = 30;
 const WALKED_STATES: [usize; 2] = [15_000, 1_500_000];
 
@@ -254,7 +260,11 @@ impl Case {
             .zip(self.breaks)
             .map(|(rule, property)| format!(", the old rule {rule:?} breaks: {property}"));
         let rule = rule.unwrap_or_default();
-        format!("search: {} of {children}, {pattern}, sectors {sectors}, overlap {overlap}, {events}{set}{forgotten}{rule}", rules.threshold)
+        format!(
+            "search: {} of {children}, {pattern}, sectors {sectors}, overlap {overlap}, \
+                 {events}{set}{forgotten}{rule}",
+            rules.threshold
+        )
     }
 
     /// Searches, and prints the result. Returns whether it is as expected.

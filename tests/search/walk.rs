@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Random walks, which get much deeper than the exhaustive search. A walk that breaks a property is shortened before it is printed.
+//! Random walks, which get much deeper than the exhaustive search. A walk that breaks a property is shortened
+//! before it is printed.
 
 use stateright::Model;
 

@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What root collects for an unprivileged client of Ceph: a copy of the configuration, and the key of each client.
+"""What root collects for an unprivileged client of Ceph: a copy of the configuration, and the key of each
+client.
 
-A configuration names files to read, and libraries to load. So if another user controls it, root reads it and its keyrings with the
-rights of that user, and Ceph's plugins come from their usual directory.
+A configuration names files to read, and libraries to load. So if another user controls it, root reads it and
+its keyrings with the rights of that user, and Ceph's plugins come from their usual directory.
 """
 
 import contextlib
@@ -46,13 +47,17 @@ def options_in(name: str) -> dict[str, str]:
 
 def default_conf() -> str | None:
     """The absolute path of the configuration of a client that names none, or None."""
-    paths = (os.path.abspath(os.path.expanduser(path)) for path in paths_in(os.environ.get("CEPH_CONF") or DEFAULT_FILES))
+    paths = (
+        os.path.abspath(os.path.expanduser(path))
+        for path in paths_in(os.environ.get("CEPH_CONF") or DEFAULT_FILES)
+    )
     return next((path for path in paths if os.path.exists(path)), None)
 
 
 @contextlib.contextmanager
 def copy_of(access: Access) -> Iterator[str]:
-    """Yields the path of a private copy of the configuration. It keeps the file's name, from which Ceph takes the name of the cluster."""
+    """Yields the path of a private copy of the configuration. It keeps the file's name, from which Ceph takes
+    the name of the cluster."""
     with tempfile.TemporaryDirectory(prefix="qemu-block-rs-") as directory:
         with open(os.path.join(directory, os.path.basename(access.path or "ceph.conf")), "wb") as file:
             file.write(access.text)
@@ -83,14 +88,20 @@ def key_in(keyring: str, user: str) -> str | None:
 
 
 def _key(access: Access, user: str, settings: dict[str, str], keyring: str | None) -> str | None:
-    """The key that Ceph would use: `key`, else that of `keyfile`, else that in the first keyring that can be read. Or None."""
+    """The key that Ceph would use: `key`, else that of `keyfile`, else that in the first keyring that can be
+    read. Or None."""
+
     def read(paths: list[str]) -> str:
         for path in filter(os.path.isabs, paths):
             with contextlib.suppress(Failure):
                 return privileges.read_as(access.user, path).decode(errors="replace")
         return ""
 
-    return settings["key"] or read([settings["keyfile"]]).strip() or key_in(read([keyring] if keyring else paths_in(settings["keyring"])), user)
+    return (
+        settings["key"]
+        or read([settings["keyfile"]]).strip()
+        or key_in(read([keyring] if keyring else paths_in(settings["keyring"])), user)
+    )
 
 
 def collect(path: str | None, clients: Iterable[Client], keyring: str | None) -> Access:
@@ -104,7 +115,9 @@ def collect(path: str | None, clients: Iterable[Client], keyring: str | None) ->
     for client in clients:
         settings = _settings(access, client.user)
         # The VM gives its secret to the same configuration.
-        access.keys[client] = (secret_value(*client.secret) if client.secret else None) or _key(access, client.user, settings, keyring)
+        access.keys[client] = (secret_value(*client.secret) if client.secret else None) or _key(
+            access, client.user, settings, keyring
+        )
         if is_foreign:
             access.arguments[:] = [f"--plugin_dir={settings['usual_plugin_dir']}"]
     return access

@@ -4,9 +4,18 @@
 import importlib
 import sys
 
-# Each module has `main(words) -> int`, which gets the command's name and its arguments. Only the one that is needed is imported.
-MODULES = {"status": "status", "check": "check.command", "top": "monitor.command", "disk": "monitor.command", "metrics": "monitor.command",
-           "quorum": "quorum", "rebuild": "rebuild", "select-after-update": "updates"}
+# Each module has `main(words) -> int`, which gets the command's name and its arguments. Only the one that is
+# needed is imported.
+MODULES = {
+    "status": "status",
+    "check": "check.command",
+    "top": "monitor.command",
+    "disk": "monitor.command",
+    "metrics": "monitor.command",
+    "quorum": "quorum",
+    "rebuild": "rebuild",
+    "select-after-update": "updates",
+}
 
 
 def main() -> int:

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Images as the user of `qemu-block-rs quorum` names them, and QEMU's programs, which do all I/O on images."""
+"""Images as the user of `qemu-block-rs quorum` names them, and QEMU's programs, which do all I/O on
+images."""
 
 import contextlib
 import json
@@ -22,7 +23,10 @@ FORMATS = ("raw", "qcow2", "qed", "vdi", "vhdx", "vmdk", "vpc")
 # After this many seconds a short command says what it may be waiting for.
 PATIENCE = 15
 # A key in the name of an rbd image, the data of a secret object, and a password in a URL.
-SECRET = re.compile(r""":key=((?:\\.|[^:"])+)|^secret,(?:.*,)?data=((?:,,|[^,])+)|"data"\s*:\s*"([^"]+)|://[^/@]*?[:%]([^/@]+)@""")
+SECRET = re.compile(
+    r""":key=((?:\\.|[^:"])+)|^secret,(?:.*,)?data=((?:,,|[^,])+)|"data"\s*:\s*"([^"]+)|://[^/@]*?[:%]([^/"""
+    r"""@]+)@"""
+)
 
 # Options of QEMU, or an answer, as in JSON.
 Options = dict[str, Any]
@@ -35,7 +39,11 @@ class CommandError(Failure):
 def without_secrets(text: str) -> str:
     """The text without the keys and passwords that the command line has."""
     words = (word.removeprefix("--object=") for word in sys.argv[1:])
-    for secret in sorted({part for word in words for match in SECRET.findall(word) for part in match if part}, key=len, reverse=True):
+    for secret in sorted(
+        {part for word in words for match in SECRET.findall(word) for part in match if part},
+        key=len,
+        reverse=True,
+    ):
         text = text.replace(secret, "***").replace(secret.replace("\\", ""), "***")
     return text
 
@@ -75,16 +83,30 @@ def options_of(name: str) -> dict[str, str]:
         parts = re.split("[:@]", name)[1].split("/")
         return {"driver": "rbd", "pool": parts[0], "image": parts[-1]}
     if old := re.fullmatch(r"nbd:(?!//)(?:unix:(.*?)|(.*?):(\d+))(?::exportname=(.*))?", name):
-        return {"driver": "nbd", "server.path": old[1] or "", "server.host": old[2] or "", "server.port": old[3] or "", "export": old[4] or ""}
+        return {
+            "driver": "nbd",
+            "server.path": old[1] or "",
+            "server.host": old[2] or "",
+            "server.port": old[3] or "",
+            "export": old[4] or "",
+        }
     url = urllib.parse.urlsplit(name)
     path = urllib.parse.unquote(url.path).removeprefix("/")
     volume, _, file = path.partition("/")
-    return {"driver": url.scheme.partition("+")[0], "server.host": url.hostname or "", "server.port": str(url.port or ""), "export": path,
-            "server.path": dict(urllib.parse.parse_qsl(url.query)).get("socket", ""), "volume": volume, "path": file}
+    return {
+        "driver": url.scheme.partition("+")[0],
+        "server.host": url.hostname or "",
+        "server.port": str(url.port or ""),
+        "export": path,
+        "server.path": dict(urllib.parse.parse_qsl(url.query)).get("socket", ""),
+        "volume": volume,
+        "path": file,
+    }
 
 
 def places_of(node: dict[str, str]) -> set[object]:
-    """Where the image of a remote node may be. Any server of Ceph or Gluster leads to the whole cluster, so these servers don't count."""
+    """Where the image of a remote node may be. Any server of Ceph or Gluster leads to the whole cluster, so
+    these servers don't count."""
     if node["driver"] == "rbd":
         return {("rbd", node.get("pool"), node.get("image"))}
     if node["driver"] == "gluster":
@@ -94,7 +116,9 @@ def places_of(node: dict[str, str]) -> set[object]:
     if node.get("server.path"):
         return {(file_identity(node["server.path"]), node.get("export", ""))}
     with contextlib.suppress(OSError):
-        addresses = socket.getaddrinfo(node.get("server.host"), node.get("server.port") or 10809, type=socket.SOCK_STREAM)
+        addresses = socket.getaddrinfo(
+            node.get("server.host"), node.get("server.port") or 10809, type=socket.SOCK_STREAM
+        )
         return {(address[4][:2], node.get("export", "")) for address in addresses}
     return set()
 
@@ -113,17 +137,21 @@ class Image:
                 self.options: Options = json.loads(rest)
                 self.format = self.options["driver"]
             except (ValueError, TypeError, KeyError):
-                raise Failure(f"{name}: expected a JSON object with a \"driver\"") from None
+                raise Failure(f'{name}: expected a JSON object with a "driver"') from None
             return
         if prefix in FORMATS and rest:
             self.format, self.filename = prefix, rest
         elif name.endswith(tuple(f".{other}" for other in FORMATS[1:])):
-            raise Failure(f"{name}: formats are not guessed; write {name.rpartition('.')[2]}:{name}, or raw:{name} for the file's bytes")
+            raise Failure(
+                f"{name}: formats are not guessed; write {name.rpartition('.')[2]}:{name}, or raw:{name} "
+                "for the file's bytes"
+            )
         else:
             self.is_explicit = False
         self.options = {"driver": self.format, "file": {"filename": self.filename}}
         if not self.is_local():
-            # Among options QEMU takes any "filename" for a file. blkdebug, which does nothing else here, has it parse a protocol's name.
+            # Among options QEMU takes any "filename" for a file. blkdebug, which does nothing else here, has
+            # it parse a protocol's name.
             self.options = {"driver": "blkdebug", "x-image": self.filename, "image": {"driver": self.format}}
 
     def __str__(self) -> str:
@@ -134,7 +162,8 @@ class Image:
         return not self.name.startswith("json:") and not re.match(r"[^/]*:", self.filename)
 
     def is_public(self) -> bool:
-        """Whether every user of this host has the same access to the image: it is an export of NBD over TCP."""
+        """Whether every user of this host has the same access to the image: it is an export of NBD over
+        TCP."""
         return bool(re.match(r"nbd(\+tcp)?://", self.filename))
 
     def _values(self, *names: str) -> list[str]:
@@ -151,8 +180,14 @@ class Image:
 
     def configurations(self) -> list[str]:
         """The configuration files that Ceph reads for the image."""
-        found = [ceph_keys.options_in(name).get("conf") for name in self._values("filename", "x-image") if name.startswith("rbd:")]
-        found += self._values("conf") + [None] * (self._values("driver").count("rbd") - len(self._values("conf")))
+        found = [
+            ceph_keys.options_in(name).get("conf")
+            for name in self._values("filename", "x-image")
+            if name.startswith("rbd:")
+        ]
+        found += self._values("conf") + [None] * (
+            self._values("driver").count("rbd") - len(self._values("conf"))
+        )
         return list(filter(None, (path or ceph_keys.default_conf() for path in found)))
 
     def is_regular_file(self) -> bool:
@@ -166,14 +201,22 @@ class Image:
         """Two images that share data have a place in common, however their names are spelled."""
         options = dict(flattened(self.options))
         prefixes = [key.removesuffix("driver") for key in options if key.rpartition(".")[2] == "driver"]
-        nodes = [{key.removeprefix(prefix): value for key, value in options.items() if key.startswith(prefix)} for prefix in prefixes]
+        nodes = [
+            {key.removeprefix(prefix): value for key, value in options.items() if key.startswith(prefix)}
+            for prefix in prefixes
+        ]
         with contextlib.suppress(ValueError):
-            nodes += [options_of(name) for name in self._values("filename", "x-image") if re.match("nbd|rbd|gluster", name) and ":" in name]
+            nodes += [
+                options_of(name)
+                for name in self._values("filename", "x-image")
+                if re.match("nbd|rbd|gluster", name) and ":" in name
+            ]
         return {self.identity(), *map(file_identity, self.files())}.union(*map(places_of, nodes))
 
 
 class Progress:
-    """A percentage on standard error: one line on a terminal, else a line for each tenth. Use as a context."""
+    """A percentage on standard error: one line on a terminal, else a line for each tenth. Use as a
+    context."""
 
     def __init__(self, title: str) -> None:
         self.title, self.is_terminal = title, sys.stderr.isatty()
@@ -183,7 +226,12 @@ class Progress:
         step = int(percent) if self.is_terminal else int(percent) // 10 * 10
         if step != self.shown:
             self.shown = step
-            print(without_secrets(f"{self.title}: {step:3}%"), end="\r" if self.is_terminal else "\n", file=sys.stderr, flush=True)
+            print(
+                without_secrets(f"{self.title}: {step:3}%"),
+                end="\r" if self.is_terminal else "\n",
+                file=sys.stderr,
+                flush=True,
+            )
 
     def __enter__(self) -> "Progress":
         return self
@@ -199,29 +247,44 @@ def explain(output: str, images: Sequence[Image]) -> str:
     def name(match: re.Match[str]) -> str:
         return str(images[int(match[1])]) if int(match[1]) < len(images) else match[0]
 
-    text = re.sub(r"(?m)^qemu-[a-z-]+: (Could not open 'driver=.*?': |can't open(?: device .*?)?: )?", "", output.strip())
+    text = re.sub(
+        r"(?m)^qemu-[a-z-]+: (Could not open 'driver=.*?': |can't open(?: device .*?)?: )?",
+        "",
+        output.strip(),
+    )
     text = re.sub(r"quorum node '[^']*'", "the set", text)
     return re.sub(r"children\.(\d+) \(node '[^']*'\)", name, text).replace("\n", "\n  ")
 
 
 class Qemu:
-    """Starts QEMU's programs, each with the user's --object options, and with `variables` in its environment."""
+    """Starts QEMU's programs, each with the user's --object options, and with `variables` in its
+    environment."""
 
     def __init__(self, objects: Iterable[str] = (), **variables: str) -> None:
         self._variables = variables
         self._objects = [word for text in objects for word in ("--object", text)]
 
     def start(self, command: str, *arguments: str, **popen: Any) -> subprocess.Popen[str]:
-        """Starts a program, which gets SIGTERM if this process dies. `command` includes the subcommand of qemu-img."""
+        """Starts a program, which gets SIGTERM if this process dies. `command` includes the subcommand of
+        qemu-img."""
         words = command.split()
         # A slow image is no reason to go on without it.
         environment = {**os.environ, "LC_ALL": "C", "QBR_QUORUM_TIMEOUT": "0", **self._variables}
         popen = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **popen}
         try:
-            return subprocess.Popen([*words, *self._objects, *arguments], env=environment, text=True, errors="replace",
-                                    start_new_session=True, preexec_fn=end_with_parent, **popen)
+            return subprocess.Popen(
+                [*words, *self._objects, *arguments],
+                env=environment,
+                text=True,
+                errors="replace",
+                start_new_session=True,
+                preexec_fn=end_with_parent,
+                **popen,
+            )
         except FileNotFoundError:
-            raise Failure(f"{words[0]} is missing; install qemu-utils (Debian 12: and qemu-system-common)") from None
+            raise Failure(
+                f"{words[0]} is missing; install qemu-utils (Debian 12: and qemu-system-common)"
+            ) from None
 
     def run(self, command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Runs a short command. Returns its CompletedProcess."""
@@ -229,11 +292,17 @@ class Qemu:
             try:
                 output = process.communicate(timeout=PATIENCE)
             except subprocess.TimeoutExpired:
-                say("still waiting for an image; note that qemu-nbd without --shared serves one client at a time", sys.stderr)
+                say(
+                    "still waiting for an image; note that qemu-nbd without --shared serves one client at a "
+                    "time",
+                    sys.stderr,
+                )
                 output = process.communicate()
         return subprocess.CompletedProcess(command, process.returncode, *output)
 
-    def must(self, what: object, images: Sequence[Image], command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def must(
+        self, what: object, images: Sequence[Image], command: str, *arguments: str
+    ) -> subprocess.CompletedProcess[str]:
         """Runs a short command that has to succeed. Returns its CompletedProcess."""
         done = self.run(command, *arguments)
         if done.returncode:
@@ -259,27 +328,59 @@ class Qemu:
         """
         with contextlib.ExitStack() as stack:
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="qemu-block-rs-"))
-            log = stack.enter_context(open(os.path.join(directory, "log"), "a+", encoding="utf-8", errors="replace"))
+            log = stack.enter_context(
+                open(os.path.join(directory, "log"), "a+", encoding="utf-8", errors="replace")
+            )
             nodes = []
             for number, image in enumerate(images):
                 path = os.path.join(directory, str(number))
-                server = stack.enter_context(running(self.start(
-                    "qemu-nbd", "--persistent", "--discard=unmap", f"--socket={path}", f"--pid-file={path}.pid", "--image-opts",
-                    image_options(image.options), stdout=log, stderr=log)))
+                server = stack.enter_context(
+                    running(
+                        self.start(
+                            "qemu-nbd",
+                            "--persistent",
+                            "--discard=unmap",
+                            f"--socket={path}",
+                            f"--pid-file={path}.pid",
+                            "--image-opts",
+                            image_options(image.options),
+                            stdout=log,
+                            stderr=log,
+                        )
+                    )
+                )
                 # The file appears when the image is open.
                 while not os.path.exists(f"{path}.pid"):
                     if server.poll() is not None:
                         raise Failure(f"{image}: {explain(read_all(log), images)}")
                     time.sleep(0.02)
-                node = {"driver": "nbd", "node-name": f"image{number}", "discard": "unmap", "server": {"type": "unix", "path": path}}
+                node = {
+                    "driver": "nbd",
+                    "node-name": f"image{number}",
+                    "discard": "unmap",
+                    "server": {"type": "unix", "path": path},
+                }
                 nodes += ["--blockdev", json.dumps(node)]
             yield stack.enter_context(self.monitor(nodes, log, images))
 
     @contextlib.contextmanager
-    def monitor(self, arguments: list[str], log: IO[Any], images: Sequence[Image] = (), **popen: Any) -> Iterator["Monitor"]:
+    def monitor(
+        self, arguments: list[str], log: IO[Any], images: Sequence[Image] = (), **popen: Any
+    ) -> Iterator["Monitor"]:
         """A storage daemon with these arguments, whose messages go to the file `log`. Yields its Monitor."""
-        with running(self.start("qemu-storage-daemon", *arguments, "--chardev", "stdio,id=m", "--monitor", "chardev=m",
-                                stdin=subprocess.PIPE, stderr=log, **popen)) as process:
+        with running(
+            self.start(
+                "qemu-storage-daemon",
+                *arguments,
+                "--chardev",
+                "stdio,id=m",
+                "--monitor",
+                "chardev=m",
+                stdin=subprocess.PIPE,
+                stderr=log,
+                **popen,
+            )
+        ) as process:
             yield Monitor(process, log, images)
 
 

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What `status` and `rebuild` know about this machine: its QEMU, our modules, the settings, and the last rebuild."""
+"""What `status` and `rebuild` know about this machine: its QEMU, our modules, the settings, and the last
+rebuild."""
 
 import glob
 import json
@@ -10,7 +11,8 @@ from typing import Any, NamedTuple
 
 TOOLS = "/usr/lib/qemu-block-rs"
 QEMU_MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
-# One folder for each build of QEMU, named by its stamp. `select` and qbr-loader.c look in the same places, in the same order.
+# One folder for each build of QEMU, named by its stamp. `select` and qbr-loader.c look in the same places, in
+# the same order.
 OURS = "/usr/lib/x86_64-linux-gnu/qemu-block-rs"
 REBUILT = f"{OURS}/rebuilt"
 # The values of QEMU_MODULE_DIR that give one VM our rbd and gluster, or QEMU's own, whatever the host has.
@@ -27,7 +29,8 @@ OUR_VERSION = re.compile(rb'"name":"qemu-block-rs","version":"([0-9A-Za-z.+~:-]{
 
 
 class Binary(NamedTuple):
-    """A program or module of QEMU: the stamp of its build, whether it is one of our modules, and the version of our package."""
+    """A program or module of QEMU: the stamp of its build, whether it is one of our modules, and the version
+    of our package."""
 
     stamp: str | None
     is_ours: bool
@@ -50,7 +53,9 @@ def read(path: str) -> bytes | None:
 def describe(data: bytes) -> Binary:
     """The Binary that has these bytes."""
     stamp, version = re.search(rb"qemu_stamp_([0-9a-f]{40})", data), OUR_VERSION.search(data)
-    return Binary(stamp[1].decode() if stamp else None, OUR_MARK in data, version[1].decode() if version else None)
+    return Binary(
+        stamp[1].decode() if stamp else None, OUR_MARK in data, version[1].decode() if version else None
+    )
 
 
 def binary_at(path: str) -> Binary:
@@ -65,7 +70,11 @@ def stamp_of(path: str) -> str | None:
 
 def installed_modules() -> list[str]:
     """The paths of QEMU's block modules, and of ours."""
-    return [path for folder in (QEMU_MODULES, f"{OURS}/*", f"{REBUILT}/*") for path in glob.glob(f"{folder}/block-*.so*")]
+    return [
+        path
+        for folder in (QEMU_MODULES, f"{OURS}/*", f"{REBUILT}/*")
+        for path in glob.glob(f"{folder}/block-*.so*")
+    ]
 
 
 def installed_stamp() -> str | None:
@@ -75,7 +84,12 @@ def installed_stamp() -> str | None:
 
 def package_version(package: str, field: str = "Version") -> str | None:
     """A version field of an installed package, or None."""
-    done = subprocess.run(["dpkg-query", "-W", "-f", f"${{db:Status-Status}} ${{{field}}}", package], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["dpkg-query", "-W", "-f", f"${{db:Status-Status}} ${{{field}}}", package],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     status, _, version = done.stdout.partition(" ")
     # dpkg remembers the version of a package that was removed but not purged.
     return version if version and status != "config-files" else None
@@ -89,15 +103,17 @@ def module_for(stamp: str | None, driver: str) -> str | None:
 
 def setting(name: str) -> str:
     """The value of a setting. Raises WrongSetting."""
-    done = subprocess.run([f"{TOOLS}/setting", name], capture_output=True, text=True, errors="replace", check=False)
+    done = subprocess.run(
+        [f"{TOOLS}/setting", name], capture_output=True, text=True, errors="replace", check=False
+    )
     if done.returncode:
         raise WrongSetting(done.stderr.strip())
     return done.stdout.strip()
 
 
 def last_rebuild() -> dict[str, Any]:
-    """What `rebuild` did last since the boot: stamp, version (ours), result (running, done, failed, refused), reason, pid,
-    attempts, time. Or {}."""
+    """What `rebuild` did last since the boot: stamp, version (ours), result (running, done, failed, refused),
+    reason, pid, attempts, time. Or {}."""
     try:
         return dict(json.loads(read(LAST_REBUILD) or "{}"))
     except ValueError:

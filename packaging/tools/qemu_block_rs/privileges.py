@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The one place where the commands give up root, and where they decide whose a path is. SECURITY.md has a row for each command.
+"""The one place where the commands give up root, and where they decide whose a path is. SECURITY.md has a row
+for each command.
 
-Root only collects. stream() and call() do the rest in a child process that is a *stranger*: a random user id without an account.
-So the child shares no file, key or process with any user, or with another child. A caller other than root keeps its own user.
+Root only collects. stream() and call() do the rest in a child process that is a *stranger*: a random user id
+without an account. So the child shares no file, key or process with any user, or with another child. A caller
+other than root keeps its own user.
 """
 
 import contextlib
@@ -25,7 +27,8 @@ from typing import Any, TextIO
 
 # In the place of a user id: less than any user's rights.
 STRANGER = -1
-# Neither Debian, systemd, SSSD nor FreeIPA assigns these ids. The second range is for a container that has only 65,536.
+# Neither Debian, systemd, SSSD nor FreeIPA assigns these ids. The second range is for a container that has
+# only 65,536.
 UNASSIGNED_IDS = (range(0x78000000, 0x7FFE0000), range(65520, 65533))
 PRCTL, PR_SET_PDEATHSIG, PR_SET_NO_NEW_PRIVS = ctypes.CDLL(None).prctl, 1, 38
 # The variables of root that another user gets. That user can read the environment of the programs.
@@ -46,7 +49,7 @@ class Failure(Exception):
     """The command can't go on. The text is for the user."""
 
 
-# --- Users ----------------------------------------------------------------------------------------------------------------------
+# --- Users --------------------------------------------------------------------------------------------------
 
 
 def end_with_parent(number: int = signal.SIGTERM) -> None:
@@ -75,7 +78,8 @@ def _unassigned_id() -> int:
 
 
 def become(user: int) -> None:
-    """If this process is root, it becomes the user for good. No program that it starts gains rights. Raises Failure.
+    """If this process is root, it becomes the user for good. No program that it starts gains rights. Raises
+    Failure.
 
     The working directory becomes / unless the user is a stranger, or can reach it by its path.
     """
@@ -113,14 +117,34 @@ def become(user: int) -> None:
 
 
 def confined(name: str, network: bool) -> list[str]:
-    """The words that let root run a command as an account. Its PID namespace ends with the command, and with the caller."""
+    """The words that let root run a command as an account. Its PID namespace ends with the command, and with
+    the caller."""
     account = pwd.getpwnam(name)
-    return ["setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--kill-child", "--mount-proc", "--ipc", *(() if network else ("--net",)),
-            "setpriv", f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--clear-groups", "--no-new-privs",
-            "--inh-caps=-all", "--bounding-set=-all", "--pdeathsig", "keep", "setsid", "--wait"]
+    return [
+        "setpriv",
+        "--pdeathsig",
+        "KILL",
+        "unshare",
+        "--pid",
+        "--kill-child",
+        "--mount-proc",
+        "--ipc",
+        *(() if network else ("--net",)),
+        "setpriv",
+        f"--reuid={account.pw_uid}",
+        f"--regid={account.pw_gid}",
+        "--clear-groups",
+        "--no-new-privs",
+        "--inh-caps=-all",
+        "--bounding-set=-all",
+        "--pdeathsig",
+        "keep",
+        "setsid",
+        "--wait",
+    ]
 
 
-# --- Child processes ------------------------------------------------------------------------------------------------------------
+# --- Child processes ----------------------------------------------------------------------------------------
 
 
 def close_all_but(*descriptors: int) -> None:
@@ -133,8 +157,11 @@ def close_all_but(*descriptors: int) -> None:
         os.closerange(max(low, 2) + 1, high)
 
 
-def _serve(pipe: TextIO, work: Work, user: int, collect: Callable[[], Iterable[object]], keep: Sequence[int]) -> None:
+def _serve(
+    pipe: TextIO, work: Work, user: int, collect: Callable[[], Iterable[object]], keep: Sequence[int]
+) -> None:
     """The child of stream()."""
+
     def send(**message: object) -> None:
         print(json.dumps(message), file=pipe, flush=True)
 
@@ -183,13 +210,21 @@ def _reap(child: int, grace: float) -> None:
             time.sleep(0.002)
 
 
-def stream(work: Work, user: int = STRANGER, *, collect: Callable[[], Iterable[object]] = tuple, keep: Sequence[int] = (),
-           timeout: float | None = None) -> Generator[Any, None, None]:
-    """Runs the generator `work` in a child process of `user`, and yields its values. Raises Failure, also the child's.
+def stream(
+    work: Work,
+    user: int = STRANGER,
+    *,
+    collect: Callable[[], Iterable[object]] = tuple,
+    keep: Sequence[int] = (),
+    timeout: float | None = None,
+) -> Generator[Any, None, None]:
+    """Runs the generator `work` in a child process of `user`, and yields its values. Raises Failure, also the
+    child's.
 
-    The child has a copy of the caller's memory, but of its files only the descriptors `keep`. `collect` runs in the child while that
-    still has the caller's rights, and returns the arguments of `work`: a secret that it reads reaches no other child.
-    The values travel as JSON, so a child that an attacker has taken over can only lie. `timeout`: seconds for all values.
+    The child has a copy of the caller's memory, but of its files only the descriptors `keep`. `collect` runs
+    in the child while that still has the caller's rights, and returns the arguments of `work`: a secret that
+    it reads reaches no other child. The values travel as JSON, so a child that an attacker has taken over can
+    only lie. `timeout`: seconds for all values.
     """
     reader, writer = os.pipe()
     child = os.fork()
@@ -213,6 +248,7 @@ def stream(work: Work, user: int = STRANGER, *, collect: Callable[[], Iterable[o
 
 def call(function: Callable[[], object], user: int = STRANGER, **more: Any) -> Any:
     """The result of a function, which runs as for stream()."""
+
     def work() -> Generator[object, None, None]:
         yield function()
 
@@ -220,34 +256,44 @@ def call(function: Callable[[], object], user: int = STRANGER, **more: Any) -> A
     return result
 
 
-# --- Paths ----------------------------------------------------------------------------------------------------------------------
+# --- Paths --------------------------------------------------------------------------------------------------
 
 
 def _has_private_group(descriptor: int) -> bool:
-    """Whether the group of a file is that of its owner alone. With an ACL, the group's bits stand for other users too."""
+    """Whether the group of a file is that of its owner alone. With an ACL, the group's bits stand for other
+    users too."""
     found = os.fstat(descriptor)
     try:
         account, group = pwd.getpwuid(found.st_uid), grp.getgrgid(found.st_gid)
         has_acl = "system.posix_acl_access" in os.listxattr(f"/proc/self/fd/{descriptor}")
     except (KeyError, OSError):
         return False
-    return (group.gr_name, group.gr_gid) == (account.pw_name, account.pw_gid) and not group.gr_mem and not has_acl
+    return (
+        (group.gr_name, group.gr_gid) == (account.pw_name, account.pw_gid)
+        and not group.gr_mem
+        and not has_acl
+    )
 
 
 def _others(descriptor: int, is_mode_counted: bool = True) -> set[int]:
-    """Who can change a file or directory, besides root and the caller. STRANGER stands for a group, or for all users."""
+    """Who can change a file or directory, besides root and the caller. STRANGER stands for a group, or for
+    all users."""
     found = os.fstat(descriptor)
-    is_shared = is_mode_counted and (found.st_mode & stat.S_IWOTH or (found.st_mode & stat.S_IWGRP and not _has_private_group(descriptor)))
+    is_shared = is_mode_counted and (
+        found.st_mode & stat.S_IWOTH or (found.st_mode & stat.S_IWGRP and not _has_private_group(descriptor))
+    )
     return ({found.st_uid} - {0, os.geteuid()}) | ({STRANGER} if is_shared else set())
 
 
 def _walk(path: str) -> Iterator[tuple[int, os.stat_result, set[int]]]:
     """Resolves a path one name at a time, and follows links. Raises OSError.
 
-    Yields for the start and for each name: a descriptor that is valid until the walk ends, its status, and the other users who can
-    have put something else in its place. The start of a relative path is the working directory, however the caller got there.
+    Yields for the start and for each name: a descriptor that is valid until the walk ends, its status, and
+    the other users who can have put something else in its place. The start of a relative path is the working
+    directory, however the caller got there.
     """
     with contextlib.ExitStack() as stack:
+
         def enter(name: str, directory: int | None = None) -> tuple[int, os.stat_result]:
             descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=directory)
             stack.callback(os.close, descriptor)
@@ -270,7 +316,9 @@ def _walk(path: str) -> Iterator[tuple[int, os.stat_result, set[int]]]:
                 raise
             if is_sticky and parent.st_mode & 0o022:
                 # Anybody can have made a hard link.
-                users |= _others(descriptor, False) | ({STRANGER} if found.st_nlink > 1 and not stat.S_ISDIR(found.st_mode) else set())
+                users |= _others(descriptor, False) | (
+                    {STRANGER} if found.st_nlink > 1 and not stat.S_ISDIR(found.st_mode) else set()
+                )
             yield descriptor, found, users
             if not stat.S_ISLNK(found.st_mode):
                 directory, parent = descriptor, found
@@ -285,9 +333,11 @@ def _walk(path: str) -> Iterator[tuple[int, os.stat_result, set[int]]]:
 
 
 def controllers(path: str, is_content_counted: bool = True) -> set[int]:
-    """The users besides root and the caller who own a file, or can redirect its path. The file need not exist.
+    """The users besides root and the caller who own a file, or can redirect its path. The file need not
+    exist.
 
-    STRANGER stands for a group, or for all users. `is_content_counted`: those count too if they may only write to the file.
+    STRANGER stands for a group, or for all users. `is_content_counted`: those count too if they may only
+    write to the file.
     """
     users: set[int] = set()
     with contextlib.suppress(OSError):
@@ -298,16 +348,22 @@ def controllers(path: str, is_content_counted: bool = True) -> set[int]:
 
 
 def safe_user(users: set[int]) -> int:
-    """Whose rights give none of these controllers() more than they have: the caller's if there is none, the only one's, or a STRANGER's."""
+    """Whose rights give none of these controllers() more than they have: the caller's if there is none, the
+    only one's, or a STRANGER's."""
     return STRANGER if len(users) > 1 else next(iter(users), os.geteuid())
 
 
 def open_directory(path: str) -> int:
-    """A descriptor of a directory, for dir_fd. Raises OSError, also for a link that another user can have placed."""
+    """A descriptor of a directory, for dir_fd. Raises OSError, also for a link that another user can have
+    placed."""
     with contextlib.ExitStack() as stack:
         for descriptor, found, users in _walk(path):
             if users and stat.S_ISLNK(found.st_mode):
-                raise OSError(errno.ELOOP, f"its path has a symbolic link that {' and '.join(map(name_of, sorted(users)))} can change")
+                raise OSError(
+                    errno.ELOOP,
+                    f"its path has a symbolic link that {' and '.join(map(name_of, sorted(users)))} can "
+                    "change",
+                )
             stack.callback(os.close, last := os.dup(descriptor))
         result = os.open(".", os.O_PATH | os.O_DIRECTORY, dir_fd=last)
     return result
@@ -326,6 +382,7 @@ def open_regular(path: str) -> int:
 
 def read_as(user: int, path: str) -> bytes:
     """The bytes of a small regular file, which is opened with the rights of `user`. Raises Failure."""
+
     def read() -> str:
         try:
             with open(open_regular(path), "rb") as file:

@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The running QEMU processes, and the modules that they have loaded.
 
-Root runs this, and any user can start a process that is named like QEMU. So no path that a process supplies is opened, every read
-has a limit, and a child process does the reading: a process can block a read of its files in /proc for as long as it likes.
-Each user has a share of the time and of the disks, so that no user can hide the VMs of another.
+Root runs this, and any user can start a process that is named like QEMU. So no path that a process supplies
+is opened, every read has a limit, and a child process does the reading: a process can block a read of its
+files in /proc for as long as it likes. Each user has a share of the time and of the disks, so that no user
+can hide the VMs of another.
 """
 
 import contextlib
@@ -23,7 +24,9 @@ from . import privileges
 PROC = "/proc"
 PROGRAM_DIRECTORY = "/usr/bin"
 PROGRAMS = re.compile(r"qemu-(system-.*|img|io|nbd|storage-da(emon)?|kvm)|kvm")
-MAPPED_MODULE = re.compile(rf"0*(\w+)-0*(\w+)(?: \S+){{4}} +(/.*/block-({'|'.join(machine.DRIVERS)})\.so[^ /]*)( \(deleted\))?")
+MAPPED_MODULE = re.compile(
+    rf"0*(\w+)-0*(\w+)(?: \S+){{4}} +(/.*/block-({'|'.join(machine.DRIVERS)})\.so[^ /]*)( \(deleted\))?"
+)
 # Bytes.
 MAX_COMMAND_LINE, MAX_MAPS, MAX_BINARY = 1 << 20, 16 << 20, 64 << 20
 # Characters of a name or path that are reported.
@@ -71,7 +74,8 @@ class Process(NamedTuple):
     user: int = HIGH_IDS
 
 
-# Gets a Process and the number of disks that it may read, and returns the Process with more fields. Raises OSError.
+# Gets a Process and the number of disks that it may read, and returns the Process with more fields. Raises
+# OSError.
 Complete = Callable[[Process, int], Process]
 
 
@@ -87,7 +91,8 @@ def is_trusted(found: os.stat_result) -> bool:
 
 
 def trusted_binary(link: str) -> machine.Binary | None:
-    """The Binary behind a link of /proc, or None unless it is a regular file that only root or the caller can write. Raises OSError."""
+    """The Binary behind a link of /proc, or None unless it is a regular file that only root or the caller can
+    write. Raises OSError."""
     # O_PATH opens no device and no FIFO, and the process can't exchange the file after the check.
     handle = os.open(link, os.O_PATH)
     try:
@@ -120,14 +125,18 @@ def loaded_modules(pid: int) -> dict[str, LoadedModule] | None:
     for line in maps.split("\n"):
         if (found := MAPPED_MODULE.fullmatch(line)) and found[4] not in modules:
             begin, end, path, driver, deleted = found.groups()
-            modules[driver] = LoadedModule(path[:MAX_TEXT], mapped_binary(pid, f"{begin}-{end}", path, bool(deleted)))
+            modules[driver] = LoadedModule(
+                path[:MAX_TEXT], mapped_binary(pid, f"{begin}-{end}", path, bool(deleted))
+            )
     return modules
 
 
 def replaced_stamp(pid: int) -> str | None:
     """Raises OSError."""
     link = f"{PROC}/{pid}/exe"
-    binary = re.fullmatch(rf"{PROGRAM_DIRECTORY}/[^/]* \(deleted\)", os.readlink(link)) and trusted_binary(link)
+    binary = re.fullmatch(rf"{PROGRAM_DIRECTORY}/[^/]* \(deleted\)", os.readlink(link)) and trusted_binary(
+        link
+    )
     return binary.stamp if binary else None
 
 
@@ -171,13 +180,21 @@ def identify(pid: int) -> Process | None:
         words = read_text(pid, "cmdline", MAX_COMMAND_LINE).split("\0")
     except OSError:
         return None
-    names = [value.split(",")[0].removeprefix("guest=") for word, value in zip(words, words[1:]) if word in ("-name", "--name")]
+    names = [
+        value.split(",")[0].removeprefix("guest=")
+        for word, value in zip(words, words[1:])
+        if word in ("-name", "--name")
+    ]
     return Process(pid, program[:MAX_TEXT], names[-1][:MAX_TEXT] if names else None)
 
 
 def with_modules(process: Process, _room: int) -> Process:
     """For running(). Raises OSError."""
-    return process._replace(modules=loaded_modules(process.pid), replaced_stamp=replaced_stamp(process.pid), module_dir=module_dir_of(process.pid))
+    return process._replace(
+        modules=loaded_modules(process.pid),
+        replaced_stamp=replaced_stamp(process.pid),
+        module_dir=module_dir_of(process.pid),
+    )
 
 
 def inspect(pid: int, complete: Complete, room: int) -> Process | None:
@@ -194,7 +211,8 @@ def disks_in(found: Iterable[Process | None]) -> int:
 
 
 def start_inspector(pids: list[int], complete: Complete, room: int) -> tuple[int, Connection]:
-    """Fork a child that sends the result of inspect() for each of the processes. Its process id, and the connection."""
+    """Fork a child that sends the result of inspect() for each of the processes. Its process id, and the
+    connection."""
     results, sender = multiprocessing.Pipe(duplex=False)
     child = os.fork()
     if child == 0:
@@ -212,10 +230,11 @@ def start_inspector(pids: list[int], complete: Complete, room: int) -> tuple[int
 
 
 def inspect_all(pids: list[int], complete: Complete, end: float, room: int) -> list[Process | None]:
-    """The results of inspect() for the first processes, as far as the time until `end` allows. They have `room` for disks together."""
+    """The results of inspect() for the first processes, as far as the time until `end` allows. They have
+    `room` for disks together."""
     found: list[Process | None] = []
     while len(found) < len(pids) and time.monotonic() < end:
-        child, results = start_inspector(pids[len(found):], complete, room - disks_in(found))
+        child, results = start_inspector(pids[len(found) :], complete, room - disks_in(found))
         CHILDREN.append(child)
         try:
             while len(found) < len(pids) and time.monotonic() < end:
@@ -231,7 +250,8 @@ def inspect_all(pids: list[int], complete: Complete, end: float, room: int) -> l
 
 
 def running(complete: Complete, pids: list[int] | None = None) -> tuple[list[Process], list[str]]:
-    """The list of QEMU processes among `pids`, or on the host; and a message for each user whose share was not enough.
+    """The list of QEMU processes among `pids`, or on the host; and a message for each user whose share was
+    not enough.
 
     `complete` runs in a child process.
     """
@@ -240,7 +260,8 @@ def running(complete: Complete, pids: list[int] | None = None) -> tuple[list[Pro
     problems, end = [], time.monotonic() + DEADLINE
     # An inspector is not waited for, as a hostile process can keep it from dying.
     CHILDREN[:] = [child for child in CHILDREN if not os.waitpid(child, os.WNOHANG)[0]]
-    # Each user gets an equal share of what is left. The user with the most processes comes last, and so gets what the others haven't used.
+    # Each user gets an equal share of what is left. The user with the most processes comes last, and so gets
+    # what the others haven't used.
     for number, user in enumerate(sorted(users, key=lambda user: len(users[user]))):
         now, shares = time.monotonic(), len(users) - number
         room = min(MAX_USER_DISKS, (MAX_HOST_DISKS - disks_in(found)) // shares)
@@ -254,4 +275,8 @@ def running(complete: Complete, pids: list[int] | None = None) -> tuple[list[Pro
 
 def escaped(text: str) -> str:
     """The text without a character that a terminal or a log would interpret."""
-    return text if text.isprintable() else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    return (
+        text
+        if text.isprintable()
+        else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    )

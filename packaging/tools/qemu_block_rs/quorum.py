@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""qemu-block-rs quorum: creates and maintains the members of a quorum while no VM uses them. docs/qemu-block-rs.1 has the details.
+"""qemu-block-rs quorum: creates and maintains the members of a quorum while no VM uses them.
+docs/qemu-block-rs.1 has the details.
 
-Only the driver knows the format of a superblock. This program opens quorums with the driver's option `superblock`.
+Only the driver knows the format of a superblock. This program opens quorums with the driver's option
+`superblock`.
 """
 
 import argparse
@@ -29,7 +31,8 @@ FAILED, USAGE, DEGRADED, UNUSABLE = 1, 2, 3, 4
 
 
 class Findings(NamedTuple):
-    """What the driver says of some children. `newest`: the newest header that has a record; empty if none has one."""
+    """What the driver says of some children. `newest`: the newest header that has a record; empty if none has
+    one."""
 
     images: list[Image]
     headers: list[Options]
@@ -37,7 +40,7 @@ class Findings(NamedTuple):
     newest: Options
 
 
-# --- Looking at images ----------------------------------------------------------------------------------------------------------
+# --- Looking at images --------------------------------------------------------------------------------------
 
 
 def quorum_of(children: list[Options], threshold: int, **more: object) -> str:
@@ -62,7 +65,9 @@ def examine(qemu: Qemu, images: list[Image], is_shared: bool = False) -> Finding
     # A disk of another set has no say.
     states = verdict.get("children", ["current"] * len(images))
     records = [header for header, state in zip(headers, states) if "events" in header and state in USABLE]
-    return Findings(images, headers, verdict, max(records, key=lambda header: int(header["events"])) if records else {})
+    return Findings(
+        images, headers, verdict, max(records, key=lambda header: int(header["events"])) if records else {}
+    )
 
 
 def check_driver(qemu: Qemu) -> None:
@@ -70,13 +75,24 @@ def check_driver(qemu: Qemu) -> None:
         examine(qemu, [Image('json:{"driver": "null-co", "read-zeroes": true}')])
     except Failure as failure:
         if "option 'superblock'" in str(failure):
-            raise Failure("this QEMU has its own quorum driver, which knows no superblocks; see 'qemu-block-rs status'") from None
+            raise Failure(
+                "this QEMU has its own quorum driver, which knows no superblocks; see 'qemu-block-rs status'"
+            ) from None
         raise Failure(str(failure).partition("}: ")[2] or str(failure)) from None
 
 
 def describe(qemu: Qemu, image: Image) -> list[Options]:
     """What `qemu-img info` says of the image, and of its backing files."""
-    done = qemu.must(image, [], "qemu-img info", "-U", "--output=json", "--backing-chain", "--image-opts", image_options(image.options))
+    done = qemu.must(
+        image,
+        [],
+        "qemu-img info",
+        "-U",
+        "--output=json",
+        "--backing-chain",
+        "--image-opts",
+        image_options(image.options),
+    )
     return list(json.loads(done.stdout))
 
 
@@ -89,14 +105,25 @@ def check_distinct(images: list[Image]) -> None:
 
 def check_new_member(image: Image) -> None:
     if image.has_remote_format():
-        raise Failure(f"{image} has an image format above a remote server, and would lose data unnoticed when the "
-                      "server crashes; use a raw member, or let the server open the format")
+        raise Failure(
+            f"{image} has an image format above a remote server, and would lose data unnoticed when the "
+            "server crashes; use a raw member, or let the server open the format"
+        )
 
 
 def check_unused(arguments: argparse.Namespace, found: Findings) -> None:
-    """Only files and devices have locks. For other images the superblock has to show that the last user has closed the set."""
-    if found.newest and not found.newest["closed"] and not arguments.not_in_use and not all(image.is_local() for image in found.images):
-        raise Failure("the set was not closed: a VM uses it, or has crashed. Make sure that no VM on any host uses it, and add --not-in-use")
+    """Only files and devices have locks. For other images the superblock has to show that the last user has
+    closed the set."""
+    if (
+        found.newest
+        and not found.newest["closed"]
+        and not arguments.not_in_use
+        and not all(image.is_local() for image in found.images)
+    ):
+        raise Failure(
+            "the set was not closed: a VM uses it, or has crashed. Make sure that no VM on any host uses "
+            "it, and add --not-in-use"
+        )
 
 
 def open_set(qemu: Qemu, arguments: argparse.Namespace, images: list[Image]) -> Findings:
@@ -114,15 +141,19 @@ def open_set(qemu: Qemu, arguments: argparse.Namespace, images: list[Image]) -> 
 
 def size_text(size: int) -> str:
     unit = min(max(size.bit_length() - 1, 0) // 10, 5)
-    return f"{size / 1024 ** unit:.4g} {' KMGTP'[unit]}iB" if unit else f"{size} bytes"
+    return f"{size / 1024**unit:.4g} {' KMGTP'[unit]}iB" if unit else f"{size} bytes"
 
 
 def state_text(header: Options, state: str | None) -> str:
     """The state of a child in words. `state` is None if the set can't be opened."""
     if header["kind"] != "member":
         return {"none": "not a member", "damaged": "damaged", "unreadable": "unreadable"}[header["kind"]] + (
-            f" ({header['error']})" if "error" in header else "")
-    texts = {"older": "an older copy of a member", "foreign": "foreign (removed from the set, or of another set)"}
+            f" ({header['error']})" if "error" in header else ""
+        )
+    texts = {
+        "older": "an older copy of a member",
+        "foreign": "foreign (removed from the set, or of another set)",
+    }
     return texts.get(state, state) if state else "current" if header["current"] else "stale"
 
 
@@ -141,18 +172,28 @@ def show(found: Findings) -> None:
         if "member" in header:
             say(f"  member {header['member']} of set {header['set']}")
         if "events" in header:
-            say(f"  event count {header['events']}, {'closed' if header['closed'] else 'not closed'}, "
-                f"{size_text(header['intent-bytes'])} marked for writes, {size_text(header['missed-bytes'])} missed by stale members")
+            say(
+                f"  event count {header['events']}, {'closed' if header['closed'] else 'not closed'}, "
+                f"{size_text(header['intent-bytes'])} marked for writes, "
+                f"{size_text(header['missed-bytes'])} missed by stale members"
+            )
     for member in verdict.get("missing", ()):
         say(f"missing: member {member}")
     if status_of(found) == UNUSABLE:
-        say(f"The set can't be opened: {verdict['reason']}" if "reason" in verdict else "No superblock was found.")
+        say(
+            f"The set can't be opened: {verdict['reason']}"
+            if "reason" in verdict
+            else "No superblock was found."
+        )
     else:
-        say(f"The set is {'degraded' if status_of(found) else 'healthy'}: {len(newest['members'])} members, "
-            f"vote-threshold {newest['vote-threshold']}, a disk of {size_text(newest['size'])} ({newest['size']} bytes).")
+        say(
+            f"The set is {'degraded' if status_of(found) else 'healthy'}: {len(newest['members'])} members, "
+            f"vote-threshold {newest['vote-threshold']}, a disk of {size_text(newest['size'])} "
+            f"({newest['size']} bytes)."
+        )
 
 
-# --- Writing images -------------------------------------------------------------------------------------------------------------
+# --- Writing images -----------------------------------------------------------------------------------------
 
 
 def zeroes(size: int) -> str:
@@ -160,11 +201,16 @@ def zeroes(size: int) -> str:
 
 
 def inspect_target(qemu: Qemu, image: Image, is_forced: bool) -> int | None:
-    """The length of an image that may be overwritten, or None if the image has to be created. Changes nothing."""
-    if image.is_local() and not os.path.lexists(image.filename) and not os.path.realpath(image.filename).startswith("/dev/"):
+    """The length of an image that may be overwritten, or None if the image has to be created. Changes
+    nothing."""
+    if (
+        image.is_local()
+        and not os.path.lexists(image.filename)
+        and not os.path.realpath(image.filename).startswith("/dev/")
+    ):
         return None
     try:
-        header, = examine(qemu, [image]).headers
+        (header,) = examine(qemu, [image]).headers
     except Failure as failure:
         # An NBD export can't be created.
         if image.filename.startswith(("rbd:", "gluster")) and "No such file or directory" in str(failure):
@@ -175,41 +221,97 @@ def inspect_target(qemu: Qemu, image: Image, is_forced: bool) -> int | None:
         return length
     if "set" in header:
         raise Failure(f"{image} is a member of the set {header['set']}; --force overwrites it")
-    status, log = qemu.run_with_progress(f"checking that {image} is empty", "qemu-img compare", "--image-opts", image_options(image.options),
-                                         zeroes(length))
+    status, log = qemu.run_with_progress(
+        f"checking that {image} is empty",
+        "qemu-img compare",
+        "--image-opts",
+        image_options(image.options),
+        zeroes(length),
+    )
     if status:
-        raise Failure(f"{image} has data; --force overwrites it" if status == 1 else f"{image}: {explain(log, [])}")
+        raise Failure(
+            f"{image} has data; --force overwrites it" if status == 1 else f"{image}: {explain(log, [])}"
+        )
     return length
 
 
 def provide(qemu: Qemu, image: Image, length: int | None, needed: int) -> None:
     """Creates or enlarges an image that has this `length`."""
     if length is None:
-        qemu.must(f"{image} can't be created", [], "qemu-img create", "-q", "-f", image.format, "--", image.filename, str(needed))
+        qemu.must(
+            f"{image} can't be created",
+            [],
+            "qemu-img create",
+            "-q",
+            "-f",
+            image.format,
+            "--",
+            image.filename,
+            str(needed),
+        )
     elif length < needed:
-        qemu.must(f"{image} has {length} bytes, needs {needed}, and can't be enlarged", [], "qemu-img resize", "-q", "--image-opts",
-                  image_options(image.options), str(needed))
+        qemu.must(
+            f"{image} has {length} bytes, needs {needed}, and can't be enlarged",
+            [],
+            "qemu-img resize",
+            "-q",
+            "--image-opts",
+            image_options(image.options),
+            str(needed),
+        )
 
 
 def erase_header(qemu: Qemu, image: Image) -> None:
-    qemu.must(image, [], "qemu-io", "--image-opts", image_options(image.options), "-c", f"write -z 0 {HEADER}", "-c", "flush")
+    qemu.must(
+        image,
+        [],
+        "qemu-io",
+        "--image-opts",
+        image_options(image.options),
+        "-c",
+        f"write -z 0 {HEADER}",
+        "-c",
+        "flush",
+    )
 
 
 def copy(qemu: Qemu, source: str, targets: list[Image], offset: int, size: int, are_zero: bool) -> None:
-    """Copies the image with the options `source` to all `targets`, from `offset` on. The source is read once, so they are equal."""
+    """Copies the image with the options `source` to all `targets`, from `offset` on. The source is read once,
+    so they are equal."""
     parts = [{"driver": "raw", "offset": offset, "size": size, "file": target.options} for target in targets]
-    # qemu-img ignores a failure of its last flush, but the quorum warns of it. That flush comes when qemu-img has given up its permission
-    # to write, and reaches the images only because rewrite-corrupted keeps that permission.
-    target = quorum_of(parts, len(parts), **{"node-name": "targets", "discard": "unmap", "rewrite-corrupted": True})
-    status, log = qemu.run_with_progress("copying", "qemu-img convert", "-n", "-t", "writeback", *["--target-is-zero"] * are_zero,
-                                         "--image-opts", "--target-image-opts", source, target)
+    # qemu-img ignores a failure of its last flush, but the quorum warns of it. That flush comes when qemu-img
+    # has given up its permission to write, and reaches the images only because rewrite-corrupted keeps that
+    # permission.
+    target = quorum_of(
+        parts, len(parts), **{"node-name": "targets", "discard": "unmap", "rewrite-corrupted": True}
+    )
+    status, log = qemu.run_with_progress(
+        "copying",
+        "qemu-img convert",
+        "-n",
+        "-t",
+        "writeback",
+        *["--target-is-zero"] * are_zero,
+        "--image-opts",
+        "--target-image-opts",
+        source,
+        target,
+    )
     if status or "quorum node 'targets'" in log:
         raise Failure(f"the copy has failed: {explain(re.sub(' at the close;.*', '', log), targets)}")
 
 
 def open_once(qemu: Qemu, what: str, images: list[Image], threshold: int, **more: object) -> None:
     """Opens and closes a writable quorum."""
-    qemu.must(what, images, "qemu-io", "--image-opts", quorum_of([image.options for image in images], threshold, **more), "-c", "flush")
+    qemu.must(
+        what,
+        images,
+        "qemu-io",
+        "--image-opts",
+        quorum_of([image.options for image in images], threshold, **more),
+        "-c",
+        "flush",
+    )
 
 
 def wait_for_resync(monitor: Monitor, nodes: dict[str, Image], size: int, on_tie: Callable[[], None]) -> None:
@@ -220,8 +322,11 @@ def wait_for_resync(monitor: Monitor, nodes: dict[str, Image], size: int, on_tie
     last_good, most, is_stall_shown = time.monotonic(), 1, False
     with Progress("resyncing") as progress:
         while True:
-            children = [child for child in monitor.command("qom-get", {"path": "/quorum/q", "property": "children"})
-                        if child["node-name"] in nodes]
+            children = [
+                child
+                for child in monitor.command("qom-get", {"path": "/quorum/q", "property": "children"})
+                if child["node-name"] in nodes
+            ]
             missing = sum(min(child["missing-bytes"], size) for child in children)
             most = max(most, missing)
             if all(child["state"] == "in-sync" for child in children):
@@ -231,10 +336,17 @@ def wait_for_resync(monitor: Monitor, nodes: dict[str, Image], size: int, on_tie
             if not stuck:
                 last_good = time.monotonic()
             elif time.monotonic() - last_good > OUTAGE:
-                raise Failure(f"{nodes[stuck[0]['node-name']]} is {stuck[0]['state']}, so the resync can't finish:\n  {monitor.log()}")
+                raise Failure(
+                    f"{nodes[stuck[0]['node-name']]} is {stuck[0]['state']}, so the resync can't finish:\n  "
+                    f"{monitor.log()}"
+                )
             if "all versions are kept" in monitor.log():
                 on_tie()
-            stall = None if is_stall_shown else re.search(r"the resync of .*? can't get \d+ bytes at offset \d+", monitor.log())
+            stall = (
+                None
+                if is_stall_shown
+                else re.search(r"the resync of .*? can't get \d+ bytes at offset \d+", monitor.log())
+            )
             if stall:
                 is_stall_shown = True
                 say(f"{stall[0]} from the other members, and goes on trying; Ctrl-C stops it", sys.stderr)
@@ -242,10 +354,11 @@ def wait_for_resync(monitor: Monitor, nodes: dict[str, Image], size: int, on_tie
 
 
 def change(qemu: Qemu, found: Findings, new: Image | None, old: str | None) -> list[Image]:
-    """Adds the image `new` to the set, waits for the resync, and removes the member `old`. Each may be None. Returns the members."""
+    """Adds the image `new` to the set, waits for the resync, and removes the member `old`. Each may be None.
+    Returns the members."""
     images = found.images + ([new] if new else [])
     nodes = {f"image{number}": image for number, image in enumerate(images)}
-    attached = list(nodes)[:len(found.images)]
+    attached = list(nodes)[: len(found.images)]
     leaving = next((number for number, header in enumerate(found.headers) if header["member"] == old), None)
     if leaving is not None:
         del nodes[f"image{leaving}"]
@@ -254,6 +367,7 @@ def change(qemu: Qemu, found: Findings, new: Image | None, old: str | None) -> l
     threshold = min(found.newest["vote-threshold"], len(attached), len(nodes))
     missing = list(found.verdict["missing"])
     with qemu.daemon(images) as monitor:
+
         def resync(value: str) -> None:
             monitor.command("qom-set", {"path": "/quorum/q", "property": "resync", "value": value})
 
@@ -264,12 +378,23 @@ def change(qemu: Qemu, found: Findings, new: Image | None, old: str | None) -> l
                 missing.remove(old)
                 old = None
             if missing:
-                raise Failure("the members differ after a crash, and a missing member could break the tie; "
-                              f"bring it back, or run 'remove --old {missing[0]}' with these members: "
-                              f"{' '.join(map(str, images))}")
+                raise Failure(
+                    "the members differ after a crash, and a missing member could break the tie; "
+                    f"bring it back, or run 'remove --old {missing[0]}' with these members: "
+                    f"{' '.join(map(str, images))}"
+                )
 
-        monitor.command("blockdev-add", {"driver": "quorum", "node-name": "q", "vote-threshold": threshold, "children": attached,
-                                         "discard": "unmap", "read-pattern": "fifo" if threshold == 1 else "quorum"})
+        monitor.command(
+            "blockdev-add",
+            {
+                "driver": "quorum",
+                "node-name": "q",
+                "vote-threshold": threshold,
+                "children": attached,
+                "discard": "unmap",
+                "read-pattern": "fifo" if threshold == 1 else "quorum",
+            },
+        )
         if new:
             resync(f"new:image{len(attached)}")
             monitor.command("x-blockdev-change", {"parent": "q", "node": f"image{len(attached)}"})
@@ -283,21 +408,24 @@ def change(qemu: Qemu, found: Findings, new: Image | None, old: str | None) -> l
 
 
 def finish(qemu: Qemu, images: list[Image], gone: str | None = None) -> None:
-    """Shows the set after a change, which has to have left these members current, and the member `gone` removed."""
+    """Shows the set after a change, which has to have left these members current, and the member `gone`
+    removed."""
     found = examine(qemu, images)
     show(found)
     if set(found.verdict.get("children", ())) != {"current"} or gone in found.verdict["missing"]:
         raise Failure("the superblocks don't show the change")
 
 
-# --- The commands ---------------------------------------------------------------------------------------------------------------
+# --- The commands -------------------------------------------------------------------------------------------
 
 
 def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
     images, source, size = arguments.images, arguments.source, arguments.size
     threshold = arguments.vote_threshold or (1 if len(images) <= 2 else len(images) // 2 + 1)
     if not 1 <= threshold <= len(images) <= MAX_MEMBERS:
-        raise Failure(f"a set has at most {MAX_MEMBERS} members, and its vote-threshold is between 1 and their number")
+        raise Failure(
+            f"a set has at most {MAX_MEMBERS} members, and its vote-threshold is between 1 and their number"
+        )
     check_distinct(images)
     for image in images:
         check_new_member(image)
@@ -308,11 +436,17 @@ def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
             raise Failure(f"{source} is a member already; see the commands 'add' and 'export'")
         chain = describe(qemu, source)
         size = chain[0]["virtual-size"]
-        layers = [Image(layer["filename"] if layer["filename"].startswith("json:") else f"raw:{layer['filename']}") for layer in chain[1:]]
+        layers = [
+            Image(layer["filename"] if layer["filename"].startswith("json:") else f"raw:{layer['filename']}")
+            for layer in chain[1:]
+        ]
         for layer in [source, *layers]:
             for image in images:
                 if layer.places() & image.places():
-                    raise Failure(f"{layer} and {image} are the same image, or have the same name; the source can't become a member")
+                    raise Failure(
+                        f"{layer} and {image} are the same image, or have the same name; the source can't "
+                        "become a member"
+                    )
     lengths = [inspect_target(qemu, image, arguments.force) for image in images]
     for image, length in zip(images, lengths):
         if length:
@@ -325,7 +459,13 @@ def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
         erase_header(qemu, image)
     if source or not are_zero:
         copy(qemu, image_options(source.options) if source else zeroes(size), images, HEADER, size, are_zero)
-    open_once(qemu, "the superblocks can't be written", images, threshold, **{"superblock": "create", "superblock-size": size})
+    open_once(
+        qemu,
+        "the superblocks can't be written",
+        images,
+        threshold,
+        **{"superblock": "create", "superblock-size": size},
+    )
     finish(qemu, images)
 
 
@@ -337,12 +477,21 @@ def run_examine(qemu: Qemu, arguments: argparse.Namespace) -> int:
         except Failure as failure:
             errors[image] = str(failure).removeprefix(f"{image}: ")
     readable = [image for image in arguments.images if image not in errors]
-    found = examine(qemu, readable, is_shared=True) if readable else Findings([], [], {"verdict": "plain"}, {})
+    found = (
+        examine(qemu, readable, is_shared=True) if readable else Findings([], [], {"verdict": "plain"}, {})
+    )
     headers, states = iter(found.headers), iter(found.verdict.get("children", ()))
-    found = found._replace(images=arguments.images, headers=[
-        {"kind": "unreadable", "error": errors[image]} if image in errors else next(headers) for image in arguments.images])
+    found = found._replace(
+        images=arguments.images,
+        headers=[
+            {"kind": "unreadable", "error": errors[image]} if image in errors else next(headers)
+            for image in arguments.images
+        ],
+    )
     if "children" in found.verdict:
-        found.verdict["children"] = ["unreadable" if image in errors else next(states) for image in arguments.images]
+        found.verdict["children"] = [
+            "unreadable" if image in errors else next(states) for image in arguments.images
+        ]
     if arguments.json:
         children = [{**header, "child": str(image)} for image, header in zip(found.images, found.headers)]
         say(json.dumps({**found.verdict, "superblocks": children}, indent=2))
@@ -360,7 +509,9 @@ def run_change(qemu: Qemu, arguments: argparse.Namespace) -> None:
             old = examine(qemu, [image]).headers[0]["member"]
         except (Failure, KeyError) as failure:
             reason = failure if isinstance(failure, Failure) else f"{image} is not a member"
-            raise Failure(f"{reason}\n  For a member that is lost, leave out --old, or give its UUID") from None
+            raise Failure(
+                f"{reason}\n  For a member that is lost, leave out --old, or give its UUID"
+            ) from None
         images = [other for other in images if other.identity() != image.identity()] + [image]
     found = open_set(qemu, arguments, images)
     length = None
@@ -370,14 +521,19 @@ def run_change(qemu: Qemu, arguments: argparse.Namespace) -> None:
         length = inspect_target(qemu, new, is_forced=True)
         joint = examine(qemu, [*images, new]) if length else None
         if joint and joint.headers[-1].get("member") in [header["member"] for header in found.headers]:
-            raise Failure(f"{new} is one of the other members, or a copy of one; if it is a copy, zero its first MiB")
+            raise Failure(
+                f"{new} is one of the other members, or a copy of one; if it is a copy, zero its first MiB"
+            )
         if joint and joint.verdict.get("children", [None])[-1] in USABLE:
             say(f"{new} is a member already, and gets what it lacks", sys.stderr)
             found, new = open_set(qemu, arguments, joint.images), None
     if arguments.command != "add":
         missing = found.verdict["missing"]
         if not old and len(missing) != 1:
-            raise Failure(f"name the member with --old: {len(missing)} members are missing{''.join(f', {member}' for member in missing)}")
+            raise Failure(
+                f"name the member with --old: {len(missing)} members are "
+                f"missing{''.join(f', {member}' for member in missing)}"
+            )
         old = old or missing[0]
         if old not in [entry["member"] for entry in found.newest["members"]]:
             raise Failure(f"the set has no member {old}")
@@ -399,17 +555,24 @@ def run_choose(qemu: Qemu, arguments: argparse.Namespace) -> None:
     if "events" not in winner:
         raise Failure(f"{images[0]} has no valid superblock")
     if found.verdict["verdict"] == "ok" and not arguments.force:
-        raise Failure("the set can be opened, so there is nothing to choose; --force discards what the other members have")
+        raise Failure(
+            "the set can be opened, so there is nothing to choose; --force discards what the other members "
+            "have"
+        )
     for image, header in zip(images, found.headers):
         if header.get("set") != winner["set"]:
             raise Failure(f"{image} is not a member of the set of {images[0]}; leave it out")
     if not winner["current"] and not arguments.force:
-        current = " and ".join(str(image) for image, header in zip(images, found.headers) if header["current"]) or "another member"
+        current = (
+            " and ".join(str(image) for image, header in zip(images, found.headers) if header["current"])
+            or "another member"
+        )
         raise Failure(f"{images[0]} is stale, and lacks data that {current} has; --force discards that data")
     check_unused(arguments, found)
     open_once(qemu, f"{images[0]} can't be chosen", images, 1, superblock="choose")
     threshold, missing = winner["vote-threshold"], examine(qemu, images).verdict.get("missing", ())
-    # With the threshold stored, that many missing members could have been written by themselves, and would stop the next open again.
+    # With the threshold stored, that many missing members could have been written by themselves, and would
+    # stop the next open again.
     are_many_missing = 1 < threshold <= len(missing)
     if 1 < threshold <= len(images) and not are_many_missing:
         open_once(qemu, "the vote-threshold can't be stored", images, threshold)
@@ -436,12 +599,16 @@ def run_export(qemu: Qemu, arguments: argparse.Namespace) -> None:
     length = None if target.is_regular_file() else length
     provide(qemu, target, length, size)
     threshold = min(found.newest["vote-threshold"], len(images))
-    source = quorum_of([image.options for image in images], threshold, **{"read-pattern": "fifo" if threshold == 1 else "quorum"})
+    source = quorum_of(
+        [image.options for image in images],
+        threshold,
+        **{"read-pattern": "fifo" if threshold == 1 else "quorum"},
+    )
     copy(qemu, source, [target], 0, size, are_zero=not length or not arguments.force)
     say(f"{target} has the disk of {size_text(size)} ({size} bytes).")
 
 
-# --- The command line -----------------------------------------------------------------------------------------------------------
+# --- The command line ---------------------------------------------------------------------------------------
 
 
 def parse_size(text: str) -> int:
@@ -459,47 +626,109 @@ class Parser(argparse.ArgumentParser):
 
 
 def parser() -> Parser:
-    names = ("An image is a file, a device, or a name such as nbd://HOST/EXPORT, rbd:POOL/IMAGE or gluster://HOST/VOLUME/FILE. It is raw, "
-             "unless it begins with a format, as in qcow2:FILE. json:{...} gives all options of a node.")
-    top = Parser(prog="qemu-block-rs quorum", description="Creates and maintains the members of a quorum while no VM uses them.", epilog=names)
+    names = (
+        "An image is a file, a device, or a name such as nbd://HOST/EXPORT, rbd:POOL/IMAGE or "
+        "gluster://HOST/VOLUME/FILE. It is raw, unless it begins with a format, as in qcow2:FILE. "
+        "json:{...} gives all options of a node."
+    )
+    top = Parser(
+        prog="qemu-block-rs quorum",
+        description="Creates and maintains the members of a quorum while no VM uses them.",
+        epilog=names,
+    )
     commands = top.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
-    def command(name: str, function: Callable[[Qemu, argparse.Namespace], int | None], text: str, force: str | None = None) -> Any:
+    def command(
+        name: str,
+        function: Callable[[Qemu, argparse.Namespace], int | None],
+        text: str,
+        force: str | None = None,
+    ) -> Any:
         own = commands.add_parser(name, help=text, description=text, epilog=names)
         own.set_defaults(function=function, new=None, old=None)
-        own.add_argument("--object", action="append", default=[], help="an object for QEMU, such as a secret or TLS credentials")
+        own.add_argument(
+            "--object",
+            action="append",
+            default=[],
+            help="an object for QEMU, such as a secret or TLS credentials",
+        )
         if name != "examine":
-            own.add_argument("--not-in-use", action="store_true", help="no VM uses the set, although it was not closed")
+            own.add_argument(
+                "--not-in-use", action="store_true", help="no VM uses the set, although it was not closed"
+            )
         if force:
             own.add_argument("--force", action="store_true", help=force)
         if name == "choose":
             own.add_argument("winner", type=Image, metavar="WINNER", help="the member whose data counts")
-            own.add_argument("images", type=Image, nargs="*", default=[], metavar="LOSER", help="the other members that can be reached")
+            own.add_argument(
+                "images",
+                type=Image,
+                nargs="*",
+                default=[],
+                metavar="LOSER",
+                help="the other members that can be reached",
+            )
         else:
             own.add_argument("images", type=Image, nargs="+", metavar="MEMBER")
         return own
 
-    create = command("create", run_create, "make images the members of a new set", "overwrite images that have data")
+    create = command(
+        "create", run_create, "make images the members of a new set", "overwrite images that have data"
+    )
     content = create.add_mutually_exclusive_group(required=True)
     content.add_argument("--size", type=parse_size, help="the size of an empty disk, such as 20G")
-    content.add_argument("--from", dest="source", type=Image, metavar="FORMAT:IMAGE", help="the image to copy, such as qcow2:disk.qcow2")
-    create.add_argument("--vote-threshold", type=int, metavar="N", help="that of the VM; by default 1 for two members, else a majority")
-    command("examine", run_examine, "show the superblocks, and whether the set can be opened").add_argument("--json", action="store_true")
-    add = command("add", run_change, "add a member, and copy the disk to it", "overwrite a new image that has data")
-    replace = command("replace", run_change, "add a member, and remove another", "overwrite a new image that has data")
+    content.add_argument(
+        "--from",
+        dest="source",
+        type=Image,
+        metavar="FORMAT:IMAGE",
+        help="the image to copy, such as qcow2:disk.qcow2",
+    )
+    create.add_argument(
+        "--vote-threshold",
+        type=int,
+        metavar="N",
+        help="that of the VM; by default 1 for two members, else a majority",
+    )
+    command("examine", run_examine, "show the superblocks, and whether the set can be opened").add_argument(
+        "--json", action="store_true"
+    )
+    add = command(
+        "add", run_change, "add a member, and copy the disk to it", "overwrite a new image that has data"
+    )
+    replace = command(
+        "replace", run_change, "add a member, and remove another", "overwrite a new image that has data"
+    )
     remove = command("remove", run_change, "remove a member from the set")
     for own in (add, replace):
         own.add_argument("--new", type=Image, required=True, metavar="IMAGE", help="the new member")
     for own in (replace, remove):
-        own.add_argument("--old", metavar="IMAGE|UUID", help="the member to remove; by default the one that is missing")
-    command("choose", run_choose, "end a split brain, or go on without members that may be newer", "choose a stale member, or although the set can be opened")
-    export = command("export", run_export, "copy the disk to a plain image", "overwrite an image that has data")
-    export.add_argument("--to", dest="target", type=Image, required=True, metavar="IMAGE", help="the plain image, such as qcow2:disk.qcow2")
+        own.add_argument(
+            "--old", metavar="IMAGE|UUID", help="the member to remove; by default the one that is missing"
+        )
+    command(
+        "choose",
+        run_choose,
+        "end a split brain, or go on without members that may be newer",
+        "choose a stale member, or although the set can be opened",
+    )
+    export = command(
+        "export", run_export, "copy the disk to a plain image", "overwrite an image that has data"
+    )
+    export.add_argument(
+        "--to",
+        dest="target",
+        type=Image,
+        required=True,
+        metavar="IMAGE",
+        help="the plain image, such as qcow2:disk.qcow2",
+    )
     return top
 
 
 def give_up_root(arguments: argparse.Namespace) -> int | None:
-    """Root becomes the other user who controls one of the files, or a stranger if no rights are needed. Returns the former, or None."""
+    """Root becomes the other user who controls one of the files, or a stranger if no rights are needed.
+    Returns the former, or None."""
     images = [*arguments.images, *(value for value in vars(arguments).values() if isinstance(value, Image))]
     if arguments.old and not UUID.fullmatch(arguments.old):
         images.append(Image(arguments.old))
@@ -507,19 +736,28 @@ def give_up_root(arguments: argparse.Namespace) -> int | None:
         privileges.become(privileges.STRANGER)
         return None
     # The group of a disk may write to it, which gives no control over the path.
-    paths = {path: privileges.controllers(path, is_content_counted=False) for image in images for path in image.files()}
+    paths = {
+        path: privileges.controllers(path, is_content_counted=False)
+        for image in images
+        for path in image.files()
+    }
     paths |= {path: privileges.controllers(path) for image in images for path in image.configurations()}
     user = os.geteuid() or privileges.safe_user({user for users in paths.values() for user in users})
     if user == privileges.STRANGER:
-        raise Failure(f"several users can change {', '.join(filter(paths.get, paths))}; run the command as the user of the VM's QEMU, not as root")
+        raise Failure(
+            f"several users can change {', '.join(filter(paths.get, paths))}; run the command as the user "
+            "of the VM's QEMU, not as root"
+        )
     is_changed, directory = user != os.geteuid(), os.readlink("/proc/self/cwd")
     if is_changed and "CEPH_ARGS" in os.environ and any(image.configurations() for image in images):
         say(f"CEPH_ARGS is ignored, as the command runs as {privileges.name_of(user)}", sys.stderr)
     privileges.become(user)
     relative = [path for path in paths if not os.path.isabs(path)]
     if relative and os.getcwd() != directory:
-        raise Failure(f"the command runs as {privileges.name_of(user)}, who controls one of its files, but can't reach "
-                      f"{directory}; move {', '.join(relative)} to a directory of that user")
+        raise Failure(
+            f"the command runs as {privileges.name_of(user)}, who controls one of its files, but can't reach "
+            f"{directory}; move {', '.join(relative)} to a directory of that user"
+        )
     return user if is_changed else None
 
 
@@ -531,15 +769,24 @@ def main(words: list[str]) -> int:
     try:
         arguments = parser().parse_args(words[1:])
         # The node "targets" of a copy is plain, whatever the guest has on its disk.
-        qemu = Qemu(arguments.object, QBR_QUORUM_PLAIN="targets", CEPH_CONF=ceph_keys.default_conf() or os.devnull)
+        qemu = Qemu(
+            arguments.object, QBR_QUORUM_PLAIN="targets", CEPH_CONF=ceph_keys.default_conf() or os.devnull
+        )
         user = give_up_root(arguments)
         check_driver(qemu)
         return arguments.function(qemu, arguments) or 0
     except (Failure, OSError) as failure:
-        note = f"\n  The command has run as {privileges.name_of(user)}, who controls one of its files" if user else ""
+        note = (
+            f"\n  The command has run as {privileges.name_of(user)}, who controls one of its files"
+            if user
+            else ""
+        )
         if user and "Permission denied" in str(failure):
             note += f". For a new file, use a directory of that user: install -d -o {user} -m 700 DIRECTORY"
         say(f"qemu-block-rs quorum: {failure}{note}", sys.stderr)
     except KeyboardInterrupt:
-        say("qemu-block-rs quorum: interrupted; run the command again, with --force if it asks for that", sys.stderr)
+        say(
+            "qemu-block-rs quorum: interrupted; run the command again, with --force if it asks for that",
+            sys.stderr,
+        )
     return FAILED

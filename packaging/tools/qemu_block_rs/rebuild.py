@@ -3,9 +3,9 @@
 
 usage: rebuild [--again | --at-boot | --stop]
 
-qemu-block-rs-auto.service runs this, as root and never within dpkg. Fetching, compiling and testing are done by a user without
-rights, and only the fetch and the scratch images have a network. Until the last step nothing changes for QEMU, so this may
-fail or be killed at any time.
+qemu-block-rs-auto.service runs this, as root and never within dpkg. Fetching, compiling and testing are done
+by a user without rights, and only the fetch and the scratch images have a network. Until the last step
+nothing changes for QEMU, so this may fail or be killed at any time.
 --again: at once, also for a build that has failed or was refused before.
 --at-boot: if modules are missing, start the service and wait for it.
 --stop: end a running rebuild, and wait for its processes; before the package is removed.
@@ -39,7 +39,8 @@ STAGING = f"{machine.REBUILT}/.new"
 LOCK = f"{machine.RUN}/rebuild.lock"
 # Bytes. Much more than a rebuild takes, as machines may have their disks on the same file system.
 NEEDED_SPACE = 2 << 30
-# Seconds without another attempt after the first, second, ... failure for one build. The timer adds up to 45 minutes.
+# Seconds without another attempt after the first, second, ... failure for one build. The timer adds up to 45
+# minutes.
 PAUSES = (0, 1 * 3600, 2 * 3600, 4 * 3600, 8 * 3600)
 
 
@@ -70,13 +71,25 @@ def say(text: str) -> None:
 def last_attempt(build: Build) -> dict[str, Any]:
     """What `record` has left of this build, or {}."""
     last = machine.last_rebuild()
-    return last if (last.get("stamp"), last.get("version")) == (build.stamp, build.version) and last["result"] != "done" else {}
+    return (
+        last
+        if (last.get("stamp"), last.get("version")) == (build.stamp, build.version)
+        and last["result"] != "done"
+        else {}
+    )
 
 
 def record(build: Build, result: str, reason: str, is_new_attempt: bool = False) -> None:
     """Leave the state for `status`, and for the next attempt."""
-    state = {"stamp": build.stamp, "version": build.version, "result": result, "reason": reason, "pid": os.getpid(),
-             "attempts": last_attempt(build).get("attempts", 0) + is_new_attempt, "time": time.monotonic()}
+    state = {
+        "stamp": build.stamp,
+        "version": build.version,
+        "result": result,
+        "reason": reason,
+        "pid": os.getpid(),
+        "attempts": last_attempt(build).get("attempts", 0) + is_new_attempt,
+        "time": time.monotonic(),
+    }
     with contextlib.suppress(OSError):
         with open(f"{machine.LAST_REBUILD}.new", "w", encoding="utf-8") as file:
             json.dump(state, file)
@@ -95,36 +108,66 @@ def why_not_now(last: dict[str, Any]) -> str | None:
     pause = PAUSES[min(last.get("attempts", 1), len(PAUSES)) - 1]
     remaining = last.get("time", 0) + pause - time.monotonic()
     if remaining > 0:
-        return f"{last['attempts']} attempts have failed, so there is none for {remaining / 60:.0f} minutes; `qemu-block-rs rebuild` makes one now"
+        return (
+            f"{last['attempts']} attempts have failed, so there is none for {remaining / 60:.0f} minutes; "
+            "`qemu-block-rs rebuild` makes one now"
+        )
     return None
 
 
 def installed_build() -> Build:
-    return Build(machine.installed_stamp() or "", machine.package_version("qemu-block-extra", "source:Version") or "",
-                 machine.package_version("qemu-block-rs-auto") or "")
+    return Build(
+        machine.installed_stamp() or "",
+        machine.package_version("qemu-block-extra", "source:Version") or "",
+        machine.package_version("qemu-block-rs-auto") or "",
+    )
 
 
 def has_modules(build: Build) -> bool:
     if os.path.isdir(f"{machine.OURS}/{build.stamp}"):
         return True
-    return all(machine.binary_at(f"{machine.REBUILT}/{build.stamp}/block-{driver}.so").version == build.version for driver in machine.DRIVERS)
+    return all(
+        machine.binary_at(f"{machine.REBUILT}/{build.stamp}/block-{driver}.so").version == build.version
+        for driver in machine.DRIVERS
+    )
 
 
 def run(words: list[str], environment: dict[str, str] | None, files: Sequence[int] = ()) -> bytes:
-    """The standard output of a command. If it fails, its messages go to the journal, and its last error is the reason."""
-    done = subprocess.run(words, env=environment, cwd="/", stdin=subprocess.DEVNULL, capture_output=True, pass_fds=files, check=False)
+    """The standard output of a command. If it fails, its messages go to the journal, and its last error is
+    the reason."""
+    done = subprocess.run(
+        words,
+        env=environment,
+        cwd="/",
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        pass_fds=files,
+        check=False,
+    )
     if done.returncode:
         said = done.stderr.decode(errors="replace").strip()
         say(said)
-        errors = re.findall(r"^error: (.*)", said, re.MULTILINE) or said.splitlines() or [f"exit status {done.returncode}"]
+        errors = (
+            re.findall(r"^error: (.*)", said, re.MULTILINE)
+            or said.splitlines()
+            or [f"exit status {done.returncode}"]
+        )
         raise Failed(errors[-1] + (": no space left on device" if "No space left on device" in said else ""))
     return done.stdout
 
 
 def unprivileged(*words: str, network: bool = False, files: Sequence[int] = (), **variables: str) -> bytes:
     """Run a command as USER, with the descriptors `files`. No child of the command stays behind."""
-    environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8", "HOME": WORK, "TMPDIR": WORK, "QBR_BUILD": WORK,
-                   "QBR_NO_INSTALL": "1", "QBR_NO_ROOT": "1", **variables}
+    environment = {
+        "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
+        "LC_ALL": "C.UTF-8",
+        "HOME": WORK,
+        "TMPDIR": WORK,
+        "QBR_BUILD": WORK,
+        "QBR_NO_INSTALL": "1",
+        "QBR_NO_ROOT": "1",
+        **variables,
+    }
     environment.update((name, value) for name, value in os.environ.items() if name.endswith("_proxy"))
     return run([*privileges.confined(USER, network), *words], environment, files)
 
@@ -165,8 +208,18 @@ def fetch(build: Build, settings: dict[str, str]) -> str:
     """The folder with the source of the build. apt checks it against the keys of Debian's archive."""
     if machine.stamp_of("/usr/bin/qemu-img") != build.stamp:
         raise Failed("the packages qemu-utils and qemu-block-extra are of different builds")
-    source = unprivileged(f"{PROJECT}/scripts/build/qemu-source.sh", "installed", network=True, QBR_DOWNLOADS=f"{WORK}/downloads",
-                          QBR_MIRROR=settings["MIRROR"], QBR_SECURITY_MIRROR=settings["SECURITY_MIRROR"]).decode().strip()
+    source = (
+        unprivileged(
+            f"{PROJECT}/scripts/build/qemu-source.sh",
+            "installed",
+            network=True,
+            QBR_DOWNLOADS=f"{WORK}/downloads",
+            QBR_MIRROR=settings["MIRROR"],
+            QBR_SECURITY_MIRROR=settings["SECURITY_MIRROR"],
+        )
+        .decode()
+        .strip()
+    )
     if unprivileged("cat", f"{source}/.debian-source-version").decode().strip() != build.qemu:
         raise Failed(f"Debian's archive doesn't have the source of {build.qemu}")
     return source
@@ -180,8 +233,16 @@ def review(source: str) -> None:
 
 def compile_modules(build: Build, source: str) -> None:
     """Leave the modules in STAGING, where only root can change them."""
-    folder = unprivileged(f"{PROJECT}/scripts/modules.sh", QEMU_SOURCE=source, QBR_ARCHIVE=ARCHIVE,
-                          QBR_PACKAGE_VERSION=build.version).decode().strip()
+    folder = (
+        unprivileged(
+            f"{PROJECT}/scripts/modules.sh",
+            QEMU_SOURCE=source,
+            QBR_ARCHIVE=ARCHIVE,
+            QBR_PACKAGE_VERSION=build.version,
+        )
+        .decode()
+        .strip()
+    )
     for driver in machine.DRIVERS:
         # Root opens no path that USER controls.
         write(f"{STAGING}/block-{driver}.so", unprivileged("cat", f"{folder}/block-{driver}.so"))
@@ -192,14 +253,21 @@ def compile_modules(build: Build, source: str) -> None:
 
 @contextlib.contextmanager
 def handed_over(image: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields the name of a scratch image for USER, and the arguments of unprivileged() that give it Ceph's configuration and the one key."""
+    """Yields the name of a scratch image for USER, and the arguments of unprivileged() that give it Ceph's
+    configuration and the one key."""
     if not image.startswith("rbd:"):
         yield image, {}
         return
     options = ceph_keys.options_in(image)
     client = Client(options.get("id", "admin"))
-    access = ceph_keys.collect(options.get("conf") or ceph_keys.default_conf(), [client], options.get("keyring"))
-    key = privileges.read_as(0, options["keyfile"]) if "keyfile" in options else (access.keys[client] or "").encode()
+    access = ceph_keys.collect(
+        options.get("conf") or ceph_keys.default_conf(), [client], options.get("keyring")
+    )
+    key = (
+        privileges.read_as(0, options["keyfile"])
+        if "keyfile" in options
+        else (access.keys[client] or "").encode()
+    )
     image, files = f"{ceph_keys.CLIENT_OPTION.sub('', image)}:id={client.user}", []
     with contextlib.ExitStack() as stack:
         for option, data in (("conf", access.text), ("keyfile", key.strip())):
@@ -218,12 +286,28 @@ def test_modules(images: list[str]) -> None:
         try:
             with handed_over(image) as (name, more):
                 for command in ("write", "read"):
-                    unprivileged("timeout", "120", "/usr/bin/qemu-io", "-f", "raw", "-c", f"{command} -P {pattern} 0 1M", "-c", "flush", name,
-                                 network=True, QEMU_MODULE_DIR=STAGING, LD_PRELOAD=f"{STAGING}/qbr-loader.so", **more)
+                    unprivileged(
+                        "timeout",
+                        "120",
+                        "/usr/bin/qemu-io",
+                        "-f",
+                        "raw",
+                        "-c",
+                        f"{command} -P {pattern} 0 1M",
+                        "-c",
+                        "flush",
+                        name,
+                        network=True,
+                        QEMU_MODULE_DIR=STAGING,
+                        LD_PRELOAD=f"{STAGING}/qbr-loader.so",
+                        **more,
+                    )
         except privileges.Failure as error:
             raise Failed(f"scratch image {number} of {machine.SETTINGS}: {error}") from error
         except Failed as error:
-            raise Failed(f"{USER} could not write and read scratch image {number} of {machine.SETTINGS}") from error
+            raise Failed(
+                f"{USER} could not write and read scratch image {number} of {machine.SETTINGS}"
+            ) from error
 
 
 def select(build: Build) -> None:
@@ -268,7 +352,9 @@ def follow(build: Build, again: bool) -> bool:
         record(build, getattr(error, "result", Failed.result), str(error))
         say(f"error: no new modules for QEMU {build.qemu}: {error}")
         if not machine.module_for(build.stamp, "rbd"):
-            say("VMs start with QEMU's own drivers. Those that ask for our quorum or replication don't start.")
+            say(
+                "VMs start with QEMU's own drivers. Those that ask for our quorum or replication don't start."
+            )
         else:
             say("VMs start with the modules of an earlier version of qemu-block-rs.")
         return False
@@ -282,7 +368,8 @@ def at_boot() -> int:
     """Only the service waits for the network, so a host that has its modules boots without a delay."""
     build = installed_build()
     if not all(build) or has_modules(build):
-        # Not select_after_update(): a dpkg that runs at the boot may be waiting for libvirt, which waits for this.
+        # Not select_after_update(): a dpkg that runs at the boot may be waiting for libvirt, which waits for
+        # this.
         with updates.lock(updates.SELECT_LOCK, fcntl.flock):
             return 0 if updates.dpkg_is_busy() or updates.select_locked() else 1
     say(f"libvirt waits for the modules for QEMU {build.qemu}")
@@ -292,8 +379,14 @@ def at_boot() -> int:
 def user_has_processes() -> bool:
     """Zombies don't count."""
     with contextlib.suppress(KeyError):
-        pattern = re.compile(rb"^State:\t[^ZX].*^Uid:\t%d\t" % pwd.getpwnam(USER).pw_uid, re.MULTILINE | re.DOTALL)
-        return any(pattern.search(machine.read(f"/proc/{name}/status") or b"") for name in os.listdir("/proc") if name.isdigit())
+        pattern = re.compile(
+            rb"^State:\t[^ZX].*^Uid:\t%d\t" % pwd.getpwnam(USER).pw_uid, re.MULTILINE | re.DOTALL
+        )
+        return any(
+            pattern.search(machine.read(f"/proc/{name}/status") or b"")
+            for name in os.listdir("/proc")
+            if name.isdigit()
+        )
     return False
 
 

@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""qemu-block-rs status [--json]: which drivers QEMU takes and why, and which the running programs have loaded.
+"""qemu-block-rs status [--json]: which drivers QEMU takes and why, and which the running programs have
+loaded.
 
-Exit status as for a monitoring plugin: 0 ok, 1 warning, 2 critical, 3 unknown. docs/qemu-block-rs.1 has the details.
+Exit status as for a monitoring plugin: 0 ok, 1 warning, 2 critical, 3 unknown. docs/qemu-block-rs.1 has the
+details.
 """
 
 import json
@@ -26,14 +28,21 @@ STATES = ("ok", "warning", "critical", "unknown")
 OK, WARNING, CRITICAL, UNKNOWN = STATES
 # Who provides a driver.
 US, QEMU, ON_REQUEST, NOBODY = "qemu-block-rs", "qemu", "on-request", "none"
-SHOWN = {US: "qemu-block-rs", QEMU: "QEMU's own", ON_REQUEST: "on request", NOBODY: "none", UNKNOWN: "unknown"}
+SHOWN = {
+    US: "qemu-block-rs",
+    QEMU: "QEMU's own",
+    ON_REQUEST: "on request",
+    NOBODY: "none",
+    UNKNOWN: "unknown",
+}
 
 # The JSON of the command, or a part of it.
 Entry = dict[str, Any]
 
 
 class Host(NamedTuple):
-    """`stamp`: of the installed QEMU. `version`: of our package. `wanted`: the drivers that the settings name."""
+    """`stamp`: of the installed QEMU. `version`: of our package. `wanted`: the drivers that the settings
+    name."""
 
     stamp: str | None
     version: str | None
@@ -51,7 +60,8 @@ class Selection(NamedTuple):
 
 
 def rebuild_state(host: Host) -> tuple[bool, str]:
-    """Whether the last rebuild for this QEMU has failed, and what is being done about modules that are missing or outdated."""
+    """Whether the last rebuild for this QEMU has failed, and what is being done about modules that are
+    missing or outdated."""
     if not os.path.exists(f"{machine.TOOLS}/rebuild"):
         return False, "upgrade qemu-block-rs-modules, or install qemu-block-rs-auto"
     last = machine.last_rebuild()
@@ -75,42 +85,75 @@ def why_no_module(host: Host) -> str:
 def is_outdated(path: str, binary: machine.Binary, host: Host) -> bool:
     """Whether one of our modules is from another version of the package than the installed one."""
     # The modules of version 0.2.0 name no version.
-    return binary.version != host.version and (binary.version is not None or path.startswith(f"{machine.OURS}/"))
+    return binary.version != host.version and (
+        binary.version is not None or path.startswith(f"{machine.OURS}/")
+    )
 
 
 def our_selection(provider: str, module: str, host: Host) -> Selection:
     binary = machine.binary_at(module)
     if is_outdated(module, binary, host):
         # The module of a package hides a rebuilt one.
-        advice = rebuild_progress(host) if module.startswith(f"{machine.REBUILT}/") else "upgrade or remove its package, qemu-block-rs-modules-*"
-        reason = f"the module is of {binary.version or 'an earlier version'}, and there is none of {host.version}; {advice}"
+        advice = (
+            rebuild_progress(host)
+            if module.startswith(f"{machine.REBUILT}/")
+            else "upgrade or remove its package, qemu-block-rs-modules-*"
+        )
+        reason = (
+            f"the module is of {binary.version or 'an earlier version'}, and there is none of "
+            f"{host.version}; {advice}"
+        )
         return Selection(provider, WARNING, reason, module, binary.version)
     if module.startswith(f"{machine.REBUILT}/"):
         reason = "rebuilt for this build of QEMU"
     else:
-        reason = "from qemu-block-rs-modules" if module.startswith(f"{machine.OURS}/") else "a module that was put there by hand"
-    return Selection(provider, OK, f"with `qemu-block-rs run`: {reason}" if provider == ON_REQUEST else reason, module, binary.version)
+        reason = (
+            "from qemu-block-rs-modules"
+            if module.startswith(f"{machine.OURS}/")
+            else "a module that was put there by hand"
+        )
+    return Selection(
+        provider,
+        OK,
+        f"with `qemu-block-rs run`: {reason}" if provider == ON_REQUEST else reason,
+        module,
+        binary.version,
+    )
 
 
 def selection(driver: str, host: Host) -> Selection:
     """What a QEMU that is started now uses for a driver."""
     link, ours = f"{machine.QEMU_MODULES}/block-{driver}.so", machine.module_for(host.stamp, driver)
     is_built_in = driver in ("quorum", "replication")
-    if is_built_in or (driver == "gluster" and not os.path.exists(link) and not os.path.exists(f"{link}.distrib")):
+    if is_built_in or (
+        driver == "gluster" and not os.path.exists(link) and not os.path.exists(f"{link}.distrib")
+    ):
         if ours:
             return our_selection(ON_REQUEST, ours, host)
         return Selection(QEMU if is_built_in else NOBODY, WARNING, why_no_module(host), None, None)
     module = os.path.realpath(link)
     binary = machine.binary_at(module)
     if binary.stamp != host.stamp:
-        return Selection(NOBODY, CRITICAL, f"{link} is no module of this build of QEMU, so VMs with such a disk don't start", module, None)
+        return Selection(
+            NOBODY,
+            CRITICAL,
+            f"{link} is no module of this build of QEMU, so VMs with such a disk don't start",
+            module,
+            None,
+        )
     if binary.is_ours:
         return our_selection(US, module, host)
     if driver not in host.wanted:
         return Selection(QEMU, OK, f"DRIVERS in {machine.SETTINGS} doesn't name it", module, None)
     if not os.path.islink(link):
         return Selection(QEMU, WARNING, f"{link} is not the package's link", module, None)
-    return Selection(QEMU, WARNING, "ours is not selected; `qemu-block-rs select` does that" if ours else why_no_module(host), module, None)
+    return Selection(
+        QEMU,
+        WARNING,
+        "ours is not selected; `qemu-block-rs select` does that" if ours else why_no_module(host),
+        module,
+        None,
+    )
 
 
 def module_entry(is_wanted: bool, module: processes.LoadedModule, host: Host) -> Entry:
@@ -120,30 +163,48 @@ def module_entry(is_wanted: bool, module: processes.LoadedModule, host: Host) ->
         provider, state = US, WARNING if is_outdated(module.path, module.binary, host) else OK
     else:
         provider, state = QEMU, WARNING if is_wanted else OK
-    return {"provider": provider, "state": state, "module": module.path, "version": module.binary and module.binary.version}
+    return {
+        "provider": provider,
+        "state": state,
+        "module": module.path,
+        "version": module.binary and module.binary.version,
+    }
 
 
 def override_of(module_dir: str | None) -> tuple[str | None, bool]:
     """What a value of QEMU_MODULE_DIR asks for ("on", "off" or None), and whether it is mistyped."""
     path = re.sub("^/+", "/", os.path.normpath(module_dir or ""))
     override = machine.OVERRIDES.get(path)
-    # Only in the package's own directory is another value certain to be wrong. Elsewhere there can be modules that were built by hand.
+    # Only in the package's own directory is another value certain to be wrong. Elsewhere there can be modules
+    # that were built by hand.
     return override, not override and f"{path}/".startswith(f"{machine.TOOLS}/")
 
 
 def process_entry(process: processes.Process, host: Host, selected: dict[str, Entry]) -> Entry:
     """`selected`: the entries of the drivers that a new QEMU uses."""
     override, is_mistyped = override_of(process.module_dir)
-    entry = {"pid": process.pid, "program": process.program, "name": process.name, "module_dir": process.module_dir, "override": override}
+    entry = {
+        "pid": process.pid,
+        "program": process.program,
+        "name": process.name,
+        "module_dir": process.module_dir,
+        "override": override,
+    }
     if process.modules is None:
         return {**entry, "state": UNKNOWN, "drivers": None, "cannot_load": None}
     wanted = ["gluster", "rbd"] if override == "on" else [] if override == "off" else host.wanted
-    drivers = {driver: module_entry(driver in wanted, module, host) for driver, module in process.modules.items()}
+    drivers = {
+        driver: module_entry(driver in wanted, module, host) for driver, module in process.modules.items()
+    }
     is_of_another_build = process.replaced_stamp not in (None, host.stamp)
     cannot_load = [driver for driver in ("gluster", "rbd") if is_of_another_build and driver not in drivers]
     states = {WARNING if is_mistyped else OK, *(loaded["state"] for loaded in drivers.values())}
     # QEMU aborts if it has refused one of its own modules, and then loads any module. Ours are only refused.
-    states |= {WARNING for driver in cannot_load if driver in wanted and selected.get(driver, {}).get("provider") == QEMU}
+    states |= {
+        WARNING
+        for driver in cannot_load
+        if driver in wanted and selected.get(driver, {}).get("provider") == QEMU
+    }
     return {**entry, "state": worst(states), "drivers": drivers, "cannot_load": cannot_load}
 
 
@@ -164,18 +225,32 @@ def read_settings() -> tuple[dict[str, str], set[str]]:
 
 def report() -> Entry:
     settings, wrong = read_settings()
-    host = Host(machine.installed_stamp(), machine.package_version("qemu-block-rs"), settings.get("DRIVERS", "gluster rbd").split())
+    host = Host(
+        machine.installed_stamp(),
+        machine.package_version("qemu-block-rs"),
+        settings.get("DRIVERS", "gluster rbd").split(),
+    )
     drivers = {driver: selection(driver, host)._asdict() for driver in machine.DRIVERS} if host.stamp else {}
     found, unfinished = processes.running(processes.with_modules)
     running = [process_entry(process, host, drivers) for process in found]
     problems = [{"state": WARNING, "reason": reason} for reason in sorted(wrong)]
     if not host.stamp:
-        problems.append({"state": CRITICAL, "reason": f"{machine.QEMU_MODULES} has no rbd module; reinstall qemu-block-extra"})
+        problems.append(
+            {
+                "state": CRITICAL,
+                "reason": f"{machine.QEMU_MODULES} has no rbd module; reinstall qemu-block-extra",
+            }
+        )
     problems += [{"state": UNKNOWN, "reason": reason} for reason in unfinished]
-    return {"state": worst({entry["state"] for entry in [*problems, *drivers.values(), *running]}),
-            "version": host.version,
-            "qemu": {"version": machine.package_version("qemu-block-extra"), "stamp": host.stamp},
-            "rebuild_failed": rebuild_state(host)[0], "problems": problems, "drivers": drivers, "running": running}
+    return {
+        "state": worst({entry["state"] for entry in [*problems, *drivers.values(), *running]}),
+        "version": host.version,
+        "qemu": {"version": machine.package_version("qemu-block-extra"), "stamp": host.stamp},
+        "rebuild_failed": rebuild_state(host)[0],
+        "problems": problems,
+        "drivers": drivers,
+        "running": running,
+    }
 
 
 def report_or_failure() -> Entry:
@@ -188,7 +263,9 @@ def report_or_failure() -> Entry:
 
 def module_text(driver: str, loaded: Entry) -> str:
     is_old = loaded["provider"] == US and loaded["state"] == WARNING
-    return f"{driver}: {SHOWN[loaded['provider']]}" + (f" {loaded['version'] or 'of an earlier version'} (outdated)" if is_old else "")
+    return f"{driver}: {SHOWN[loaded['provider']]}" + (
+        f" {loaded['version'] or 'of an earlier version'} (outdated)" if is_old else ""
+    )
 
 
 def process_line(entry: Entry) -> str:
@@ -196,13 +273,22 @@ def process_line(entry: Entry) -> str:
     if entry["drivers"] is None:
         drivers = "can't be inspected" + (" without root" if os.geteuid() else "")
     else:
-        drivers = ", ".join(module_text(driver, loaded) for driver, loaded in sorted(entry["drivers"].items()))
-    line = f"{entry['pid']:<12} {entry['program'] or 'a process'}{name}: {drivers or 'no module of these drivers is loaded'}"
+        drivers = ", ".join(
+            module_text(driver, loaded) for driver, loaded in sorted(entry["drivers"].items())
+        )
+    line = (
+        f"{entry['pid']:<12} {entry['program'] or 'a process'}{name}: "
+        f"{drivers or 'no module of these drivers is loaded'}"
+    )
     if entry["override"]:
         line += f"; overridden: {entry['override']}"
     elif entry["module_dir"]:
-        line += f"; QEMU_MODULE_DIR is \"{entry['module_dir']}\", not {machine.TOOLS}/on or .../off"
-    return line + (f"; QEMU was updated, so don't hot-plug any {' or '.join(entry['cannot_load'])} disk" if entry["cannot_load"] else "")
+        line += f'; QEMU_MODULE_DIR is "{entry["module_dir"]}", not {machine.TOOLS}/on or .../off'
+    return line + (
+        f"; QEMU was updated, so don't hot-plug any {' or '.join(entry['cannot_load'])} disk"
+        if entry["cannot_load"]
+        else ""
+    )
 
 
 def text(found: Entry) -> str:
@@ -214,7 +300,10 @@ def text(found: Entry) -> str:
     lines = [f"{found['state'].upper()}: qemu-block-rs {found['version']}, QEMU {found['qemu']['version']}"]
     lines += [marked(entry, entry["reason"]) for entry in found["problems"]]
     lines += ["", "A QEMU that starts now uses:"]
-    lines += [marked(entry, f"{driver:<12} {SHOWN[entry['provider']]:<14} {entry['reason']}") for driver, entry in found["drivers"].items()]
+    lines += [
+        marked(entry, f"{driver:<12} {SHOWN[entry['provider']]:<14} {entry['reason']}")
+        for driver, entry in found["drivers"].items()
+    ]
     lines += ["", "Running:"]
     lines += [marked(entry, process_line(entry)) for entry in found["running"]] or ["  no QEMU process"]
     return "\n".join(map(processes.escaped, lines))

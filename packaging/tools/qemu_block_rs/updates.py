@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Keeping out of the way of apt and dpkg. The command `select-after-update` waits until they have ended, and selects the modules."""
+"""Keeping out of the way of apt and dpkg. The command `select-after-update` waits until they have ended, and
+selects the modules."""
 
 import contextlib
 import fcntl
@@ -17,7 +18,8 @@ DPKG_LOCKS = ("/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock")
 
 @contextlib.contextmanager
 def lock(path: str, acquire: Callable[[int, int], object]) -> Iterator[None]:
-    """`acquire`: fcntl.flock for a lock that shell scripts take too, fcntl.lockf for one whose holder can be found."""
+    """`acquire`: fcntl.flock for a lock that shell scripts take too, fcntl.lockf for one whose holder can be
+    found."""
     os.makedirs(os.path.dirname(path), 0o755, exist_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
@@ -28,10 +30,13 @@ def lock(path: str, acquire: Callable[[int, int], object]) -> Iterator[None]:
 
 
 def lock_holder(path: str) -> int | None:
-    """The id of the process that has locked a file with fcntl.lockf, 0 if that is in another PID namespace; or None."""
+    """The id of the process that has locked a file with fcntl.lockf, 0 if that is in another PID namespace;
+    or None."""
     layout = "hhqqi"
     with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-        answer = fcntl.fcntl(file, fcntl.F_GETLK, struct.pack(layout, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0) + bytes(4))
+        answer = fcntl.fcntl(
+            file, fcntl.F_GETLK, struct.pack(layout, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0) + bytes(4)
+        )
         kind, *_, pid = struct.unpack_from(layout, answer)
         if kind != fcntl.F_UNLCK:
             return max(int(pid), 0)
@@ -50,7 +55,8 @@ def wait_for_dpkg() -> None:
 
 @contextlib.contextmanager
 def between_updates() -> Iterator[None]:
-    """Hold the lock of `select` while no update runs. An update that begins meanwhile deselects our modules afterwards."""
+    """Hold the lock of `select` while no update runs. An update that begins meanwhile deselects our modules
+    afterwards."""
     while True:
         wait_for_dpkg()
         with lock(SELECT_LOCK, fcntl.flock):

@@ -155,7 +155,8 @@ impl Context {
         let mut tweak = [0; 16];
         tweak[..8].copy_from_slice(&number.to_le_bytes());
         let (raw, none) = (self.raw.as_ptr(), ptr::null_mut());
-        // SAFETY: the context is valid (type invariant), keeps cipher, key and direction, and copies the tweak, which has 16 bytes.
+        // SAFETY: the context is valid (type invariant), keeps cipher, key and direction, and copies the
+        // tweak, which has 16 bytes.
         let ret = unsafe {
             self.library.EVP_CipherInit_ex(raw, ptr::null(), none, ptr::null(), tweak.as_ptr(), -1)
         };
@@ -175,8 +176,8 @@ impl Drop for Context {
     }
 }
 
-/// Converts OpenSSL's return value, where 1 is success. The reason of a failure is only in OpenSSL's error queue, and can only be a
-/// lack of memory.
+/// Converts OpenSSL's return value, where 1 is success. The reason of a failure is only in OpenSSL's error
+/// queue, and can only be a lack of memory.
 fn check(ret: c_int) -> Result<(), Errno> {
     if ret == 1 {
         Ok(())
@@ -192,7 +193,8 @@ mod tests {
     /// The fourth vector of IEEE 1619: AES-128, and bytes that count up.
     #[test]
     fn cipher_does_what_the_standard_says() {
-        let key = b"\x27\x18\x28\x18\x28\x45\x90\x45\x23\x53\x60\x28\x74\x71\x35\x26\x31\x41\x59\x26\x53\x58\x97\x93\x23\x84\x62\x64\x33\x83\x27\x95";
+        let key = b"\x27\x18\x28\x18\x28\x45\x90\x45\x23\x53\x60\x28\x74\x71\x35\x26\
+         \x31\x41\x59\x26\x53\x58\x97\x93\x23\x84\x62\x64\x33\x83\x27\x95";
         let cipher = Cipher::new(&Secret::new(key.to_vec()), 512).unwrap();
         let plain: Vec<u8> = (0..=255).cycle().take(1024).collect();
         let mut bytes = plain.clone();

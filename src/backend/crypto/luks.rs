@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! LUKS headers. libcryptsetup works on files, so the header is kept in an anonymous file in memory (a memfd).
+//! LUKS headers. libcryptsetup works on files, so the header is kept in an anonymous file in memory (a
+//! memfd).
 
 use std::ffi::{c_char, c_int, c_void, CStr, CString};
 use std::fs::File;
@@ -20,8 +21,8 @@ use crate::sys::cryptsetup::{
     CRYPT_FLAGS_REQUIREMENTS, CRYPT_SLOT_INACTIVE,
 };
 
-/// The size of the largest header, in bytes: twice 4 MiB, and 128 MiB of key slots. The library refuses a file that is shorter than its
-/// header.
+/// The size of the largest header, in bytes: twice 4 MiB, and 128 MiB of key slots. The library refuses a
+/// file that is shorter than its header.
 const MAX_HEADER_SIZE: u64 = 136 << 20;
 /// The size of the sectors in which the library counts, in bytes.
 const SECTOR: u64 = 512;
@@ -73,10 +74,12 @@ impl Luks {
         Ok(Self { device, version, file })
     }
 
-    /// Parses a header from `start`, the first bytes of an image. The caller can supply the key slots later, with [`Luks::add`].
+    /// Parses a header from `start`, the first bytes of an image. The caller can supply the key slots later,
+    /// with [`Luks::add`].
     ///
     /// # Errors
-    /// [`CryptoError::Damaged`]; [`CryptoError::Unsupported`] for another cipher than AES-XTS, or an image that is being encrypted anew.
+    /// [`CryptoError::Damaged`]; [`CryptoError::Unsupported`] for another cipher than AES-XTS, or an image
+    /// that is being encrypted anew.
     pub fn load(version: LuksVersion, start: &[u8]) -> Result<Self, CryptoError> {
         let library = cryptsetup()?;
         let luks = Self::new(version, MAX_HEADER_SIZE)?;
@@ -156,11 +159,12 @@ impl Luks {
             .map_or(0, |library| unsafe { library.crypt_get_data_offset(self.raw()) }.saturating_mul(SECTOR))
     }
 
-    /// Decrypts the volume key with the passphrase, and returns the cipher of the data. Needs a few seconds of CPU time, and up to
-    /// 1 GiB of memory.
+    /// Decrypts the volume key with the passphrase, and returns the cipher of the data. Needs a few seconds
+    /// of CPU time, and up to 1 GiB of memory.
     ///
     /// # Errors
-    /// [`CryptoError::Passphrase`]; [`CryptoError::Unsupported`] for keys of another size than AES-128 and AES-256 need.
+    /// [`CryptoError::Passphrase`]; [`CryptoError::Unsupported`] for keys of another size than AES-128 and
+    /// AES-256 need.
     pub fn unlock(&mut self, passphrase: &Secret) -> Result<Cipher, CryptoError> {
         let library = cryptsetup()?;
         // SAFETY: the device is valid (type invariant).
@@ -190,8 +194,8 @@ impl Luks {
         Cipher::new(&key, usize::try_from(sector).unwrap_or(0))
     }
 
-    /// Makes the header of a new image, with a new key that the passphrase unlocks. The data begins at a multiple of `alignment` bytes.
-    /// Needs a few seconds of CPU time.
+    /// Makes the header of a new image, with a new key that the passphrase unlocks. The data begins at a
+    /// multiple of `alignment` bytes. Needs a few seconds of CPU time.
     ///
     /// # Errors
     /// The library's.
@@ -222,8 +226,8 @@ impl Luks {
         };
         // XTS has two keys.
         let key_size = usize::from(key_bits / 4);
-        // SAFETY: the device is valid (type invariant), the parameters match the version, and the library generates the UUID and the
-        // key for NULL.
+        // SAFETY: the device is valid (type invariant), the parameters match the version, and the library
+        // generates the UUID and the key for NULL.
         let made = unsafe {
             library.crypt_format(
                 luks.raw(),
@@ -274,7 +278,8 @@ impl Drop for Luks {
     }
 }
 
-/// Drops the library's log messages: they are about the anonymous file, and mean nothing to the user of an image.
+/// Drops the library's log messages: they are about the anonymous file, and mean nothing to the user of an
+/// image.
 unsafe extern "C" fn ignore_message(_: c_int, _: *const c_char, _: *mut c_void) {}
 
 /// Converts the library's return value, which is `-errno` on failure.

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Stand-ins for a build without the encryption libraries. The constructors fail with [`CryptoError::NotBuilt`].
+//! Stand-ins for a build without the encryption libraries. The constructors fail with
+//! [`CryptoError::NotBuilt`].
 
 use super::error::CryptoError;
 use super::secret::Secret;

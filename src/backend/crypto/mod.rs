@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Encryption of disks: LUKS headers (libcryptsetup) and the cipher of the data (AES-XTS of OpenSSL's libcrypto).
+//! Encryption of disks: LUKS headers (libcryptsetup) and the cipher of the data (AES-XTS of OpenSSL's
+//! libcrypto).
 //!
-//! Both libraries are loaded when they are first needed. Nothing here does I/O, but deriving a key needs a few seconds of CPU time.
-//! Passphrases and keys are wiped from memory when they are dropped.
+//! Both libraries are loaded when they are first needed. Nothing here does I/O, but deriving a key needs a
+//! few seconds of CPU time. Passphrases and keys are wiped from memory when they are dropped.
 
 mod error;
 mod secret;

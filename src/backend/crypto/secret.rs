@@ -19,7 +19,8 @@ impl Secret {
     /// Copies the bytes, and wipes the vector.
     #[must_use]
     pub fn new(bytes: Vec<u8>) -> Self {
-        // `into_boxed_slice` may reallocate a vector with spare capacity, and would leave the old bytes unwiped.
+        // `into_boxed_slice` may reallocate a vector with spare capacity, and would leave the old bytes
+        // unwiped.
         let mut bytes = bytes;
         let secret = Self(bytes.as_slice().into());
         wipe(&mut bytes);

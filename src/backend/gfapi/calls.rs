@@ -5,8 +5,9 @@
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
-/// Counts the calls of one file that are in flight, in two groups. New calls join the newer group. A tick that finds the older group
-/// empty swaps the two, so every call in the older group was already in flight at the last tick.
+/// Counts the calls of one file that are in flight, in two groups. New calls join the newer group. A tick
+/// that finds the older group empty swaps the two, so every call in the older group was already in flight at
+/// the last tick.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     newer: AtomicUsize,
@@ -47,7 +48,8 @@ impl Calls {
         self.in_flight.iter().any(|group| group.load(Ordering::SeqCst) > 0)
     }
 
-    /// Counts a tick, and returns a lower bound of the oldest call's age in ticks; 0 if no call was in flight at the last tick.
+    /// Counts a tick, and returns a lower bound of the oldest call's age in ticks; 0 if no call was in flight
+    /// at the last tick.
     pub(super) fn tick(&self) -> u32 {
         let newer = self.newer.load(Ordering::Relaxed);
         let older = newer ^ 1;

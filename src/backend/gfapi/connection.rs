@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Connections shared between nodes. A connection stays idle after its last user, and the next node with the same specification reuses
-//! it.
+//! Connections shared between nodes. A connection stays idle after its last user, and the next node with the
+//! same specification reuses it.
 
 use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -27,7 +27,8 @@ const OTHER_SERVERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// A counted reference to a live connection.
 ///
 /// # Invariants
-/// The cell is initialised. While the registry has an entry for the cell, the entry's `users` counts this reference.
+/// The cell is initialised. While the registry has an entry for the cell, the entry's `users` counts this
+/// reference.
 #[derive(Debug)]
 pub struct Connection {
     volume: Arc<OnceCell<Volume>>,
@@ -39,7 +40,8 @@ impl Connection {
     /// write to, if any. Blocks on the network for a new connection.
     ///
     /// # Errors
-    /// What libgfapi gives for a server that can't be reached (`ENOTCONN`, `ETIMEDOUT`, ...) or a volume that is not there.
+    /// What libgfapi gives for a server that can't be reached (`ENOTCONN`, `ETIMEDOUT`, ...) or a volume that
+    /// is not there.
     // DIVERGES: other servers are asked before a connection is shared. The C driver goes by the name of the
     // volume alone, so it confuses volumes of two clusters that have the same name.
     pub fn acquire(spec: &VolumeSpec, to_change: Option<&CStr>) -> Result<Self, Error> {
@@ -112,7 +114,8 @@ impl Connection {
                 }
             }
         });
-        // INVARIANT: `share` has counted this reference. On success the cell is initialised; on failure `leave` undoes the count.
+        // INVARIANT: `share` has counted this reference. On success the cell is initialised; on failure
+        // `leave` undoes the count.
         match connected.map(drop) {
             Ok(()) => Ok(Self { volume, was_idle }),
             Err(error) => {
@@ -153,8 +156,8 @@ impl Connection {
         self.was_idle
     }
 
-    /// Stops the reuse of this connection: the next `acquire` makes a new one. Blocks while many connections wait for their end, as each
-    /// has several threads.
+    /// Stops the reuse of this connection: the next `acquire` makes a new one. Blocks while many connections
+    /// wait for their end, as each has several threads.
     pub fn retire(&self) {
         // A specification without servers matches no node. A reaper removes the entry once it has no users.
         self.update(|entry| entry.spec.servers.clear());
@@ -178,7 +181,8 @@ impl Connection {
         drop(registry);
     }
 
-    /// Records that a file may be changed through the connection, so that the process waits at exit for the client's background work.
+    /// Records that a file may be changed through the connection, so that the process waits at exit for the
+    /// client's background work.
     pub(super) fn mark_changed(&self) -> Result<(), Error> {
         self.volume().map(Volume::mark_changed)
     }
@@ -211,7 +215,8 @@ fn leave(volume: Arc<OnceCell<Volume>>) {
     let Some(index) = registry.entries.iter().position(|entry| Arc::ptr_eq(&entry.volume, &volume)) else {
         return;
     };
-    // Drop the reference under the mutex: a reaper that finds an entry without users needs the only reference to end the client.
+    // Drop the reference under the mutex: a reaper that finds an entry without users needs the only reference
+    // to end the client.
     drop(volume);
     let Some(entry) = registry.entries.get_mut(index) else { return };
     entry.users = entry.users.saturating_sub(1);

@@ -1,13 +1,16 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Which changes of an open file are durable, and what a failed fsync, a failed close or a lost connection means for the others.
+//! Which changes of an open file are durable, and what a failed fsync, a failed close or a lost connection
+//! means for the others.
 //!
-//! Only a successful fsync makes a change durable. `O_DIRECT` doesn't: a brick that loses power forgets the blocks that it has just
-//! allocated, and the cache of its disk. `O_SYNC` and `O_DSYNC` don't either: Gluster applies them to the first shard of a file only.
+//! Only a successful fsync makes a change durable. `O_DIRECT` doesn't: a brick that loses power forgets the
+//! blocks that it has just allocated, and the cache of its disk. `O_SYNC` and `O_DSYNC` don't either: Gluster
+//! applies them to the first shard of a file only.
 //!
-//! So any change that was not synced may be gone after a failure. If the driver has acknowledged such a change, data is lost for good.
-//! If the change is still in flight, its request fails, and the caller can repeat it.
+//! So any change that was not synced may be gone after a failure. If the driver has acknowledged such a
+//! change, data is lost for good. If the change is still in flight, its request fails, and the caller can
+//! repeat it.
 
 use once_cell::sync::OnceCell;
 
@@ -81,7 +84,8 @@ impl Durability {
         self.counts.lock().check(change)
     }
 
-    /// Records that the client has completed a change which is acknowledged without an fsync. Fails as [`Durability::check`] does.
+    /// Records that the client has completed a change which is acknowledged without an fsync. Fails as
+    /// [`Durability::check`] does.
     pub(super) fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
         let mut counts = self.counts.lock();
         counts.check(change)?;
@@ -123,7 +127,8 @@ impl Durability {
     }
 
     /// Records that an fsync or a close of the same image has failed, through any descriptor of the client.
-    // DIVERGES: a failed fsync ends a node only if acknowledged changes were not durable yet. The C driver ends the node in any case.
+    // DIVERGES: a failed fsync ends a node only if acknowledged changes were not durable yet. The C driver
+    // ends the node in any case.
     pub(super) fn fail(&self, errno: Errno) {
         let mut counts = self.counts.lock();
         if counts.is_at_risk() {

@@ -22,7 +22,8 @@ impl Error {
         Self { op, errno }
     }
 
-    /// Checks a result that is negative on failure, with the reason in `errno`; must come directly after the call.
+    /// Checks a result that is negative on failure, with the reason in `errno`; must come directly after the
+    /// call.
     pub(super) fn check(op: &'static str, ret: i64) -> Result<i64, Self> {
         if ret < 0 {
             return Err(Self::last(op));

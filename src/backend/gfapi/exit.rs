@@ -3,13 +3,13 @@
 
 //! The exit handler, which waits for the background work of Gluster's client.
 //!
-//! The client keeps working after `glfs_close`. A second after the last write, or even later, it writes the size of a file on a
-//! dispersed volume, and clears the marks for healing on every volume with copies. If the process exits first, all clients may see an
-//! image that is too short. `glfs_fini` waits for this work, but then takes another 5 to 10 seconds that an exiting process doesn't
-//! need.
+//! The client keeps working after `glfs_close`. A second after the last write, or even later, it writes the
+//! size of a file on a dispersed volume, and clears the marks for healing on every volume with copies. If the
+//! process exits first, all clients may see an image that is too short. `glfs_fini` waits for this work, but
+//! then takes another 5 to 10 seconds that an exiting process doesn't need.
 //!
-//! `glfs_fini` unloads the translators, and can crash a process that exits at the same time. So the handler waits for the calls of
-//! `glfs_fini` that have begun, and prevents further calls.
+//! `glfs_fini` unloads the translators, and can crash a process that exits at the same time. So the handler
+//! waits for the calls of `glfs_fini` that have begun, and prevents further calls.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,7 +18,8 @@ use super::registry::{registry, CHANGED};
 use super::volume::DISPERSED_TIMEOUT;
 use crate::host::{at_exit, qemu, ExitHandler, Registration};
 
-/// Registers the exit handler. Called after `glfs_init`: this handler must run before the library's own handlers take the library down.
+/// Registers the exit handler. Called after `glfs_init`: this handler must run before the library's own
+/// handlers take the library down.
 pub(super) fn wait_at_exit() {
     at_exit::<Clients>();
 }
@@ -53,8 +54,8 @@ fn wait() {
     drop(registry);
     if !is_done {
         qemu::report_error(&format!(
-            "gluster: the client has not finished within {} s: a brick doesn't answer, or files are being healed or deleted. The last \
-             changes of images that were closed may be missing, or need healing",
+            "gluster: the client has not finished within {} s: a brick doesn't answer, or files are being \
+             healed or deleted. The last changes of images that were closed may be missing, or need healing",
             begun.elapsed().as_secs()
         ));
     }

@@ -3,8 +3,8 @@
 
 //! An open file: synchronous calls, and asynchronous ones that complete a token.
 //!
-//! The synchronous calls block on the network; a driver runs them through `host::spawn_blocking` wherever the caller may be a
-//! coroutine.
+//! The synchronous calls block on the network; a driver runs them through `host::spawn_blocking` wherever the
+//! caller may be a coroutine.
 
 use std::ffi::{c_int, c_void, CStr};
 use std::mem::MaybeUninit;
@@ -53,23 +53,26 @@ pub enum Target {
 /// An open file.
 ///
 /// # Invariants
-/// `fd`, `seeker` and `spares` are valid until `close` or drop. Operations in flight hold their own reference to `fd` inside the library.
+/// `fd`, `seeker` and `spares` are valid until `close` or drop. Operations in flight hold their own reference
+/// to `fd` inside the library.
 #[derive(Debug)]
 pub struct File {
     fd: NonNull<glfs_fd>,
-    /// A second descriptor of the file, used only for seeks. `glfs_lseek` returns the descriptor's position, which every read and write
-    /// moves when it completes.
+    /// A second descriptor of the file, used only for seeks. `glfs_lseek` returns the descriptor's position,
+    /// which every read and write moves when it completes.
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
     spares: Spares,
     /// The flags of `open(2)` for a spare descriptor.
     flags: i32,
-    /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates since then.
+    /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates
+    /// since then.
     known_length: AtomicI64,
     /// Bytes that the file occupied on its bricks at the last [`File::length`], and when that call began.
     allocated: Mutex<Option<(i64, Moment)>>,
     /// The last hole that was confirmed.
     last_hole: Mutex<Option<LastHole>>,
-    /// Held during the fsync of [`File::commit`], so that the changes which complete meanwhile share the next one.
+    /// Held during the fsync of [`File::commit`], so that the changes which complete meanwhile share the next
+    /// one.
     committing: RwLock<()>,
     state: Arc<State>,
     /// The result of closing the file. `Drop` sets it, and [`File::close`] waits for it.
@@ -78,7 +81,8 @@ pub struct File {
     connection: Connection,
 }
 
-// SAFETY: libgfapi serialises on its own locks; its asynchronous calls hand a glfs_fd_t from thread to thread themselves.
+// SAFETY: libgfapi serialises on its own locks; its asynchronous calls hand a glfs_fd_t from thread to thread
+// themselves.
 unsafe impl Send for File {}
 // SAFETY: as above.
 unsafe impl Sync for File {}
@@ -87,7 +91,8 @@ impl File {
     /// Opens an existing file with the flags of `open(2)`. Blocks on the network.
     ///
     /// # Errors
-    /// The server's; `ENOMEM`; `ESTALE` if the connection was idle, and another client has changed the file since this client last saw it.
+    /// The server's; `ENOMEM`; `ESTALE` if the connection was idle, and another client has changed the file
+    /// since this client last saw it.
     pub fn open(connection: &Connection, path: &CStr, flags: i32) -> Result<Arc<Self>, Error> {
         if flags & libc::O_ACCMODE != libc::O_RDONLY {
             connection.mark_changed()?;
@@ -104,8 +109,8 @@ impl File {
         Ok(file.listed())
     }
 
-    /// Fails if the client has seen another version of the file. The client never forgets a shard, and can't read one that another client
-    /// has removed and created again.
+    /// Fails if the client has seen another version of the file. The client never forgets a shard, and can't
+    /// read one that another client has removed and created again.
     fn check_unchanged(&self) -> Result<(), Error> {
         let volume = self.connection.volume()?;
         let version = || volume.versions.lock().get(&self.state.path).copied();
@@ -117,7 +122,8 @@ impl File {
         Ok(())
     }
 
-    /// Creates a file with the flags of `open(2)` and mode 0600. [`File::seek`] doesn't work on it. Blocks on the network.
+    /// Creates a file with the flags of `open(2)` and mode 0600. [`File::seek`] doesn't work on it. Blocks on
+    /// the network.
     ///
     /// # Errors
     /// The server's.
@@ -164,7 +170,8 @@ impl File {
         self.state.durability.is_at_risk()
     }
 
-    /// Takes over the unsynced changes of `old`, the file of the same image before a reopen. Closing `old` does not make them durable.
+    /// Takes over the unsynced changes of `old`, the file of the same image before a reopen. Closing `old`
+    /// does not make them durable.
     pub fn inherit(&self, old: &Self) {
         if old.is_at_risk() {
             self.state.durability.inherit();
@@ -179,7 +186,8 @@ impl File {
     /// Ends a change whose calls have succeeded. The change is at risk until the next fsync.
     ///
     /// # Errors
-    /// The error of an fsync, a close or a connection that has failed since the change began: the client may have dropped the change.
+    /// The error of an fsync, a close or a connection that has failed since the change began: the client may
+    /// have dropped the change.
     pub fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
         self.state.durability.acknowledge(change)
     }
@@ -211,16 +219,17 @@ impl File {
         self.state.durability.lose(errno);
     }
 
-    /// Searches for data or a hole from `offset` on, and returns its offset in bytes. Searches of one file are serialised.
+    /// Searches for data or a hole from `offset` on, and returns its offset in bytes. Searches of one file
+    /// are serialised.
     ///
     /// # Errors
-    /// `ENXIO` if there is no data from `offset` on; `ESTALE` if the client searches the old copy of a file that a rebalance has moved;
-    /// `ENOTSUP` for a file from [`File::create`]; else the server's.
-    // DIVERGES: on a descriptor of its own. The C driver seeks on the descriptor that it reads and writes with, so a request that
-    // completes meanwhile replaces the result with its own end offset.
+    /// `ENXIO` if there is no data from `offset` on; `ESTALE` if the client searches the old copy of a file
+    /// that a rebalance has moved; `ENOTSUP` for a file from [`File::create`]; else the server's.
+    // DIVERGES: on a descriptor of its own. The C driver seeks on the descriptor that it reads and writes
+    // with, so a request that completes meanwhile replaces the result with its own end offset.
     pub fn seek(&self, offset: i64, target: Target) -> Result<i64, Error> {
-        // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the client forget which bricks are
-        // good, and a concurrent write is lost.
+        // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the
+        // client forget which bricks are good, and a concurrent write is lost.
         if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.stat()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
@@ -230,7 +239,8 @@ impl File {
         }
     }
 
-    /// Searches for data from `offset` on, which is before the end of the file. The result "no data" is confirmed by a second search.
+    /// Searches for data from `offset` on, which is before the end of the file. The result "no data" is
+    /// confirmed by a second search.
     fn search_data(&self, offset: i64) -> Result<i64, Error> {
         let is_hole =
             |result: &Result<i64, Error>| result.as_ref().is_err_and(|error| error.errno == Errno::ENXIO);
@@ -259,10 +269,11 @@ impl File {
 
     /// Repeats a search that has found no data from `offset` on, which is before the end of the file.
     ///
-    /// A rebalance moves a file to another brick, and empties the old copy. The client keeps searching the old copy until another call
-    /// reveals the move. Requests run concurrently, so any of the searches may be the first to reach the new copy.
-    // DIVERGES: data is looked for again once the file is known to have a byte at the offset. The C driver searches the emptied copy,
-    // and so reports data as a hole.
+    /// A rebalance moves a file to another brick, and empties the old copy. The client keeps searching the
+    /// old copy until another call reveals the move. Requests run concurrently, so any of the searches may be
+    /// the first to reach the new copy.
+    // DIVERGES: data is looked for again once the file is known to have a byte at the offset. The C driver
+    // searches the emptied copy, and so reports data as a hole.
     fn search_again(&self, offset: i64) -> Result<i64, Error> {
         if self.search(offset, Target::Hole).is_err() {
             // The fstat reveals the move to the client.
@@ -270,8 +281,8 @@ impl File {
             let stale = |_| Error { op: LSEEK, errno: Errno::from_code(libc::ESTALE) };
             self.search(offset, Target::Hole).map_err(stale)?;
         }
-        // If the search for a hole still reached the old copy, that copy was not empty yet, and the first result was right. Otherwise
-        // this search reaches the new copy.
+        // If the search for a hole still reached the old copy, that copy was not empty yet, and the first
+        // result was right. Otherwise this search reaches the new copy.
         self.search(offset, Target::Data)
     }
 
@@ -283,7 +294,8 @@ impl File {
         };
         let seeker = self.seeker.as_ref().ok_or(Error { op: LSEEK, errno: Errno::ENOTSUP })?;
         let fd = seeker.lock();
-        // SAFETY: the descriptor is valid (type invariant). No other thread moves its position while the mutex is held.
+        // SAFETY: the descriptor is valid (type invariant). No other thread moves its position while the
+        // mutex is held.
         let ret = unsafe { glfs_lseek(fd.as_ptr(), offset, whence) };
         let result = Error::check(LSEEK, ret);
         drop(fd);
@@ -330,7 +342,8 @@ impl File {
         self.state.noticed(self.stat())
     }
 
-    /// As [`File::length`], for queries and for the watchdog. Their failures reach no guest, and leave the file as it was.
+    /// As [`File::length`], for queries and for the watchdog. Their failures reach no guest, and leave the
+    /// file as it was.
     fn stat(&self) -> Result<i64, Error> {
         /// The unit of `st_blocks`, in bytes.
         const BLOCK: i64 = 512;
@@ -348,12 +361,13 @@ impl File {
         Ok(stat.st_size)
     }
 
-    /// Forgets what is known of the file's content, as another client may have written to it. Blocks on the network.
+    /// Forgets what is known of the file's content, as another client may have written to it. Blocks on the
+    /// network.
     ///
     /// # Errors
     /// A lost connection. Other errors concern the path, which may have changed since the open.
-    // DIVERGES: an activation looks the file up. Only a lookup tells the client that a brick has missed another client's writes, and the
-    // C driver continues to read from that brick.
+    // DIVERGES: an activation looks the file up. Only a lookup tells the client that a brick has missed
+    // another client's writes, and the C driver continues to read from that brick.
     pub fn invalidate(&self) -> Result<(), Error> {
         *self.last_hole.lock() = None;
         let _call = begin_call(&self.state);
@@ -363,7 +377,8 @@ impl File {
         }
     }
 
-    /// Tests whether the bricks accept a request of `bytes` bytes, by reading the start of the file into a scratch buffer.
+    /// Tests whether the bricks accept a request of `bytes` bytes, by reading the start of the file into a
+    /// scratch buffer.
     ///
     /// # Errors
     /// `EINVAL` if the bricks demand a larger alignment (`O_DIRECT`), else the server's; `ENOMEM`.
@@ -377,7 +392,8 @@ impl File {
         self.check(OP, i64::try_from(ret).unwrap_or(-1)).map(drop)
     }
 
-    /// Registers a call that changes the file but is not a write. The call counts as in flight until the guard is dropped.
+    /// Registers a call that changes the file but is not a write. The call counts as in flight until the
+    /// guard is dropped.
     fn begin_changing_call(&self) -> Call<'_> {
         self.state.count_change();
         begin_call(&self.state)
@@ -417,8 +433,8 @@ impl File {
         self.check("glfs_zerofill", ret.into()).map(drop)
     }
 
-    /// Drops this reference, and blocks until the last reference is gone and the file is closed. Closing writes what the client held
-    /// back.
+    /// Drops this reference, and blocks until the last reference is gone and the file is closed. Closing
+    /// writes what the client held back.
     ///
     /// # Errors
     /// The error of closing. The file is closed in any case.
@@ -443,7 +459,8 @@ impl File {
         result
     }
 
-    /// Reads from `offset` on into `iov`, skipping the first `skip` bytes of `iov`. Returns the number of bytes read.
+    /// Reads from `offset` on into `iov`, skipping the first `skip` bytes of `iov`. Returns the number of
+    /// bytes read.
     ///
     /// # Errors
     /// The server's.
@@ -456,14 +473,15 @@ impl File {
     ) -> Result<i64, Errno> {
         let _call = begin_call(&self.state);
         let read = self.vectored(request, iov, skip, |fd, elements, count, data| {
-            // SAFETY: `fd` is valid (type invariant). The library copies the element array, and the memory outlives
-            // the operation: `block_on` waits for it.
+            // SAFETY: `fd` is valid (type invariant). The library copies the element array, and the memory
+            // outlives the operation: `block_on` waits for it.
             unsafe { glfs_preadv_async(fd, elements, count, offset, 0, COMPLETED, data) }
         });
         self.completed(read).await
     }
 
-    /// Writes `iov`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of bytes written.
+    /// Writes `iov`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of
+    /// bytes written.
     ///
     /// # Errors
     /// The server's.
@@ -489,14 +507,15 @@ impl File {
     /// Makes everything durable that was acknowledged.
     ///
     /// # Errors
-    /// The server's; `ENOMEM` if memory ran out before libgfapi was called. Once acknowledged changes may be lost, always the error
-    /// of [`File::lost`].
+    /// The server's; `ENOMEM` if memory ran out before libgfapi was called. Once acknowledged changes may be
+    /// lost, always the error of [`File::lost`].
     pub async fn fsync(&self, request: &Request) -> Result<(), Errno> {
         self.check_lost()?;
         let _call = begin_call(&self.state);
         let covered = self.state.durability.completed();
-        // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the earlier fsync is syncing, even
-        // if they were written since it began. When the second call begins, every fsync in flight began after the changes in `covered`.
+        // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the
+        // earlier fsync is syncing, even if they were written since it began. When the second call begins,
+        // every fsync in flight began after the changes in `covered`.
         let overlaps = self.state.is_sync_in_flight();
         let mut synced = self.sync_once(request).await;
         if overlaps && synced.is_ok() && self.lost().is_none() {
@@ -574,7 +593,8 @@ impl File {
         if number == Ok(self.state.number.load(Ordering::Relaxed)) {
             return Some(Descriptor(fd));
         }
-        // A close now could be the sync call that hears of lost writes, so it waits for the close of the file.
+        // A close now could be the sync call that hears of lost writes, so it waits for the close of the
+        // file.
         self.spares.reject(Descriptor(fd));
         None
     }
@@ -654,8 +674,8 @@ impl File {
 
 impl Unblock for File {
     fn retry_writes(&self) {
-        // Any call makes the client retry, and the result is not needed. If this call hangs too, the watchdog has to unblock it like
-        // any other, because `File::close` waits for it.
+        // Any call makes the client retry, and the result is not needed. If this call hangs too, the watchdog
+        // has to unblock it like any other, because `File::close` waits for it.
         drop(self.stat());
     }
 }
@@ -726,7 +746,8 @@ unsafe extern "C" fn completed(
     unsafe { Token::complete(data, result(ret)) }
 }
 
-/// The completion callback of fsync. It records the result at once, without waiting for the request to resume.
+/// The completion callback of fsync. It records the result at once, without waiting for the request to
+/// resume.
 const SYNCED: glfs_io_cbk = Some(synced);
 
 /// Called by libgfapi on one of its threads.
@@ -743,7 +764,8 @@ unsafe extern "C" fn synced(
     unsafe { Token::complete(data, result) }
 }
 
-/// The result of an asynchronous call: a count, or `-errno`. Reads `errno`, so the callback must call it first.
+/// The result of an asynchronous call: a count, or `-errno`. Reads `errno`, so the callback must call it
+/// first.
 fn result(ret: ssize_t) -> i64 {
     if ret < 0 {
         return Errno::last().to_ret().into();

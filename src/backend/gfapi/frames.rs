@@ -5,13 +5,15 @@
 
 use std::ffi::CStr;
 
-/// A virtual file of every client, on no brick. It lists the client's calls in JSON, and ends with their count.
+/// A virtual file of every client, on no brick. It lists the client's calls in JSON, and ends with their
+/// count.
 pub(super) const FILE: &CStr = c"/.meta/frames";
 
-/// The number of calls in flight according to `text`, the content of [`FILE`]; `u64::MAX` if the text is cut off.
+/// The number of calls in flight according to `text`, the content of [`FILE`]; `u64::MAX` if the text is cut
+/// off.
 ///
-/// The translator open-behind defers an open until another call needs the file, possibly for ever. So a call that only this translator
-/// holds does not count.
+/// The translator open-behind defers an open until another call needs the file, possibly for ever. So a call
+/// that only this translator holds does not count.
 pub(super) fn in_flight(text: &str) -> u64 {
     let Some((calls, end)) = text.rsplit_once("\"Call_Count\":") else { return u64::MAX };
     let Ok(count) = end.trim_matches([' ', '\n', '}']).parse::<u64>() else { return u64::MAX };
@@ -37,10 +39,16 @@ mod tests {
 
     fn call(translators: &[&str]) -> String {
         let frames = translators.iter().map(|name| {
-            format!("\t\t   {{\n\t\t\t\"Number\": 1,\n\t\t\t\"Xlator\": \"{name}\",\n\t\t\t\"Complete\": 0\n\t\t   }}")
+            format!(
+                "\t\t   {{\n\t\t\t\"Number\": 1,\n\t\t\t\"Xlator\": \"{name}\",\n\t\t\t\"Complete\": \
+                     0\n\t\t   }}"
+            )
         });
         let frames = frames.collect::<Vec<_>>().join(",\n");
-        format!("\t   {{\n\t\t\"Number\": 1,\n\t\t\"Frame\": [\n{frames}\n\t\t],\n\t\t\"Type\": \"NULL\"\n\t   }}")
+        format!(
+            "\t   {{\n\t\t\"Number\": 1,\n\t\t\"Frame\": [\n{frames}\n\t\t],\n\t\t\"Type\": \
+                 \"NULL\"\n\t   }}"
+        )
     }
 
     fn text(calls: &[String], end: &str) -> String {

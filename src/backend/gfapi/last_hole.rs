@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A cache of the hole at the end of a file. A caller that queries the hole piece by piece needs no confirmation for every piece.
+//! A cache of the hole at the end of a file. A caller that queries the hole piece by piece needs no
+//! confirmation for every piece.
 
 use std::time::{Duration, Instant};
 
-/// How long a result from the bricks is used without confirmation. The limit exists because other clients may write to the file.
+/// How long a result from the bricks is used without confirmation. The limit exists because other clients may
+/// write to the file.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The time and the count of changes at which a call to the bricks began.

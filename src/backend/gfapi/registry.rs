@@ -66,8 +66,8 @@ pub(super) fn registry() -> MutexGuard<'static, Registry> {
 }
 
 impl Registry {
-    /// Counts a new user of a connection that matches `spec`, and adds an entry if there is none. Also returns
-    /// whether the connection was idle.
+    /// Counts a new user of a connection that matches `spec`, and adds an entry if there is none. Also
+    /// returns whether the connection was idle.
     pub(super) fn share(&mut self, spec: &VolumeSpec) -> (Arc<OnceCell<Volume>>, bool) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.spec == *spec) {
             let was_idle = entry.users == 0;

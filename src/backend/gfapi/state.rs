@@ -3,9 +3,10 @@
 
 //! The state of the calls and writes of an open file, and the list of all open files.
 //!
-//! The client acknowledges writes before they are on the bricks. It reports a lost write only once, in the result of the next *sync
-//! call*: an fsync or a close of the file. That call may belong to another node, or to an earlier flush of the same node that has not
-//! resumed yet. So a flush must not succeed while an earlier sync call of the same image is in flight.
+//! The client acknowledges writes before they are on the bricks. It reports a lost write only once, in the
+//! result of the next *sync call*: an fsync or a close of the file. That call may belong to another node, or
+//! to an earlier flush of the same node that has not resumed yet. So a flush must not succeed while an
+//! earlier sync call of the same image is in flight.
 
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
@@ -19,7 +20,8 @@ use super::held_back::{HeldBack, Mark};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, Mutex, Signal};
 
-/// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there again.
+/// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there
+/// again.
 pub(super) const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
 
 /// The watchdog's way to unblock calls that hang.
@@ -50,7 +52,8 @@ pub(super) struct State {
     pub(super) is_refreshed: AtomicBool,
 }
 
-/// An entry of the list of open files. A thread that upgrades the `Weak` may end up with the last reference, and so close the file.
+/// An entry of the list of open files. A thread that upgrades the `Weak` may end up with the last reference,
+/// and so close the file.
 type Open = (Arc<State>, Weak<dyn Unblock>);
 
 /// An fsync or a close in flight. Its result may report lost writes.
@@ -152,7 +155,8 @@ impl State {
         self.changes.load(Ordering::Acquire) > 0
     }
 
-    /// A counter that grows with every change by any node of the same image. It may also grow when any file is closed.
+    /// A counter that grows with every change by any node of the same image. It may also grow when any file
+    /// is closed.
     pub(super) fn changes_by_all(&self) -> u64 {
         let files = files();
         let own = files.changes_of_closed.wrapping_add(self.changes.load(Ordering::Acquire));
@@ -168,8 +172,8 @@ impl State {
         files.syncs.push(SyncCall { id, number, state: Arc::clone(this) });
     }
 
-    /// Records the result of the sync call `id`; an unknown `id` is ignored. An error applies to all open files of the same image. Any
-    /// thread; never blocks for long.
+    /// Records the result of the sync call `id`; an unknown `id` is ignored. An error applies to all open
+    /// files of the same image. Any thread; never blocks for long.
     pub(super) fn end_sync(id: usize, error: Option<Errno>) {
         let mut files = files();
         let Some(index) = files.syncs.iter().position(|sync| sync.id == id) else { return };
@@ -220,7 +224,8 @@ impl State {
         files().has_sync_before(self, u64::MAX)
     }
 
-    /// Drops `wake` once the sync calls of the same image that are in flight now have ended; at once if there are none.
+    /// Drops `wake` once the sync calls of the same image that are in flight now have ended; at once if there
+    /// are none.
     pub(super) fn wake_after_syncs(this: &Arc<Self>, wake: impl Wake + 'static) {
         let mut files = files();
         let number = files.next_number;

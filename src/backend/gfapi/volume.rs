@@ -66,7 +66,8 @@ impl VolumeSpec {
     }
 }
 
-/// The options that switch off the client's caches of attributes, missing names and data: translator, option and value.
+/// The options that switch off the client's caches of attributes, missing names and data: translator, option
+/// and value.
 const NO_CACHES: [(&CStr, &CStr, &CStr); 5] = [
     (c"*-md-cache", c"pass-through", c"true"),
     (c"*-nl-cache", c"pass-through", c"true"),
@@ -83,7 +84,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// depends on it. The client gives up a brick that is silent for 42 seconds (`network.ping-timeout`).
 pub(super) const DISPERSED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The library's name of a log level (`glusterfs/logging.h`). A level that the option `log-level` can't name gets the nearest name.
+/// The library's name of a log level (`glusterfs/logging.h`). A level that the option `log-level` can't name
+/// gets the nearest name.
 fn level_name(level: i32) -> &'static CStr {
     match level {
         ..=0 => c"NONE",
@@ -96,7 +98,8 @@ fn level_name(level: i32) -> &'static CStr {
     }
 }
 
-/// The attributes that show whether a file has changed: its length, and the seconds and nanoseconds of its ctime.
+/// The attributes that show whether a file has changed: its length, and the seconds and nanoseconds of its
+/// ctime.
 pub(super) type Version = (i64, i64, i64);
 
 /// A live client of a volume.
@@ -114,8 +117,8 @@ pub(super) struct Volume {
     pub(super) versions: Mutex<BTreeMap<CString, Version>>,
 }
 
-// SAFETY: libgfapi serialises on its own locks: glfs.h offers one glfs_t to all threads of a program (its asynchronous calls
-// and their callbacks run on different threads by design).
+// SAFETY: libgfapi serialises on its own locks: glfs.h offers one glfs_t to all threads of a program (its
+// asynchronous calls and their callbacks run on different threads by design).
 unsafe impl Send for Volume {}
 // SAFETY: as above.
 unsafe impl Sync for Volume {}
@@ -155,11 +158,13 @@ impl Volume {
         // DIVERGES: `debug` holds. Without this option the translator that has the name of the volume would
         // log its messages of success, and a level that is set for the volume would override `debug`.
         self.set_option(&spec.volume, c"log-level", level_name(spec.debug))?;
-        // DIVERGES: requests skip the client's io-threads, which would hand each request to another thread of the library. A submission
-        // never waits, and the hand-over costs more processor time than the work that it would spread.
+        // DIVERGES: requests skip the client's io-threads, which would hand each request to another thread of
+        // the library. A submission never waits, and the hand-over costs more processor time than the work
+        // that it would spread.
         self.set_option(c"*-io-threads", c"pass-through", c"true")?;
-        // DIVERGES: the client caches nothing that it has read. No call empties these caches, so with the C driver a node that is
-        // activated or opened may get the length or the data from before another host's writes.
+        // DIVERGES: the client caches nothing that it has read. No call empties these caches, so with the C
+        // driver a node that is activated or opened may get the length or the data from before another host's
+        // writes.
         for (xlator, key, value) in NO_CACHES {
             self.set_option(xlator, key, value)?;
         }
@@ -246,7 +251,8 @@ impl Volume {
         true
     }
 
-    /// The list of calls that the client has in flight, including its internal calls. Does not contact a brick.
+    /// The list of calls that the client has in flight, including its internal calls. Does not contact a
+    /// brick.
     fn calls(&self) -> Result<String, Error> {
         let fd = self.open(frames::FILE, libc::O_RDONLY)?;
         let text = read_all(fd);
@@ -257,8 +263,8 @@ impl Volume {
 
     /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.
     pub(super) fn fini(self) {
-        // During `glfs_fini` the client would log the disconnection of its bricks as an error. The log level applies only to this
-        // client.
+        // During `glfs_fini` the client would log the disconnection of its bricks as an error. The log level
+        // applies only to this client.
         // SAFETY: `fs` is valid (type invariant).
         unsafe { glfs_set_logging(self.fs.as_ptr(), ptr::null(), 0) };
         // SAFETY: as above; `self` is consumed, so nobody uses the handle again.

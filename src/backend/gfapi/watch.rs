@@ -3,10 +3,11 @@
 
 //! The watchdog thread, which unblocks calls that hang although the bricks are up.
 //!
-//! Gluster's client acknowledges writes before they are on the bricks (write-behind). A failed write goes back into a queue, and later
-//! calls that overlap it wait behind it. The client only processes the queue when another call arrives. A guest that waits for a
-//! blocked call sends no other, and QEMU's monitor hangs too. So the watchdog checks once a second for old calls, and sends an extra
-//! call. It never makes the client drop a write: the bricks may return, or get space, at any time.
+//! Gluster's client acknowledges writes before they are on the bricks (write-behind). A failed write goes
+//! back into a queue, and later calls that overlap it wait behind it. The client only processes the queue
+//! when another call arrives. A guest that waits for a blocked call sends no other, and QEMU's monitor hangs
+//! too. So the watchdog checks once a second for old calls, and sends an extra call. It never makes the
+//! client drop a write: the bricks may return, or get space, at any time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{mpsc, Arc, Weak};
@@ -26,7 +27,8 @@ static WATCHING: AtomicBool = AtomicBool::new(false);
 
 /// Counts a call as in flight until the guard is dropped, and starts the watchdog if needed.
 pub(super) fn begin_call(state: &State) -> Call<'_> {
-    // The call is counted first: either this function sees that the watchdog has exited, or the watchdog sees the call before it exits.
+    // The call is counted first: either this function sees that the watchdog has exited, or the watchdog sees
+    // the call before it exits.
     let call = state.calls.begin();
     if !WATCHING.load(Ordering::SeqCst) {
         start_watching();
@@ -43,7 +45,8 @@ fn start_watching() {
 }
 
 /// The body of the watchdog thread.
-// DIVERGES: a call without an answer is helped by an extra call. With the C driver the call hangs for ever, and so does QEMU's monitor.
+// DIVERGES: a call without an answer is helped by an extra call. With the C driver the call hangs for ever,
+// and so does QEMU's monitor.
 fn watch() {
     let mut idle_ticks: u32 = 0;
     loop {
@@ -74,8 +77,9 @@ fn is_any_in_flight() -> bool {
     open_files().iter().any(|(state, _)| state.calls.any())
 }
 
-/// Runs `work` for a file on a new thread, because `work` may hang too. Does nothing if the flag `is_running` shows that an earlier
-/// thread has not finished. The returned channel disconnects when no work of this call is left.
+/// Runs `work` for a file on a new thread, because `work` may hang too. Does nothing if the flag `is_running`
+/// shows that an earlier thread has not finished. The returned channel disconnects when no work of this call
+/// is left.
 pub(super) fn spawn_helper<F: Send + Sync + ?Sized + 'static>(
     state: &Arc<State>,
     file: &Weak<F>,

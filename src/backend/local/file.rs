@@ -16,7 +16,8 @@ use crate::range::{as_len, as_u64};
 /// How many bytes are hashed at a time; they stay in the processor's cache.
 const PIECE: usize = 64 << 10;
 
-/// A regular file as it was when it was first opened. Each read opens it again, so it takes no descriptor, and its removal frees its space.
+/// A regular file as it was when it was first opened. Each read opens it again, so it takes no descriptor,
+/// and its removal frees its space.
 #[derive(Debug)]
 pub struct LocalFile {
     path: PathBuf,
@@ -81,12 +82,14 @@ impl LocalFile {
         }
     }
 
-    /// Whether all that was read from `file` so far is of this version. A write changes the time before it changes a byte.
+    /// Whether all that was read from `file` so far is of this version. A write changes the time before it
+    /// changes a byte.
     fn is_unchanged(&self, file: &File) -> bool {
         Version::of(file).is_ok_and(|version| version == self.version)
     }
 
-    /// Reads `length` bytes from `offset` on, or fewer if the file ends first. `None` as for [`LocalFile::checksum`], and if memory is short.
+    /// Reads `length` bytes from `offset` on, or fewer if the file ends first. `None` as for
+    /// [`LocalFile::checksum`], and if memory is short.
     #[must_use]
     pub fn read(&self, offset: u64, length: usize) -> Option<Vec<u8>> {
         let (mut file, mut bytes) = (open(&self.path).ok()?, Vec::new());

@@ -11,7 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-/// Connects to a stream socket. Blocks for `timeout` at most, also if the server accepts no connection. Writes have the same timeout.
+/// Connects to a stream socket. Blocks for `timeout` at most, also if the server accepts no connection.
+/// Writes have the same timeout.
 ///
 /// # Errors
 /// The system's; `InvalidInput` for a path that is too long.

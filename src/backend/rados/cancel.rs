@@ -10,7 +10,8 @@ use std::sync::Arc;
 use crate::host::Mutex;
 use crate::sys::rados::rados_completion_t;
 
-/// Names the one read that is submitted with it, for [`PoolHandle::cancel`](super::PoolHandle::cancel). Clones refer to the same read.
+/// Names the one read that is submitted with it, for [`PoolHandle::cancel`](super::PoolHandle::cancel).
+/// Clones refer to the same read.
 #[derive(Debug, Clone, Default)]
 pub struct Canceller(Arc<Mutex<Option<Completion>>>);
 

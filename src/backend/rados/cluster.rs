@@ -21,13 +21,15 @@ use crate::sys::rados::{
     rados_wait_for_latest_osdmap,
 };
 
-/// The settings that make the library block the submitting thread; 0 means no limit. The library reads them once, when it connects.
+/// The settings that make the library block the submitting thread; 0 means no limit. The library reads them
+/// once, when it connects.
 const LIMITS: [&CStr; 2] = [c"objecter_inflight_ops", c"objecter_inflight_op_bytes"];
 
 /// A client of a cluster, connected or about to be.
 ///
 /// # Invariants
-/// `raw` is valid until drop. Nothing uses it afterwards, because every pool handle holds an `Arc` of the cluster.
+/// `raw` is valid until drop. Nothing uses it afterwards, because every pool handle holds an `Arc` of the
+/// cluster.
 #[derive(Debug)]
 pub struct Cluster {
     raw: NonNull<std::ffi::c_void>,
@@ -84,8 +86,8 @@ impl Cluster {
         Errno::check(ret.into()).map(drop)
     }
 
-    /// Changes the default of a setting. The monitors, the configuration file and [`Cluster::set`] all override a default. A setting
-    /// that doesn't exist is ignored.
+    /// Changes the default of a setting. The monitors, the configuration file and [`Cluster::set`] all
+    /// override a default. A setting that doesn't exist is ignored.
     ///
     /// # Errors
     /// `EINVAL` for an invalid value.
@@ -98,7 +100,8 @@ impl Cluster {
         Errno::check(ret.into()).map(drop)
     }
 
-    /// The value of a setting, including those that only other clients use; `None` if there is no such setting.
+    /// The value of a setting, including those that only other clients use; `None` if there is no such
+    /// setting.
     #[must_use]
     pub fn get(&self, key: &CStr) -> Option<CString> {
         self.with_value(key, |value| value.map(CStr::to_owned))
@@ -122,8 +125,8 @@ impl Cluster {
         look(CStr::from_bytes_until_nul(&value).ok().filter(|_| ret.is_some_and(|ret| ret >= 0)))
     }
 
-    /// The time after which the library gives up an operation that gets no answer; zero if the setting can't be read. The setting may change
-    /// while the client is connected.
+    /// The time after which the library gives up an operation that gets no answer; zero if the setting can't
+    /// be read. The setting may change while the client is connected.
     #[must_use]
     pub fn op_timeout(&self) -> Option<Duration> {
         let seconds = self.get(c"rados_osd_op_timeout").and_then(|value| value.to_str().ok()?.parse().ok());
@@ -136,12 +139,13 @@ impl Cluster {
     /// Connects. Blocks until a monitor answers, or until `client_mount_timeout`.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if no monitor answers, `EACCES` or `EPERM` if authentication fails, `ENOENT` without a key or an address; the
-    /// system's if the thread of the submit queue can't start.
+    /// `ETIMEDOUT` if no monitor answers, `EACCES` or `EPERM` if authentication fails, `ENOENT` without a key
+    /// or an address; the system's if the thread of the submit queue can't start.
     pub fn connect(&self) -> Result<(), Errno> {
         // SAFETY: the cluster is valid (type invariant).
         let ret = unsafe { rados_connect(self.raw.as_ptr()) };
-        // The library returns 1, "in progress", if its timeout expires during the authentication. The client is not connected then.
+        // The library returns 1, "in progress", if its timeout expires during the authentication. The client
+        // is not connected then.
         if Errno::check(ret.into())? != 0 {
             return Err(Errno::from_code(libc::ETIMEDOUT));
         }
@@ -162,12 +166,14 @@ impl Cluster {
         &self.pending
     }
 
-    /// The oldest unanswered operation on an object that `is_wanted` accepts. An age counts from the first call that saw the operation.
+    /// The oldest unanswered operation on an object that `is_wanted` accepts. An age counts from the first
+    /// call that saw the operation.
     pub fn oldest_unanswered(&self, now: Instant, is_wanted: impl Fn(&CStr) -> bool) -> Option<Unanswered> {
         self.pending.oldest(now, is_wanted)
     }
 
-    /// The slow operations on objects that `is_wanted` accepts: those that wait now, and those that have ended since the last call.
+    /// The slow operations on objects that `is_wanted` accepts: those that wait now, and those that have
+    /// ended since the last call.
     pub fn take_slow(&self, is_wanted: impl Fn(&CStr) -> bool) -> Vec<Slow> {
         self.pending.take_slow(is_wanted)
     }
@@ -177,7 +183,8 @@ impl Cluster {
         self.pending.keep_fast();
     }
 
-    /// Whether reads from replicas are safe: the cluster requires OSDs of Ceph 15 or later. Does not block once a pool has been opened.
+    /// Whether reads from replicas are safe: the cluster requires OSDs of Ceph 15 or later. Does not block
+    /// once a pool has been opened.
     #[must_use]
     pub fn has_replica_reads(&self) -> bool {
         const OCTOPUS: i8 = 15;
@@ -205,8 +212,8 @@ impl Cluster {
         self.blocklisted.load(Ordering::Acquire)
     }
 
-    /// Blocklists the client at `address` for `seconds`, or with 0 for the monitors' default duration: the OSDs then ignore what that
-    /// client has sent or will send. Blocks on the network.
+    /// Blocklists the client at `address` for `seconds`, or with 0 for the monitors' default duration: the
+    /// OSDs then ignore what that client has sent or will send. Blocks on the network.
     ///
     /// # Errors
     /// `EACCES` without the permission to blocklist, `EINVAL` for an invalid address.
@@ -214,7 +221,8 @@ impl Cluster {
         // SAFETY: the cluster is valid (type invariant), and the library only reads the string.
         let ret = unsafe { rados_blocklist_add(self.raw.as_ptr(), address.as_ptr().cast_mut(), seconds) };
         Errno::check(ret.into())?;
-        // Wait for the new OSD map, so that no OSD handles our next operations before it knows the blocklist entry.
+        // Wait for the new OSD map, so that no OSD handles our next operations before it knows the blocklist
+        // entry.
         // SAFETY: as above.
         let ret = unsafe { rados_wait_for_latest_osdmap(self.raw.as_ptr()) };
         Errno::check(ret.into()).map(drop)
@@ -260,7 +268,8 @@ impl Cluster {
     pub fn mon_command(&self, command: &CStr) -> Result<Vec<u8>, Errno> {
         let (mut commands, mut output, mut length) = ([command.as_ptr()], ptr::null_mut(), 0);
         let (raw, list, no_status) = (self.raw.as_ptr(), commands.as_mut_ptr(), ptr::null_mut());
-        // SAFETY: the cluster is valid (type invariant), the command is copied, the places are local variables, and those of the status may be NULL.
+        // SAFETY: the cluster is valid (type invariant), the command is copied, the places are local
+        // variables, and those of the status may be NULL.
         let ret = unsafe {
             rados_mon_command(
                 raw,

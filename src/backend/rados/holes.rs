@@ -3,8 +3,8 @@
 
 //! Decides whether sparse reads are worthwhile. No I/O.
 //!
-//! A sparse read of an object without holes saves nothing, and costs more than a plain read. So after many such reads only some are sparse, until
-//! one of these finds a hole.
+//! A sparse read of an object without holes saves nothing, and costs more than a plain read. So after many
+//! such reads only some are sparse, until one of these finds a hole.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -16,8 +16,9 @@ pub(super) struct Holes {
 }
 
 impl Holes {
-    /// Counts a read that may be sparse, and says whether it should be. The reads that miss the next holes are at most an eighth of those that
-    /// had none. The periods are primes, as layouts on a disk repeat at powers of two.
+    /// Counts a read that may be sparse, and says whether it should be. The reads that miss the next holes
+    /// are at most an eighth of those that had none. The periods are primes, as layouts on a disk repeat at
+    /// powers of two.
     pub(super) fn should_look(&self) -> bool {
         match self.reads.fetch_add(1, Ordering::Relaxed) {
             0..32 => true,
@@ -26,7 +27,8 @@ impl Holes {
         }
     }
 
-    /// Records that a sparse read of `length` bytes has received `received` of them. Smaller holes than an eighth save less than they cost.
+    /// Records that a sparse read of `length` bytes has received `received` of them. Smaller holes than an
+    /// eighth save less than they cost.
     pub(super) fn record(&self, length: usize, received: usize) {
         if length.saturating_sub(received) > length / 8 {
             self.reads.store(0, Ordering::Relaxed);

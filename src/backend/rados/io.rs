@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Operations on one object that are a single library call, and the submission and completion callbacks of all operations.
+//! Operations on one object that are a single library call, and the submission and completion callbacks of
+//! all operations.
 
 use std::ffi::{c_char, c_int, c_void, CStr};
 use std::future::Future;
@@ -26,8 +27,9 @@ use crate::sys::rados::{
 
 /// An operation in flight: a future of the library's return value.
 ///
-/// It holds a reference to the library's completion until it is dropped, so that the thread which allocated the completion also frees
-/// it. If the library's thread freed every completion, the two threads would contend in the allocator.
+/// It holds a reference to the library's completion until it is dropped, so that the thread which allocated
+/// the completion also frees it. If the library's thread freed every completion, the two threads would
+/// contend in the allocator.
 #[derive(Debug)]
 #[must_use = "what the server answers is lost"]
 pub struct Operation {
@@ -81,20 +83,23 @@ impl Drop for Operation {
         if completion.is_null() {
             return;
         }
-        // SAFETY: only this call releases our reference to the completion; the library keeps its own until it has called back.
+        // SAFETY: only this call releases our reference to the completion; the library keeps its own until it
+        // has called back.
         let release = move || unsafe { rados_aio_release(completion) };
         match &self.queue {
-            // SAFETY: a completion may be released on any thread. Only this job releases it, after the job that submits the operation.
+            // SAFETY: a completion may be released on any thread. Only this job releases it, after the job
+            // that submits the operation.
             Some(queue) => unsafe { queue.push(release) },
             None => release(),
         }
     }
 }
 
-/// A call of the library that submits an operation. It gets the pool handle, the object's name and the completion, and returns 0 or `-errno`.
+/// A call of the library that submits an operation. It gets the pool handle, the object's name and the
+/// completion, and returns 0 or `-errno`.
 ///
-/// The call may run later, on the thread of a [`SubmitQueue`]. So it must own its data, or point to memory that stays valid until the
-/// operation has completed.
+/// The call may run later, on the thread of a [`SubmitQueue`]. So it must own its data, or point to memory
+/// that stays valid until the operation has completed.
 pub(super) trait Submit:
     FnOnce(*mut c_void, *const c_char, rados_completion_t) -> c_int + 'static
 {
@@ -103,7 +108,8 @@ pub(super) trait Submit:
 impl<F: FnOnce(*mut c_void, *const c_char, rados_completion_t) -> c_int + 'static> Submit for F {}
 
 impl PoolHandle {
-    /// Reads from `offset` on into `to`. The result is the number of bytes read, which is smaller than `to` if the object ends first.
+    /// Reads from `offset` on into `to`. The result is the number of bytes read, which is smaller than `to`
+    /// if the object ends first.
     ///
     /// An empty read is refused with `EINVAL`, because the library would read the whole object.
     pub fn read(&self, rq: &Request, object: &CStr, to: Span<'_>, offset: u64) -> Operation {
@@ -112,7 +118,8 @@ impl PoolHandle {
             if length == 0 {
                 return Errno::EINVAL.to_ret();
             }
-            // SAFETY: the handle is valid, the name is copied, and a span stays valid until the operation has completed.
+            // SAFETY: the handle is valid, the name is copied, and a span stays valid until the operation has
+            // completed.
             unsafe { rados_aio_read(io, object, completion, place, length, offset) }
         })
     }
@@ -146,7 +153,8 @@ impl PoolHandle {
     /// Whether the object exists: 0, or `ENOENT`.
     pub fn exists(&self, rq: &Request, object: &CStr) -> Operation {
         self.submit(rq, object, Effect::Read, |io, object, completion| {
-            // SAFETY: the handle is valid, the library copies the name, and the out-pointers for size and time may be NULL.
+            // SAFETY: the handle is valid, the library copies the name, and the out-pointers for size and
+            // time may be NULL.
             unsafe { rados_aio_stat(io, object, completion, ptr::null_mut(), ptr::null_mut()) }
         })
     }
@@ -167,8 +175,8 @@ impl PoolHandle {
         Operation { landing, completion, queue: self.cluster().queue().cloned().map(Box::new), pending }
     }
 
-    /// Submits one operation that no request waits for. If this returns an error, `ended` is dropped without a call; otherwise it is
-    /// called once. See [`PoolHandle::change_detached`].
+    /// Submits one operation that no request waits for. If this returns an error, `ended` is dropped without
+    /// a call; otherwise it is called once. See [`PoolHandle::change_detached`].
     pub(super) fn submit_detached(
         &self,
         object: &CStr,
@@ -182,15 +190,16 @@ impl PoolHandle {
             unsafe { self.cluster().pending().add(|| self.cancellable(), object, effect, ptr::null_mut()) };
         let context = self.context();
         let ended = move |result| {
-            // The caller keeps the connection until `ended` has run, so the connection never ends on a thread of the library.
+            // The caller keeps the connection until `ended` has run, so the connection never ends on a thread
+            // of the library.
             drop(context);
             ended(result);
         };
         self.submit_with_callback(object, Some(pending), canceller, ended, call)
     }
 
-    /// Submits a read that the client can do without. It is not in the table of pending operations, so no stall is put down to it. `kept` is
-    /// dropped when the read has ended.
+    /// Submits a read that the client can do without. It is not in the table of pending operations, so no
+    /// stall is put down to it. `kept` is dropped when the read has ended.
     pub(super) fn submit_question(
         &self,
         object: &CStr,
@@ -209,7 +218,8 @@ impl PoolHandle {
         Ok(question)
     }
 
-    /// Ends the reads of the connection that no request waits for any more. Whoever still needs one asks again. Blocks for a moment.
+    /// Ends the reads of the connection that no request waits for any more. Whoever still needs one asks
+    /// again. Blocks for a moment.
     pub fn cancel_questions(&self) {
         self.cancel_all(|| self.cluster().questions.in_flight());
     }
@@ -223,8 +233,8 @@ impl PoolHandle {
         call: impl Submit,
     ) -> Result<(), Errno> {
         let ended = Box::into_raw(Box::new(Callback { pending, canceller: canceller.cloned(), ended }));
-        // SAFETY: the pointer came from `Box::into_raw` above. This runs only if the library has refused the operation, and so does not
-        // call back.
+        // SAFETY: the pointer came from `Box::into_raw` above. This runs only if the library has refused the
+        // operation, and so does not call back.
         let take_back = move || unsafe { Box::from_raw(ended) };
         let completion =
             new_completion(ended.cast(), completed_detached::<F>).inspect_err(|_| drop(take_back()))?;
@@ -243,8 +253,8 @@ impl PoolHandle {
             .inspect_err(|_| drop(give_up()))
     }
 
-    /// Runs `call` now, or pushes it to the client's submit queue if there is one. If the library refuses the operation, a direct call
-    /// returns the error, and a queued call passes it to `refused`.
+    /// Runs `call` now, or pushes it to the client's submit queue if there is one. If the library refuses the
+    /// operation, a direct call returns the error, and a queued call passes it to `refused`.
     fn call(
         &self,
         object: &CStr,
@@ -262,8 +272,8 @@ impl PoolHandle {
                 refused(errno);
             }
         };
-        // SAFETY: handle and completion may be used on any thread, and later jobs of the same queue free them; `Submit` promises the
-        // rest.
+        // SAFETY: handle and completion may be used on any thread, and later jobs of the same queue free
+        // them; `Submit` promises the rest.
         unsafe { queue.push(later) };
         Ok(())
     }
@@ -313,7 +323,8 @@ fn new_completion(
     callback: unsafe extern "C" fn(rados_completion_t, *mut c_void),
 ) -> Result<rados_completion_t, Errno> {
     let mut completion: rados_completion_t = ptr::null_mut();
-    // SAFETY: the out-pointer is to a local variable, and each caller passes the `arg` that its callback expects.
+    // SAFETY: the out-pointer is to a local variable, and each caller passes the `arg` that its callback
+    // expects.
     let ret = unsafe { rados_aio_create_completion2(arg, Some(callback), &raw mut completion) };
     Errno::check(ret.into())?;
     Ok(completion)

@@ -3,8 +3,9 @@
 
 //! librados (`rados/librados.h`): clusters, pools, operations on objects, watches.
 //!
-//! Calls that wait for a server are asynchronous: they submit an operation, whose callback completes a token. The exceptions, such as
-//! connecting, looking up a pool, watching and rolling back, exist in the library only as blocking calls; their docstrings say so.
+//! Calls that wait for a server are asynchronous: they submit an operation, whose callback completes a token.
+//! The exceptions, such as connecting, looking up a pool, watching and rolling back, exist in the library
+//! only as blocking calls; their docstrings say so.
 
 mod cancel;
 mod cluster;

@@ -147,8 +147,9 @@ impl ReadOp {
         Ok(op)
     }
 
-    /// Orders the read after all changes of the object that this client has sent before, including those that have timed out. Otherwise
-    /// an OSD may answer the read while a change waits for a missing replica or for a scrub. Not for reads of snapshots.
+    /// Orders the read after all changes of the object that this client has sent before, including those that
+    /// have timed out. Otherwise an OSD may answer the read while a change waits for a missing replica or for
+    /// a scrub. Not for reads of snapshots.
     #[must_use]
     pub fn in_order(mut self) -> Self {
         self.in_order = true;
@@ -160,7 +161,8 @@ impl ReadOp {
         if !self.in_order {
             return self.replica.flags();
         }
-        // In a full pool the library holds back reads that are ordered with writes, unless they have FULL_TRY.
+        // In a full pool the library holds back reads that are ordered with writes, unless they have
+        // FULL_TRY.
         c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | LIBRADOS_OPERATION_FULL_TRY).unwrap_or(0)
     }
 
@@ -168,7 +170,8 @@ impl ReadOp {
     pub(super) fn into_call(self) -> impl Submit {
         move |io, object, completion| {
             let flags = self.flags();
-            // SAFETY: handle and operation are valid, the library copies the name, and the outputs outlive the operation.
+            // SAFETY: handle and operation are valid, the library copies the name, and the outputs outlive
+            // the operation.
             unsafe { rados_aio_read_op_operate(self.raw.as_ptr(), io, completion, object, flags) }
         }
     }
@@ -185,8 +188,8 @@ impl ReadOp {
     #[must_use]
     pub fn exec(mut self, class: &CStr, method: &CStr, input: &[u8]) -> Self {
         let mut output = Output::new(Vec::new());
-        // SAFETY: the operation is ours, the library copies names and input, and the boxed output lives until the operation has
-        // completed, or is leaked.
+        // SAFETY: the operation is ours, the library copies names and input, and the boxed output lives until
+        // the operation has completed, or is leaked.
         unsafe {
             rados_read_op_exec(
                 self.raw.as_ptr(),
@@ -203,8 +206,8 @@ impl ReadOp {
         self
     }
 
-    /// Adds the XXH64 of the whole object, with the seed 0. The output has 12 bytes: the number of checksums, which is 0 for an empty
-    /// object, and the checksum.
+    /// Adds the XXH64 of the whole object, with the seed 0. The output has 12 bytes: the number of checksums,
+    /// which is 0 for an empty object, and the checksum.
     #[must_use]
     pub fn checksum(mut self) -> Self {
         let (seed, mut output) = ([0_u8; 8], Output::new(vec![0; 12]));
@@ -371,8 +374,8 @@ impl WriteOp {
         self
     }
 
-    /// Makes the operation fail unless the object has `version`: `ERANGE` if the object is newer, `EOVERFLOW` if it is older or
-    /// missing.
+    /// Makes the operation fail unless the object has `version`: `ERANGE` if the object is newer, `EOVERFLOW`
+    /// if it is older or missing.
     #[must_use]
     pub fn assert_version(self, version: u64) -> Self {
         // SAFETY: the operation is ours.
@@ -405,11 +408,13 @@ impl WriteOp {
         self
     }
 
-    /// Fails the operation unless the object has `bytes` at `offset`. [`PoolHandle::change_detached`] reports that as `EILSEQ`.
+    /// Fails the operation unless the object has `bytes` at `offset`. [`PoolHandle::change_detached`] reports
+    /// that as `EILSEQ`.
     #[must_use]
     pub fn assert_bytes(self, bytes: &[u8], offset: u64) -> Self {
         let (op, place) = (self.0.as_ptr(), bytes.as_ptr().cast());
-        // SAFETY: the operation is ours, the library copies the bytes, and the place for a result may be NULL.
+        // SAFETY: the operation is ours, the library copies the bytes, and the place for a result may be
+        // NULL.
         unsafe { rados_write_op_cmpext(op, place, bytes.len(), offset, ptr::null_mut()) }
         self
     }
@@ -456,7 +461,8 @@ impl WriteOp {
         self
     }
 
-    /// Punches a hole. A hole that reaches the object's end shortens the object. A missing object stays missing.
+    /// Punches a hole. A hole that reaches the object's end shortens the object. A missing object stays
+    /// missing.
     #[must_use]
     pub fn zero(self, offset: u64, length: u64) -> Self {
         // SAFETY: the operation is ours.
@@ -488,7 +494,8 @@ impl Drop for WriteOp {
     }
 }
 
-/// An operation in flight, with the buffers that the library writes to. They must outlive the operation, even if the future is dropped.
+/// An operation in flight, with the buffers that the library writes to. They must outlive the operation, even
+/// if the future is dropped.
 struct Pending<T> {
     operation: Operation,
     /// Dropped only after the operation has completed; leaked if the future is dropped earlier.
@@ -559,7 +566,8 @@ impl PoolHandle {
         result.and(replies.ok_or(Errno::EIO))
     }
 
-    /// As [`PoolHandle::ask`], for no request and without the replies; `ended` is as for [`PoolHandle::change_detached`].
+    /// As [`PoolHandle::ask`], for no request and without the replies; `ended` is as for
+    /// [`PoolHandle::change_detached`].
     ///
     /// # Errors
     /// The library's.
@@ -578,8 +586,8 @@ impl PoolHandle {
         self.submit_detached(object, Effect::Read, Some(canceller), ended, op.into_call())
     }
 
-    /// Tests whether the object exists: 0 or `ENOENT`. The test is ordered after all changes of the object that this client has sent
-    /// before.
+    /// Tests whether the object exists: 0 or `ENOENT`. The test is ordered after all changes of the object
+    /// that this client has sent before.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -605,8 +613,9 @@ impl PoolHandle {
         self.submit(rq, object, Effect::Change, op.into_call())
     }
 
-    /// Submits a compound write that no request waits for. A thread of the library calls `ended` with the result, so `ended` must
-    /// neither block nor drop a handle. If the submission fails, `ended` is dropped without a call.
+    /// Submits a compound write that no request waits for. A thread of the library calls `ended` with the
+    /// result, so `ended` must neither block nor drop a handle. If the submission fails, `ended` is dropped
+    /// without a call.
     ///
     /// # Errors
     /// The library's.
@@ -636,7 +645,8 @@ impl PoolHandle {
         result.and_then(|_| id.pop().ok_or(Errno::EIO))
     }
 
-    /// Releases the id of a self-managed snapshot. The OSDs then delete the data that only this snapshot kept.
+    /// Releases the id of a self-managed snapshot. The OSDs then delete the data that only this snapshot
+    /// kept.
     ///
     /// # Errors
     /// The monitor's.
@@ -649,15 +659,16 @@ impl PoolHandle {
         Errno::check(done.await?).map(drop)
     }
 
-    /// Notifies all watchers of the object, and waits for their acknowledgements or for the timeout. Returns the replies that have
-    /// arrived, even if some watchers timed out.
+    /// Notifies all watchers of the object, and waits for their acknowledgements or for the timeout. Returns
+    /// the replies that have arrived, even if some watchers timed out.
     pub async fn notify(&self, rq: &Request, object: &CStr, message: Vec<u8>, timeout_ms: u64) -> Answers {
         let length = c_int::try_from(message.len()).unwrap_or(c_int::MAX);
         let mut reply = Output::new(Vec::new());
         let (data, data_length) = (&raw mut reply.data, &raw mut reply.length);
         let mut pending = self.submit_with(rq, object, reply, move |io, object, completion| {
             let message = message.as_ptr().cast();
-            // SAFETY: the handle is valid, the library copies name and message, and `reply` outlives the operation.
+            // SAFETY: the handle is valid, the library copies name and message, and `reply` outlives the
+            // operation.
             unsafe {
                 rados_aio_notify(io, object, completion, message, length, timeout_ms, data, data_length)
             }

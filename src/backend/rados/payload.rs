@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Writes whose payload is still available after a failure. The C API copies the bytes of a write, and drops the copy with the operation; the C++ API shares it.
+//! Writes whose payload is still available after a failure. The C API copies the bytes of a write, and drops
+//! the copy with the operation; the C++ API shares it.
 
 use std::ffi::CStr;
 use std::ptr::NonNull;
@@ -53,7 +54,8 @@ impl Payload {
 
 impl Drop for Payload {
     fn drop(&mut self) {
-        // SAFETY: the payload is valid (type invariant); an operation has a reference of its own to the bytes.
+        // SAFETY: the payload is valid (type invariant); an operation has a reference of its own to the
+        // bytes.
         unsafe { qbr_payload_free(self.raw.as_ptr()) }
     }
 }

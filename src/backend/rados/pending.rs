@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The operations of a client that no server has answered yet, and the last ones that were slow: for messages and statistics, and
-//! to cancel changes in a full pool.
+//! The operations of a client that no server has answered yet, and the last ones that were slow: for messages
+//! and statistics, and to cancel changes in a full pool.
 
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
@@ -106,7 +106,8 @@ impl Entry {
         self.entry.update(|record| record.completion = completion);
     }
 
-    /// Takes an operation out of the table that has ended at this time, by [`clock::coarse`]. Does not allocate.
+    /// Takes an operation out of the table that has ended at this time, by [`clock::coarse`]. Does not
+    /// allocate.
     pub(super) fn end(self, ended: u64) {
         let (table, is_notable) = (&self.entry.table().0, ended.saturating_sub(self.begun) >= NOTABLE);
         let count_down = |wanted: usize| wanted.checked_sub(1);
@@ -189,7 +190,8 @@ pub struct Unanswered {
 }
 
 impl PendingOperations {
-    /// Adds an operation. It counts as unanswered until `completion` is complete; with NULL, until the entry is dropped.
+    /// Adds an operation. It counts as unanswered until `completion` is complete; with NULL, until the entry
+    /// is dropped.
     ///
     /// # Safety
     /// `completion` is NULL, or stays valid until the entry is dropped.
@@ -228,7 +230,8 @@ impl PendingOperations {
         found
     }
 
-    /// Calls `cancel` with the completion of each change in a pool that `space` may cancel. The completion is valid during the call.
+    /// Calls `cancel` with the completion of each change in a pool that `space` may cancel. The completion is
+    /// valid during the call.
     pub(super) fn cancel(&self, space: &Space, pool: i64, cancel: impl Fn(rados_completion_t)) {
         self.0.in_flight.for_each(|record| {
             if record.handle_in(space).is_some_and(|handle| handle.pool == pool)

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Pool handles (`rados_ioctx_t`). A handle fixes a pool, a namespace, the snapshot to read from, and the snapshot context of writes.
+//! Pool handles (`rados_ioctx_t`). A handle fixes a pool, a namespace, the snapshot to read from, and the
+//! snapshot context of writes.
 //!
-//! The library reads namespace and snapshots from the handle at each submission, so changing them would race with submissions. A handle
-//! therefore never changes once it is in use; other settings need a new handle.
+//! The library reads namespace and snapshots from the handle at each submission, so changing them would race
+//! with submissions. A handle therefore never changes once it is in use; other settings need a new handle.
 
 use std::ffi::{c_int, CStr};
 use std::ptr::{self, NonNull};
@@ -41,7 +42,8 @@ pub struct PoolHandle {
     pub(super) holes: Arc<Holes>,
 }
 
-/// The library's handle. The completion of a read uses it, and has no reference of its own: it has to outlive its operations.
+/// The library's handle. The completion of a read uses it, and has no reference of its own: it has to outlive
+/// its operations.
 ///
 /// # Invariants
 /// `raw` is valid until drop.
@@ -102,13 +104,15 @@ impl PoolHandle {
         self.in_pool(self.id(), name)
     }
 
-    /// As [`PoolHandle::in_namespace`], in the pool `id`. Blocks on a monitor if the client doesn't know the pool.
+    /// As [`PoolHandle::in_namespace`], in the pool `id`. Blocks on a monitor if the client doesn't know the
+    /// pool.
     ///
     /// # Errors
     /// `ENOENT`.
     pub fn in_pool(&self, id: i64, name: &CStr) -> Result<Self, Errno> {
         let mut handle = Self::open_by_id(&self.context.cluster, id)?;
-        // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library copies the name.
+        // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library
+        // copies the name.
         unsafe { rados_ioctx_set_namespace(handle.context.raw.as_ptr(), name.as_ptr()) }
         handle.namespace = name.into();
         handle.space.clone_from(&self.space);
@@ -126,8 +130,8 @@ impl PoolHandle {
         Ok(handle)
     }
 
-    /// A new handle of this pool and namespace whose writes preserve the data of the snapshots `ids` (newest first). `seq` is the id of
-    /// the newest snapshot ever made.
+    /// A new handle of this pool and namespace whose writes preserve the data of the snapshots `ids` (newest
+    /// first). `seq` is the id of the newest snapshot ever made.
     ///
     /// # Errors
     /// `ENOENT` if the pool has gone, `EINVAL` if `ids` doesn't descend from `seq`.
@@ -135,7 +139,8 @@ impl PoolHandle {
         let handle = self.in_namespace(&self.namespace)?;
         let count = c_int::try_from(ids.len()).map_err(|_| Errno::EINVAL)?;
         let ids = ids.as_ptr().cast_mut();
-        // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library copies the numbers.
+        // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library
+        // copies the numbers.
         let ret = unsafe {
             rados_ioctx_selfmanaged_snap_set_write_ctx(handle.context.raw.as_ptr(), seq, ids, count)
         };
@@ -143,8 +148,9 @@ impl PoolHandle {
         Ok(handle)
     }
 
-    /// Makes the operations of a new handle run in a full pool instead of waiting for space: `FULL_TRY`. An OSD refuses only those that make an
-    /// object longer, and none for its own last limit. So these operations must bring no data, other than a few bytes of metadata.
+    /// Makes the operations of a new handle run in a full pool instead of waiting for space: `FULL_TRY`. An
+    /// OSD refuses only those that make an object longer, and none for its own last limit. So these
+    /// operations must bring no data, other than a few bytes of metadata.
     #[must_use]
     pub fn also_when_full(self) -> Self {
         // SAFETY: the handle is valid (type invariant), and is new, so no submission runs concurrently.
@@ -152,8 +158,9 @@ impl PoolHandle {
         Self { has_full_try: true, ..self }
     }
 
-    /// The same handle, whose changes end with `ECANCELED` about two seconds after they have begun to wait for space. An OSD may have
-    /// executed such a change, or may still do so. Handles that are made from this one inherit that.
+    /// The same handle, whose changes end with `ECANCELED` about two seconds after they have begun to wait
+    /// for space. An OSD may have executed such a change, or may still do so. Handles that are made from this
+    /// one inherit that.
     #[must_use]
     pub fn never_waiting(&self, space: &Arc<Space>) -> Self {
         Self { space: Some(Arc::clone(space)), ..self.clone() }
@@ -187,8 +194,8 @@ impl PoolHandle {
         Some(Cancellable { space, pool: self.id(), namespace: Arc::clone(&self.namespace) })
     }
 
-    /// Has a read of this connection end with `ECANCELED`, on a thread of the library. Does nothing if the read has ended, or still waits
-    /// for its submission.
+    /// Has a read of this connection end with `ECANCELED`, on a thread of the library. Does nothing if the
+    /// read has ended, or still waits for its submission.
     pub fn cancel(&self, canceller: &Canceller) {
         canceller.with_completion(|completion| {
             // SAFETY: the handle is valid (type invariant), and so is the completion during this call.
@@ -205,8 +212,9 @@ impl PoolHandle {
         }
     }
 
-    /// The same handle, on which [`PoolHandle::ask`] fails with `ETIMEDOUT` after `patience`. Until that read is answered, each further one of
-    /// its object fails at once. [`PoolHandle::cancel_questions`] has to be called before the connection ends.
+    /// The same handle, on which [`PoolHandle::ask`] fails with `ETIMEDOUT` after `patience`. Until that read
+    /// is answered, each further one of its object fails at once. [`PoolHandle::cancel_questions`] has to be
+    /// called before the connection ends.
     #[must_use]
     pub fn impatient(&self, patience: Duration) -> Self {
         Self { patience: Some(patience), ..self.clone() }
@@ -260,7 +268,8 @@ impl Drop for IoContext {
         // SAFETY: the handle is valid (type invariant), and no call of ours uses it any more.
         let destroy = move || unsafe { rados_ioctx_destroy(raw) };
         match self.cluster.queue() {
-            // SAFETY: the handle may be used on any thread. Only this job destroys it, after the queued jobs that use it.
+            // SAFETY: the handle may be used on any thread. Only this job destroys it, after the queued jobs
+            // that use it.
             Some(queue) => unsafe { queue.push(destroy) },
             None => destroy(),
         }

@@ -3,8 +3,11 @@
 
 //! Changes that fail in a full pool, although they don't have `FULL_TRY`.
 //!
-//! That flag also takes an operation past an OSD's last limit (`osd_failsafe_full_ratio`), so no operation that brings data may have it.
-//! Without the flag librados holds the operation back while the pool is full, and does not say so. So when such an operation is slow, two probes are sent to its object: the first waits for space, and the second doesn't. If the second probe overtakes the first, the pool counts as full until the first completes, and the operations in flight are cancelled.
+//! That flag also takes an operation past an OSD's last limit (`osd_failsafe_full_ratio`), so no operation
+//! that brings data may have it. Without the flag librados holds the operation back while the pool is full,
+//! and does not say so. So when such an operation is slow, two probes are sent to its object: the first waits
+//! for space, and the second doesn't. If the second probe overtakes the first, the pool counts as full until
+//! the first completes, and the operations in flight are cancelled.
 
 use std::ffi::CString;
 use std::sync::Arc;
@@ -18,8 +21,8 @@ use super::space::{Place, Probe, Space};
 use crate::errno::Errno;
 use crate::sys::rados::rados_aio_cancel;
 
-/// Judges the probes of `space`, cancels what waits for a full pool, and probes the pools of slow operations. Call this about once a second,
-/// and [`PoolHandle::cancel_questions`] after the last time. Does not block.
+/// Judges the probes of `space`, cancels what waits for a full pool, and probes the pools of slow operations.
+/// Call this about once a second, and [`PoolHandle::cancel_questions`] after the last time. Does not block.
 ///
 /// # Errors
 /// The library's; the next call tries again.
@@ -46,8 +49,8 @@ pub fn probe_space(space: &Space, cluster: &Arc<Cluster>, now: Instant) -> Resul
     Ok(())
 }
 
-/// Sends a probe that cancels nothing, and only tells whether the pool of an object is full. Call [`PoolHandle::cancel_questions`] after the
-/// last time. Does not block.
+/// Sends a probe that cancels nothing, and only tells whether the pool of an object is full. Call
+/// [`PoolHandle::cancel_questions`] after the last time. Does not block.
 ///
 /// # Errors
 /// The library's.

@@ -3,8 +3,8 @@
 
 //! A thread that submits the operations of one client, in their order.
 //!
-//! At `objecter_inflight_ops` or `objecter_inflight_op_bytes` librados blocks the thread that submits, which must not be an event loop. A client
-//! without these limits has no queue, and submits in the caller's thread.
+//! At `objecter_inflight_ops` or `objecter_inflight_op_bytes` librados blocks the thread that submits, which
+//! must not be an event loop. A client without these limits has no queue, and submits in the caller's thread.
 
 use std::sync::mpsc::{channel, Sender};
 

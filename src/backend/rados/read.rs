@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reads of data that need more than the library's plain call: from a replica, without the holes, or for no request.
+//! Reads of data that need more than the library's plain call: from a replica, without the holes, or for no
+//! request.
 
 use std::ffi::CStr;
 use std::ptr::NonNull;
@@ -26,8 +27,9 @@ use crate::sys::rados::{
 pub struct ReadMode {
     /// Which OSD gets the read.
     pub replica: Replica,
-    /// Whether holes stay on the OSD, if librados and the OSD's store can do that, and reads of this handle have found holes lately. The
-    /// memory gets zeroes for them; but a hole at the end of the range may count as the end of the object.
+    /// Whether holes stay on the OSD, if librados and the OSD's store can do that, and reads of this handle
+    /// have found holes lately. The memory gets zeroes for them; but a hole at the end of the range may count
+    /// as the end of the object.
     pub is_sparse: bool,
 }
 
@@ -64,7 +66,8 @@ impl SparseRead {
 
 impl Drop for SparseRead {
     fn drop(&mut self) {
-        // SAFETY: the pointer is valid (type invariant). The callback owns `self`, so the library has finished with it.
+        // SAFETY: the pointer is valid (type invariant). The callback owns `self`, so the library has
+        // finished with it.
         unsafe { qbr_sparse_read_free(self.0.as_ptr()) }
     }
 }
@@ -96,8 +99,9 @@ impl PoolHandle {
         }))
     }
 
-    /// Reads `length` bytes from `offset` on into a buffer, for no request. Unless this fails, `ended` is called once, on any thread, with
-    /// the buffer and the number of bytes. The caller keeps the connection until then.
+    /// Reads `length` bytes from `offset` on into a buffer, for no request. Unless this fails, `ended` is
+    /// called once, on any thread, with the buffer and the number of bytes. The caller keeps the connection
+    /// until then.
     ///
     /// # Errors
     /// The library's; `EINVAL` if `length` is 0 or exceeds the buffer.
@@ -122,7 +126,8 @@ impl PoolHandle {
         unsafe { self.submit_read(mode.replica, sparse, object, (to, offset), Some(canceller), ended) }
     }
 
-    /// Submits a read that calls `ended` with the number of bytes. After an error `ended` is dropped without a call.
+    /// Submits a read that calls `ended` with the number of bytes. After an error `ended` is dropped without
+    /// a call.
     ///
     /// # Safety
     /// `to` stays valid until `ended` is called or dropped.
@@ -142,7 +147,8 @@ impl PoolHandle {
             let ended = move |result: Result<(), Errno>| {
                 ended(result.and_then(|()| sparse.copy(offset, to.span(), &holes)))
             };
-            // SAFETY: the handle is valid, the name is copied, and `ended` keeps the read until the library has called back.
+            // SAFETY: the handle is valid, the name is copied, and `ended` keeps the read until the library
+            // has called back.
             let call = move |io, object, completion| unsafe {
                 qbr_sparse_read_submit(read, io, completion, object, offset, length, flags)
             };

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The known free-space state of pools, from the probes that [`probe_space`](super::probe_space) sends. No I/O.
+//! The known free-space state of pools, from the probes that [`probe_space`](super::probe_space) sends. No
+//! I/O.
 
 use std::ffi::{CStr, CString};
 use std::sync::{Arc, MutexGuard};
@@ -38,7 +39,8 @@ pub struct Probe {
     pub(super) is_full: bool,
 }
 
-/// When a question was answered. A refusal counts, as that of a blocklisted client: the library has not held the question back.
+/// When a question was answered. A refusal counts, as that of a blocklisted client: the library has not held
+/// the question back.
 fn answered(question: &Question) -> Option<Instant> {
     let is_given_up = |errno: Errno| [libc::ETIMEDOUT, libc::ECANCELED].contains(&errno.code());
     question.ended().filter(|(_, result)| !result.is_err_and(is_given_up)).map(|(at, _)| at)

@@ -12,7 +12,8 @@ use crate::errno::Errno;
 use crate::host::unwind;
 use crate::sys::rados::{rados_notify_ack, rados_unwatch2, rados_watch3, rados_watch_flush};
 
-/// The callbacks of a watch. They must not block: the library's threads run one callback at a time for all watches of a connection.
+/// The callbacks of a watch. They must not block: the library's threads run one callback at a time for all
+/// watches of a connection.
 pub trait Watcher: Send + Sync {
     /// The client with the instance id `client` has sent a notification, and waits for `ack`.
     fn notified(&self, client: u64, message: &[u8], ack: Ack);
@@ -21,7 +22,8 @@ pub trait Watcher: Send + Sync {
     fn broken(&self, errno: Errno);
 }
 
-/// The acknowledgement of one notification. It is sent when this is dropped, on any thread, so the notifier gets it also after a panic.
+/// The acknowledgement of one notification. It is sent when this is dropped, on any thread, so the notifier
+/// gets it also after a panic.
 #[derive(Debug)]
 pub struct Ack {
     pool: Arc<PoolHandle>,
@@ -58,7 +60,8 @@ struct WatchContext {
 /// A watch on one object. Dropping it ends the watch.
 ///
 /// # Invariants
-/// `context` came from `Box::into_raw`, and is freed only after `rados_unwatch2`, when no callback runs any more.
+/// `context` came from `Box::into_raw`, and is freed only after `rados_unwatch2`, when no callback runs any
+/// more.
 pub struct Watch {
     context: *mut WatchContext,
     handle: u64,
@@ -79,12 +82,14 @@ impl Watch {
     /// Watches an object. Blocks on the network.
     ///
     /// # Errors
-    /// The server's: `ENOENT` without the object, `EACCES` without permission, `ESHUTDOWN` for a blocklisted client.
+    /// The server's: `ENOENT` without the object, `EACCES` without permission, `ESHUTDOWN` for a blocklisted
+    /// client.
     pub fn new(pool: &Arc<PoolHandle>, object: &CStr, watcher: Arc<dyn Watcher>) -> Result<Self, Errno> {
         let context = WatchContext { pool: Arc::clone(pool), object: object.to_owned(), watcher };
         let context = Box::into_raw(Box::new(context));
         let mut handle = 0;
-        // SAFETY: handle and name are valid, the out-pointer is to a local variable, and the context lives until the watch has ended.
+        // SAFETY: handle and name are valid, the out-pointer is to a local variable, and the context lives
+        // until the watch has ended.
         let ret = unsafe {
             rados_watch3(
                 pool.as_raw(),
@@ -106,7 +111,8 @@ impl Watch {
         Ok(Self { context, handle })
     }
 
-    /// The cookie of the watch. Together with the client's instance id it identifies the watch in the cluster.
+    /// The cookie of the watch. Together with the client's instance id it identifies the watch in the
+    /// cluster.
     #[must_use]
     pub fn handle(&self) -> u64 {
         self.handle

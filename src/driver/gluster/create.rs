@@ -29,8 +29,8 @@ pub struct Create {
 ///
 /// # Errors
 /// The first invalid or missing option.
-// DIVERGES: vsock and fd servers are refused with a message; the C driver aborts the process. debug and logfile have the documented
-// defaults here too.
+// DIVERGES: vsock and fd servers are refused with a message; the C driver aborts the process. debug and
+// logfile have the documented defaults here too.
 pub fn parse_create_options(mut map: OptionMap) -> Result<Create, Error> {
     let length = map.take("size").and_then(|text| String::from_utf8(text).ok()?.parse::<u64>().ok());
     let length = checked_length(length.ok_or(Errno::EINVAL)?)?;
@@ -89,8 +89,9 @@ fn create_now(create: &Create) -> Result<(), Error> {
         // The caller gets the first error, even if the removal fails too.
         drop(connection.unlink(&create.options.path));
     }
-    // Wait for the client's background work, so that the next open finds the image complete. On a dispersed volume with shards, a write
-    // is cut off if the same client has just set the length of the file and that change has not settled.
+    // Wait for the client's background work, so that the next open finds the image complete. On a dispersed
+    // volume with shards, a write is cut off if the same client has just set the length of the file and that
+    // change has not settled.
     connection.settle();
     result
 }

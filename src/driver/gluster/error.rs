@@ -64,10 +64,11 @@ pub enum Error {
         /// The error of libgfapi.
         source: gfapi::Error,
     },
-    /// The length is no multiple of the request alignment of a node that has `cache.direct=on`, or is reopened with it.
+    /// The length is no multiple of the request alignment of a node that has `cache.direct=on`, or is
+    /// reopened with it.
     #[error(
-        "a length of {length} bytes does not go with cache.direct=on while the image is open: it is no multiple of \
-         {alignment}, the sector size of the bricks"
+        "a length of {length} bytes does not go with cache.direct=on while the image is open: it is no \
+         multiple of {alignment}, the sector size of the bricks"
     )]
     Sectors {
         /// The length.
@@ -75,7 +76,8 @@ pub enum Error {
         /// The request alignment, in bytes.
         alignment: u32,
     },
-    /// An fsync has failed while acknowledged changes were not durable. The changes may be lost, so the node is unusable.
+    /// An fsync has failed while acknowledged changes were not durable. The changes may be lost, so the node
+    /// is unusable.
     #[error("the node is unusable because writing back its data failed")]
     Failed,
     /// Any other error of libgfapi.

@@ -22,14 +22,14 @@ impl Gluster {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
         let mut rest = range;
-        // DIVERGES: a short read goes on, and the end of the file is zero-padded. The C driver fails the last partial sector and
-        // takes a read of nothing for a success that leaves old data in the buffer.
+        // DIVERGES: a short read goes on, and the end of the file is zero-padded. The C driver fails the last
+        // partial sector and takes a read of nothing for a success that leaves old data in the buffer.
         while !rest.is_empty() {
             let skip = range.len().saturating_sub(rest.len());
             let done = checked(self.file.preadv(rq, iov, skip, rest.offset()).await?, rest)?;
             rest = rest.advance(done);
-            // With O_DIRECT an unaligned short read means the end of the file, and the rest of that block can't
-            // be read.
+            // With O_DIRECT an unaligned short read means the end of the file, and the rest of that block
+            // can't be read.
             if done == 0 || (self.access.direct && !self.is_aligned(rest.offset())) {
                 iov.zero_from(range.len().saturating_sub(rest.len()));
                 break;
@@ -70,8 +70,8 @@ impl Gluster {
     /// Writes zeroes; with `fua` they are durable when this returns.
     ///
     /// # Errors
-    /// The server's; `ENOTSUP` if a brick can't write zeroes (the block layer then writes a buffer); `ENOMEDIUM` once acknowledged
-    /// writes may be lost.
+    /// The server's; `ENOTSUP` if a brick can't write zeroes (the block layer then writes a buffer);
+    /// `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, fua: bool) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
@@ -104,7 +104,8 @@ impl Gluster {
         self.end_change(rq, &change, self.is_write_through.load(Ordering::Relaxed)).await
     }
 
-    /// Records whether a write has the flag FUA, and returns whether the flag applies: `cache.no-flush` overrides it.
+    /// Records whether a write has the flag FUA, and returns whether the flag applies: `cache.no-flush`
+    /// overrides it.
     /// QEMU 7.2 leaves this to the driver, and so do later versions for writes of zeroes.
     fn record_fua(&self, fua: bool) -> bool {
         let fua = fua && !self.access.no_flush;
@@ -113,8 +114,8 @@ impl Gluster {
     }
 
     /// Ends a change whose calls have succeeded. With `is_durable`, waits for an fsync first.
-    // DIVERGES: the driver implements FUA. QEMU emulates FUA with a write and a flush. If that flush fails, a driver can't tell that
-    // the failure concerns only a write that the guest will repeat.
+    // DIVERGES: the driver implements FUA. QEMU emulates FUA with a write and a flush. If that flush fails, a
+    // driver can't tell that the failure concerns only a write that the guest will repeat.
     pub(super) async fn end_change(
         &self,
         rq: &Request,
@@ -129,15 +130,17 @@ impl Gluster {
 
     /// Makes everything that was acknowledged durable.
     ///
-    /// If the fsync fails while acknowledged changes are not durable yet, those changes may be lost: the node then fails all later
-    /// flushes and other requests. Any other failure concerns only this flush and the changes in flight.
+    /// If the fsync fails while acknowledged changes are not durable yet, those changes may be lost: the node
+    /// then fails all later flushes and other requests. Any other failure concerns only this flush and the
+    /// changes in flight.
     ///
     /// # Errors
-    /// The server's. Once acknowledged writes may be lost, always the error that caused the loss. `ENOMEM` if memory ran out before
-    /// libgfapi was called; then nothing is lost.
+    /// The server's. Once acknowledged writes may be lost, always the error that caused the loss. `ENOMEM` if
+    /// memory ran out before libgfapi was called; then nothing is lost.
     pub async fn flush(&self, rq: &Request, name: impl FnOnce() -> String) -> Result<(), Error> {
-        // DIVERGES: the C driver takes the node away after a failed fsync, so later flushes succeed, and it closes the file under
-        // requests in flight. Here the file stays open until the node is closed, when nothing is in flight any more.
+        // DIVERGES: the C driver takes the node away after a failed fsync, so later flushes succeed, and it
+        // closes the file under requests in flight. Here the file stays open until the node is closed, when
+        // nothing is in flight any more.
         self.file.fsync(rq).await.map_err(|errno| {
             if self.file.lost().is_some() {
                 self.report_loss(name, "fsync of", errno);
@@ -150,8 +153,8 @@ impl Gluster {
     ///
     /// # Errors
     /// The error that caused the loss.
-    // DIVERGES: QEMU leaves out the flushes of a node with cache.no-flush, and flushes with no write since the previous flush. QEMU
-    // calls this function first, so even those flushes fail after a loss.
+    // DIVERGES: QEMU leaves out the flushes of a node with cache.no-flush, and flushes with no write since
+    // the previous flush. QEMU calls this function first, so even those flushes fail after a loss.
     pub fn check_writes(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
         let Some(errno) = self.file.lost() else { return Ok(()) };
         self.report_loss(name, "writing back", errno);

@@ -3,7 +3,8 @@
 
 //! Images on Gluster volumes, through libgfapi.
 //!
-//! The counterpart of `block/gluster.c`; what differs on purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.
+//! The counterpart of `block/gluster.c`; what differs on purpose is marked `DIVERGES:` and listed in
+//! `docs/divergences.md`.
 
 pub mod options;
 pub mod uri;

@@ -58,11 +58,11 @@ pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
 
 /// Refuses a reopen for writing that raises the alignment to a value of which the length is no multiple.
 ///
-/// The block layer checks the length before the reopen is committed, and so against the old alignment. A write of the last sector would
-/// then reach beyond the end of the image.
+/// The block layer checks the length before the reopen is committed, and so against the old alignment. A
+/// write of the last sector would then reach beyond the end of the image.
 fn check_sectors(old: u32, new: u32, length: i64, writable: bool) -> Result<(), Error> {
-    // DIVERGES: with an end that is no multiple of the new alignment the reopen fails. Otherwise a write of the last sector would end
-    // the process.
+    // DIVERGES: with an end that is no multiple of the new alignment the reopen fails. Otherwise a write of
+    // the last sector would end the process.
     if writable && new > old && !is_whole(length, new) {
         return Err(Error::Sectors { length, alignment: new });
     }
@@ -97,8 +97,8 @@ fn spec(options: &Options) -> VolumeSpec {
     }
 }
 
-/// Gets a connection and calls `work` with it. If the connection was idle and turns out to be stale, retries once with a new
-/// connection.
+/// Gets a connection and calls `work` with it. If the connection was idle and turns out to be stale, retries
+/// once with a new connection.
 pub(super) fn through_connection<T>(
     options: &Options,
     writable: bool,

@@ -3,8 +3,8 @@
 
 //! Runtime options: parses the flat options of a node into servers, volume, path and log settings.
 //!
-//! Spellings, defaults and precedence are those of `block/gluster.c`. A node has either a URI in `filename`, or `volume`, `path` and a
-//! list of `server`s. The block layer refuses the options that are left over.
+//! Spellings, defaults and precedence are those of `block/gluster.c`. A node has either a URI in `filename`,
+//! or `volume`, `path` and a list of `server`s. The block layer refuses the options that are left over.
 
 use std::ffi::CString;
 

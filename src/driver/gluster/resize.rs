@@ -56,12 +56,12 @@ impl Gluster {
     /// Sets the length of the image.
     ///
     /// # Errors
-    /// The server's; `ENOTSUP` for preallocation when the image shrinks; `EINVAL` for an exact length that is no multiple of the
-    /// request alignment; `ENOMEDIUM` once acknowledged writes may be lost.
+    /// The server's; `ENOTSUP` for preallocation when the image shrinks; `EINVAL` for an exact length that is
+    /// no multiple of the request alignment; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn truncate(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         self.check_usable()?;
-        // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that waits for a server while
-        // the node is open.
+        // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that
+        // waits for a server while the node is open.
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
         // Full preallocation uses zerofills, which need the lock: see `write_zeroes`.
         let _guard = match truncate.preallocation {
@@ -94,14 +94,16 @@ pub(super) fn is_whole(length: i64, alignment: u32) -> bool {
     seen == round_up(seen, alignment)
 }
 
-/// The length that an open image gets when the caller asks for `length`. The last aligned request must not reach beyond the end.
+/// The length that an open image gets when the caller asks for `length`. The last aligned request must not
+/// reach beyond the end.
 fn fitting(old: i64, length: i64, alignment: u32, exact: bool) -> Result<i64, Error> {
     // The image may have had an unaligned end when it was opened. The block layer has allowed for that end.
     let stays = round_up(length, SECTOR) == round_up(old, SECTOR);
     if stays || is_whole(length, alignment) {
         return Ok(length);
     }
-    // DIVERGES: an end within a sector of the bricks is refused or rounded up; the C driver sets it, and can't write the last sector.
+    // DIVERGES: an end within a sector of the bricks is refused or rounded up; the C driver sets it, and
+    // can't write the last sector.
     if exact {
         return Err(Error::Sectors { length, alignment });
     }

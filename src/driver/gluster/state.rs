@@ -44,10 +44,11 @@ pub struct Gluster {
     /// The request alignment, in bytes.
     pub(super) alignment: u32,
     pub(super) access: Access,
-    /// Whether the last write had FUA. Discards and resizes have no FUA flag, and a guest without a write cache never flushes them. So
-    /// the node syncs each discard and resize while this is set.
+    /// Whether the last write had FUA. Discards and resizes have no FUA flag, and a guest without a write
+    /// cache never flushes them. So the node syncs each discard and resize while this is set.
     pub(super) is_write_through: AtomicBool,
-    /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of date.
+    /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of
+    /// date.
     ///
     /// The write lock also serialises block status queries and the zerofills of the main descriptor. So a
     /// server that doesn't answer ties up only one thread for a node's queries.
@@ -64,8 +65,8 @@ const NO_MORE_REQUESTS: &str = "; the node takes no more requests";
 fn report_loss(stats: &Stats, name: &str, options: &Options, work: &str, errno: Errno, consequence: &str) {
     stats.set_state("writes lost");
     stats.loss(&format!(
-        "gluster node '{name}': {work} '{}' failed: {errno}. Data written since the last successful flush may be \
-         lost{consequence}",
+        "gluster node '{name}': {work} '{}' failed: {errno}. Data written since the last successful flush \
+         may be lost{consequence}",
         options.path.to_string_lossy(),
     ));
 }
@@ -91,13 +92,14 @@ impl Gluster {
         }
     }
 
-    /// Closes the file, and blocks until the client has written what it held back. Reports an error if acknowledged writes may be lost.
+    /// Closes the file, and blocks until the client has written what it held back. Reports an error if
+    /// acknowledged writes may be lost.
     pub fn close(self, name: impl FnOnce() -> String) {
         self.end(name, "");
     }
 
-    /// As [`Gluster::close`], for a node that a reopen has replaced with `new`. If acknowledged writes may be lost, `new` becomes
-    /// unusable, as after a failed fsync.
+    /// As [`Gluster::close`], for a node that a reopen has replaced with `new`. If acknowledged writes may be
+    /// lost, `new` becomes unusable, as after a failed fsync.
     pub fn close_for(self, new: &Self, name: impl FnOnce() -> String) {
         new.file.inherit(&self.file);
         if let Some(errno) = self.end(name, NO_MORE_REQUESTS) {
@@ -108,14 +110,15 @@ impl Gluster {
 
     /// Closes the file. Returns the error if acknowledged writes may have been lost, now or earlier.
     ///
-    /// A thread that refreshes the size on disk may still hold the file open. If all acknowledged changes are durable, that thread
-    /// closes the file later: nothing can be lost, and its call may take long while a brick is down.
+    /// A thread that refreshes the size on disk may still hold the file open. If all acknowledged changes are
+    /// durable, that thread closes the file later: nothing can be lost, and its call may take long while a
+    /// brick is down.
     fn end(self, name: impl FnOnce() -> String, consequence: &str) -> Option<Errno> {
         let Self { file, options, is_loss_reported, stats, .. } = self;
         file.record_version();
         let lost = file.lost();
-        // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held back have failed. The C
-        // driver ignores the error.
+        // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held
+        // back have failed. The C driver ignores the error.
         let closed = if file.is_at_risk() { file.close() } else { Ok(()) };
         let errno = lost.or_else(|| Some(closed.err()?.errno()))?;
         if !is_loss_reported.into_inner() {

@@ -22,7 +22,8 @@ pub struct BlockStatus {
 }
 
 impl Gluster {
-    /// Length of the file in bytes. QEMU remembers it for its queries, and asks only when it opens, resizes or activates the node.
+    /// Length of the file in bytes. QEMU remembers it for its queries, and asks only when it opens, resizes
+    /// or activates the node.
     ///
     /// # Errors
     /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
@@ -42,7 +43,8 @@ impl Gluster {
     }
 
     /// Bytes that the file occupies on its bricks; the last known value if the bricks don't answer in time.
-    // DIVERGES: the C driver waits for the server without a time limit, which blocks query-block and the monitor.
+    // DIVERGES: the C driver waits for the server without a time limit, which blocks query-block and the
+    // monitor.
     #[must_use]
     pub fn allocated(&self) -> i64 {
         self.file.allocated()
@@ -53,7 +55,8 @@ impl Gluster {
     /// Reports data without `want_zero`, and where the library can't tell.
     ///
     /// # Errors
-    /// `ENOMEDIUM` once acknowledged writes may be lost; `ENOMEM`. A failed search is no error: the range counts as data.
+    /// `ENOMEDIUM` once acknowledged writes may be lost; `ENOMEM`. A failed search is no error: the range
+    /// counts as data.
     pub async fn block_status(
         &self,
         rq: &Request,
@@ -66,9 +69,11 @@ impl Gluster {
             return Ok(data);
         }
         let file = Arc::clone(&self.file);
-        // Take the lock before the thread: a thread that waited for the lock would be unavailable to other requests.
+        // Take the lock before the thread: a thread that waited for the lock would be unavailable to other
+        // requests.
         let mut data_after_hole = self.data_after_hole.write(rq).await?;
-        // A caller that walks through the image asks next about the end of the last hole, where data is known to begin.
+        // A caller that walks through the image asks next about the end of the last hole, where data is known
+        // to begin.
         let known_data = *data_after_hole == range.offset();
         let extent = spawn_blocking(rq, move || find_extent(&file, range.offset(), known_data)).await?;
         Ok(match extent {
@@ -94,8 +99,8 @@ enum Extent {
 
 /// Asks the server what begins at `offset`. Blocks.
 ///
-/// `known_data` says that there was data at `offset` a moment ago, which saves one seek. If the data is gone, the seek for a hole shows
-/// it.
+/// `known_data` says that there was data at `offset` a moment ago, which saves one seek. If the data is gone,
+/// the seek for a hole shows it.
 fn find_extent(file: &File, offset: i64, known_data: bool) -> Extent {
     if known_data {
         if let Ok(hole) = file.seek(offset, Target::Hole) {
@@ -117,8 +122,9 @@ fn find_extent(file: &File, offset: i64, known_data: bool) -> Extent {
     }
 }
 
-/// The status of the extent from the start of `range` to `end`, in multiples of `alignment`. Data is rounded up, for example at the end
-/// of the file. Zeroes are rounded down, and count as data if they are shorter than `alignment`.
+/// The status of the extent from the start of `range` to `end`, in multiples of `alignment`. Data is rounded
+/// up, for example at the end of the file. Zeroes are rounded down, and count as data if they are shorter
+/// than `alignment`.
 fn aligned(end: i64, range: ByteRange, alignment: u32, zero: bool) -> BlockStatus {
     let alignment = i64::from(alignment.max(1));
     let bytes = end.saturating_sub(range.offset());

@@ -198,7 +198,8 @@ fn host_and_port(authority: &[u8]) -> Result<(Vec<u8>, u16), UriError> {
             port => port,
         },
     };
-    // DIVERGES: gluster:///volume/path asks the local host, as with QEMU 7.2; QEMU 10 looks for a host with no name.
+    // DIVERGES: gluster:///volume/path asks the local host, as with QEMU 7.2; QEMU 10 looks for a host with
+    // no name.
     let host = if host.is_empty() { DEFAULT_HOST.to_vec() } else { decode(host)? };
     Ok((host, port))
 }
@@ -398,7 +399,9 @@ mod tests {
             uri.extend(text);
             if let Ok(uri) = Uri::parse(&uri) {
                 prop_assert!(!uri.volume.is_empty() && !uri.path.is_empty());
-                prop_assert!(!uri.volume.contains(&0) && !uri.path.contains(&0) && !uri.volume.contains(&b'/'));
+                prop_assert!(
+                    !uri.volume.contains(&0) && !uri.path.contains(&0) && !uri.volume.contains(&b'/')
+                );
             }
         }
 

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A quorum on the primary of COLO: its first child is the guest's disk, and the others lead to the disks of secondaries.
+//! A quorum on the primary of COLO: its first child is the guest's disk, and the others lead to the disks of
+//! secondaries.
 //!
-//! QEMU's replication core calls every quorum node at a start, a checkpoint and a stop. So checkpoints are safe without a
-//! replication node between the quorum and its NBD child. The caller holds the big QEMU lock.
+//! QEMU's replication core calls every quorum node at a start, a checkpoint and a stop. So checkpoints are
+//! safe without a replication node between the quorum and its NBD child. The caller holds the big QEMU lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,7 +24,8 @@ pub(super) struct Colo {
 }
 
 impl Colo {
-    /// Starts the replication of a primary. A node with superblocks, or with a threshold above 1, is only a mirrored disk, and ignores the start.
+    /// Starts the replication of a primary. A node with superblocks, or with a threshold above 1, is only a
+    /// mirrored disk, and ignores the start.
     pub(super) fn start(&self, mirror: &Mirror) -> Result<(), Error> {
         if mirror.options().threshold > 1 || mirror.has_superblocks() {
             return Ok(());
@@ -53,7 +55,8 @@ impl Colo {
     }
 
     /// Checks that a checkpoint may be made.
-    // DIVERGES: a quorum refuses checkpoints while a secondary lacks a write; the C driver knows nothing of checkpoints.
+    // DIVERGES: a quorum refuses checkpoints while a secondary lacks a write; the C driver knows nothing of
+    // checkpoints.
     pub(super) fn check(&self, mirror: &Mirror) -> Result<(), Error> {
         if !self.is_replicating.load(Ordering::Relaxed) {
             return Ok(());
@@ -68,7 +71,8 @@ impl Colo {
         Err(Error::CheckpointWithMissedWrites(format!("{}{reason}", replica.label())))
     }
 
-    /// Stops the replication. The secondaries keep their role until they are removed, as they may fail over from now on.
+    /// Stops the replication. The secondaries keep their role until they are removed, as they may fail over
+    /// from now on.
     pub(super) fn stop(&self) {
         self.is_replicating.store(false, Ordering::Relaxed);
     }

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The operator's commands: which children may be added and removed, and the values of the property `resync`. Main loop.
+//! The operator's commands: which children may be added and removed, and the values of the property `resync`.
+//! Main loop.
 
 use super::error::Error;
 use super::ledger::{ChildId, Event, Ranges};
@@ -21,13 +22,14 @@ pub(super) struct Commands {
 
 impl Commands {
     /// Checks that `node` may become a child, and returns the name for the child.
-    // DIVERGES: a shorter child is not added; the C driver adds it, and QEMU aborts when a request goes beyond its end.
+    // DIVERGES: a shorter child is not added; the C driver adds it, and QEMU aborts when a request goes
+    // beyond its end.
     pub(super) fn check_addition(&self, mirror: &Mirror, node: Bs) -> Result<String, Error> {
         if mirror.options().blkverify {
             return Err(Error::AddToBlkverify);
         }
-        // The caller holds the graph lock, so I/O on a child is impossible. Cached lengths suffice, as the block layer checks
-        // requests against them.
+        // The caller holds the graph lock, so I/O on a child is impossible. Cached lengths suffice, as the
+        // block layer checks requests against them.
         let (bytes, wanted) =
             (node.known_length(), mirror.whole().end().saturating_add(mirror.data_offset()));
         // A member that was unreachable during a resize grows when it is identified.
@@ -49,7 +51,8 @@ impl Commands {
     /// Carries out a value of the property `resync`. `CHILD` is the name of a child, or of its node.
     ///
     /// - `CHILD`: the resync overwrites the child, except where no other working child has the data.
-    /// - `new:NODE`: the node that is added next is blank. `new:` takes that back. In a set it may be a child that doesn't work.
+    /// - `new:NODE`: the node that is added next is blank. `new:` takes that back. In a set it may be a child
+    ///   that doesn't work.
     /// - `lost:CHILD`: the child has nothing any more, so it can be removed; plain children continue with
     ///   older data. A removed child is no longer waited for. A member, which may also be named by its UUID,
     ///   leaves the set.
@@ -79,12 +82,15 @@ impl Commands {
         }
         match child {
             None => *self.blank_node.lock() = (!node.is_empty()).then(|| node.to_owned()),
-            Some(replica) if !mirror.has_superblocks() || replica.works() => return Err("that node is a child already"),
+            Some(replica) if !mirror.has_superblocks() || replica.works() => {
+                return Err("that node is a child already")
+            }
             Some(replica) if mirror.role(replica.id).flaw().is_some_and(Flaw::may_be_in_use) => {
                 return Err("a VM may be using that disk; if you are sure that none does, zero its first MiB")
             }
             Some(replica) if metadata.is_needed(replica) => {
-                return Err("the member in that place has data that no other has; if it is lost for good, give it up with 'lost:' first")
+                return Err("the member in that place has data that no other has; if it is lost for good, \
+                            give it up with 'lost:' first")
             }
             Some(replica) => drop(mirror.note(replica.id, Change::Announced)),
         }
@@ -93,7 +99,8 @@ impl Commands {
 }
 
 /// Checks that the node can do without `child`.
-// DIVERGES: the only child that has a write is not removed; the C driver removes it, and reads give the old data.
+// DIVERGES: the only child that has a write is not removed; the C driver removes it, and reads give the old
+// data.
 pub(super) fn check_removal(metadata: &Metadata, child: Child) -> Result<(), Error> {
     let mirror = metadata.mirror();
     let replica = mirror.replica(child).ok_or(Error::NoSuchChild)?;

@@ -25,20 +25,23 @@ pub enum Error {
     Lengths(String, String),
     /// The first records of a session could not be written.
     #[error(
-        "Cannot write the superblocks of enough members: {0}; bring the others back, or go on without them with 'qemu-block-rs quorum \
-         choose'"
+        "Cannot write the superblocks of enough members: {0}; bring the others back, or go on without them \
+         with 'qemu-block-rs quorum choose'"
     )]
     Start(Errno),
     /// An action needs another mode of the node.
-    #[error("'superblock=create' and 'superblock=choose' need a writable node, and 'superblock=examine' a read-only one")]
+    #[error(
+        "'superblock=create' and 'superblock=choose' need a writable node, and 'superblock=examine' a \
+             read-only one"
+    )]
     WrongMode,
     /// The format has no room for another member.
     #[error("A set has at most {MAX_MEMBERS} members")]
     TooManyMembers,
     /// No open could continue without the member to remove.
     #[error(
-        "Cannot remove {0}: it is the only member that is known to have all flushed data; wait for the resync, or give the member up \
-         with 'lost:'"
+        "Cannot remove {0}: it is the only member that is known to have all flushed data; wait for the \
+         resync, or give the member up with 'lost:'"
     )]
     LastCurrent(String),
     /// blkverify needs exactly two children.
@@ -54,8 +57,12 @@ pub enum Error {
         /// The length of the quorum.
         wanted: i64,
     },
-    /// The operator has announced a blank node, and adds another one. A misspelt name must not let a blank disk count as in sync.
-    #[error("Cannot add node '{node}', as 'new:{blank}' was named for a resync; name 'new:{node}', or 'new:' for none")]
+    /// The operator has announced a blank node, and adds another one. A misspelt name must not let a blank
+    /// disk count as in sync.
+    #[error(
+        "Cannot add node '{node}', as 'new:{blank}' was named for a resync; name 'new:{node}', or 'new:' \
+             for none"
+    )]
     OtherNodeAnnounced {
         /// The name of the node that is being added.
         node: String,
@@ -70,8 +77,9 @@ pub enum Error {
     TooFewChildren(usize),
     /// The child to remove has data that the remaining children lack.
     #[error(
-        "Cannot remove {child}: no other child that works has {bytes} bytes of its data; wait for the resync, or, if that data is lost for \
-         good, give it up with 'qom-set /quorum/{quorum} resync lost:{node}'"
+        "Cannot remove {child}: no other child that works has {bytes} bytes of its data; wait for the \
+         resync, or, if that data is lost for good, give it up with 'qom-set /quorum/{quorum} resync \
+         lost:{node}'"
     )]
     LastSource {
         /// The child's name and node.
@@ -106,12 +114,16 @@ pub enum Error {
     },
     /// A start of COLO with a secondary that lacks writes; the text names the child.
     #[error(
-        "Block replication can't start as primary: the secondary has missed writes: {0}; wait for its resync, or remove that child from \
-         the quorum, copy the disk to the secondary, and add the child again"
+        "Block replication can't start as primary: the secondary has missed writes: {0}; wait for its \
+         resync, or remove that child from the quorum, copy the disk to the secondary, and add the child \
+         again"
     )]
     StartWithMissedWrites(String),
     /// A start of COLO with a child that is not known to be plain; the text names the child.
-    #[error("Block replication can't start as primary: {0} could not be read, or has a superblock; wait until that child works, or remove it")]
+    #[error(
+        "Block replication can't start as primary: {0} could not be read, or has a superblock; wait \
+             until that child works, or remove it"
+    )]
     StartWithUnreadChild(String),
     /// A checkpoint of COLO with a secondary that lacks writes; the text names the child and the cause.
     #[error("Block replication can't make a checkpoint, as the secondary has missed writes: {0}")]

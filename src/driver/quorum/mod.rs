@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The quorum driver: several children hold the same data. Writes go to all children, and a vote decides the result of a read. A child
-//! that has missed writes gets them from a *resync* in the background.
+//! The quorum driver: several children hold the same data. Writes go to all children, and a vote decides the
+//! result of a read. A child that has missed writes gets them from a *resync* in the background.
 //!
-//! Each layer is a type with private state, and calls only the layers below it. `tests/structure.rs` enforces that.
+//! Each layer is a type with private state, and calls only the layers below it. `tests/structure.rs` enforces
+//! that.
 //!
 //! | layer | what it owns |
 //! | --- | --- |
@@ -21,7 +22,8 @@
 //! | `superblock` | the format of superblocks; decides their content, and which children may be opened; no I/O |
 //! | `ledger` | decides which child has the newest data; no I/O |
 //!
-//! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.
+//! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:` and listed in
+//! `docs/divergences.md`.
 
 pub mod options;
 pub mod superblock;

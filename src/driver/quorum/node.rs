@@ -70,13 +70,14 @@ impl Quorum {
         self.mirror().children()
     }
 
-    /// Ends the open, after all children were attached but the `unopened` ones, which a set may do without. Main loop, outside of
-    /// coroutines.
+    /// Ends the open, after all children were attached but the `unopened` ones, which a set may do without.
+    /// Main loop, outside of coroutines.
     ///
     /// # Errors
     /// That of the first plain child that could not be opened. If plain children differ in their length. If
     /// the superblocks don't allow an open, or can't be written.
-    // DIVERGES: a set is opened without the members that it can do without; the C driver fails if a child can't be opened.
+    // DIVERGES: a set is opened without the members that it can do without; the C driver fails if a child
+    // can't be opened.
     pub fn open(&self, action: Option<Action>, unopened: Vec<(String, HostError)>) -> Result<(), Error> {
         let (mirror, node) = (self.mirror(), self.mirror().node());
         // A node that is opened for its properties only may be unable to read its children.
@@ -147,8 +148,8 @@ impl Quorum {
         }
     }
 
-    /// Ends the session of a set, or warns of the plain children that are stale. Main loop, outside of coroutines; no request is in
-    /// flight.
+    /// Ends the session of a set, or warns of the plain children that are stale. Main loop, outside of
+    /// coroutines; no request is in flight.
     pub fn close(&self) {
         let mirror = self.mirror();
         if !mirror.may_write() {
@@ -161,12 +162,12 @@ impl Quorum {
         }
     }
 
-    /// Like [`Quorum::close`], before another process takes over the children. Waits for the round of the resync and for the abandoned
-    /// operations in flight. Main loop, outside of coroutines.
+    /// Like [`Quorum::close`], before another process takes over the children. Waits for the round of the
+    /// resync and for the abandoned operations in flight. Main loop, outside of coroutines.
     ///
     /// # Errors
-    /// `EIO` if acknowledged writes can't be flushed: the other process would not get them. Also if another VM
-    /// has the set: the next activation would take it from that VM.
+    /// `EIO` if acknowledged writes can't be flushed: the other process would not get them. Also if another
+    /// VM has the set: the next activation would take it from that VM.
     pub fn inactivate(&self) -> Result<(), Error> {
         let _drained = self.mirror().bs().drain();
         self.close();
@@ -192,8 +193,8 @@ impl Quorum {
         Flags { zero: flags.zero & !hidden, ..flags }
     }
 
-    /// The way in for a request to all children. An unread child counts as a copy of the node, so it should miss no request. The command
-    /// that adds the child can't read it, and must not wait for a server.
+    /// The way in for a request to all children. An unread child counts as a copy of the node, so it should
+    /// miss no request. The command that adds the child can't read it, and must not wait for a server.
     #[inline]
     async fn enter(&self, rq: &Request) -> &Requests {
         if self.mirror().has_unread() {
@@ -209,7 +210,8 @@ impl Quorum {
     /// Reads a range.
     ///
     /// # Errors
-    /// The most frequent error of the children, if fewer than the threshold succeeded; `EIO` if no data is known to be right.
+    /// The most frequent error of the children, if fewer than the threshold succeeded; `EIO` if no data is
+    /// known to be right.
     #[inline]
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.resync.note_guest();
@@ -302,13 +304,14 @@ impl Quorum {
     /// Checks that `node` may become a child, and returns the name for the child.
     ///
     /// # Errors
-    /// If the quorum can't take another child, `node` is too short, or the operator has announced another node.
+    /// If the quorum can't take another child, `node` is too short, or the operator has announced another
+    /// node.
     pub fn name_for_another_child(&self, node: Bs) -> Result<String, Error> {
         self.commands.check_addition(self.mirror(), node)
     }
 
-    /// Records a new child. In a set its superblock decides what it is. A plain child counts as equal to the others, unless the operator
-    /// or its earlier removal says otherwise, and except beyond the node's end.
+    /// Records a new child. In a set its superblock decides what it is. A plain child counts as equal to the
+    /// others, unless the operator or its earlier removal says otherwise, and except beyond the node's end.
     pub fn child_added(&self, child: Child) {
         let (mirror, is_blank) = (self.mirror(), self.commands.take_is_blank());
         let Some(replica) = mirror.replica(child) else { return };
@@ -339,8 +342,8 @@ impl Quorum {
         self.publish();
     }
 
-    /// Whether a copy of this node may replace the child's image: not that of a member, as the copy has no superblock. The block layer
-    /// asks `.bdrv_recurse_can_replace` right before such a replacement.
+    /// Whether a copy of this node may replace the child's image: not that of a member, as the copy has no
+    /// superblock. The block layer asks `.bdrv_recurse_can_replace` right before such a replacement.
     #[must_use]
     pub fn accept_copy(&self, child: Child) -> bool {
         let is_plain = !self.mirror().has_superblocks();
@@ -389,8 +392,8 @@ impl Quorum {
         self.probes.run(rq, self.metadata(), is_periodic).await;
     }
 
-    /// Begins a round of the resync, and announces changes. Returns whether [`Quorum::resync`] has to follow. In a coroutine of the
-    /// main loop.
+    /// Begins a round of the resync, and announces changes. Returns whether [`Quorum::resync`] has to follow.
+    /// In a coroutine of the main loop.
     pub fn prepare_resync(&self) -> bool {
         let metadata = self.metadata();
         if metadata.mirror().is_ready() || !self.mirror().has_superblocks() {

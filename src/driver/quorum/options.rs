@@ -29,7 +29,8 @@ pub struct Options {
     pub rewrite_corrupted: bool,
 }
 
-/// What an open does for `qemu-block-rs quorum`. QEMU's schema lacks these options, so only `--image-opts` can give them, and no VM.
+/// What an open does for `qemu-block-rs quorum`. QEMU's schema lacks these options, so only `--image-opts`
+/// can give them, and no VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// Makes children with equal data a new set.
@@ -147,7 +148,8 @@ impl Options {
         if threshold < 1 {
             return Err(OptionsError::ThresholdTooLow);
         }
-        // DIVERGES: a threshold that does not fit is refused; the C driver cuts it to 32 bits and so takes 4294967297 for 1.
+        // DIVERGES: a threshold that does not fit is refused; the C driver cuts it to 32 bits and so takes
+        // 4294967297 for 1.
         let threshold = usize::try_from(threshold)
             .ok()
             .filter(|threshold| *threshold <= children)
@@ -163,7 +165,8 @@ impl Options {
                 })
             }
         };
-        // The pattern `fifo` compares nothing, so `blkverify` and `rewrite-corrupted` are accepted and ignored.
+        // The pattern `fifo` compares nothing, so `blkverify` and `rewrite-corrupted` are accepted and
+        // ignored.
         let votes = pattern == ReadPattern::Quorum;
         let (blkverify, rewrite_corrupted) = (blkverify && votes, rewrite_corrupted && votes);
         if blkverify && (children != 2 || threshold != 2) {

@@ -62,7 +62,8 @@ fn shown(metadata: &Metadata, replica: &Replica) -> Shown {
     }
 }
 
-/// The state of each child for the monitor, followed by the missing members, or the removed children that are neither back nor replaced.
+/// The state of each child for the monitor, followed by the missing members, or the removed children that are
+/// neither back nor replaced.
 pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Replica) -> Resynced) -> Vec<ChildReport> {
     let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
     let unreconciled = unreconciled_bytes(mirror);
@@ -138,7 +139,8 @@ pub(super) fn publish(mirror: &Mirror, reports: &[ChildReport]) {
     mirror.stats().set_state(if is_degraded { "degraded" } else { "healthy" });
 }
 
-/// Why a warning is due for a child; `None` if the child is in sync, or only waits for a flush or for its identification.
+/// Why a warning is due for a child; `None` if the child is in sync, or only waits for a flush or for its
+/// identification.
 fn problem(metadata: &Metadata, replica: &Replica) -> Option<String> {
     let (role, whole) = (shown(metadata, replica), metadata.mirror().whole());
     let (error, ledger) = (metadata.mirror().error(replica.id), metadata.mirror().ledger());
@@ -160,7 +162,8 @@ fn is_in_sync(metadata: &Metadata, replica: &Replica) -> bool {
         && mirror.ledger().health(replica.id, mirror.whole()) == Health::InSync
 }
 
-/// Warns of each plain child that lacks data when the node is closed or handed over, as the next open won't know that.
+/// Warns of each plain child that lacks data when the node is closed or handed over, as the next open won't
+/// know that.
 // DIVERGES: a warning names the children that are stale at a close; the C driver doesn't know of them.
 pub(super) fn warn_of_stale_children(mirror: &Mirror) {
     let (name, whole) = (mirror.bs().name(), mirror.whole());
@@ -180,9 +183,11 @@ pub(super) fn warn_of_stale_children(mirror: &Mirror) {
         .map(|vacancy| (vacancy.id, format!("the removed child '{}'", vacancy.node), whole, false));
     for (child, label, range, is_secondary) in present.chain(removed) {
         let advice = if is_secondary {
-            "it is a secondary of COLO: unless it has failed over, copy the disk to it before it is used again"
+            "it is a secondary of COLO: unless it has failed over, copy the disk to it before it is used \
+             again"
         } else {
-            "it has no superblock, so THE NEXT OPEN TAKES ITS OLD DATA FOR CURRENT: copy an up-to-date child over it first"
+            "it has no superblock, so THE NEXT OPEN TAKES ITS OLD DATA FOR CURRENT: copy an up-to-date child \
+             over it first"
         };
         let bytes = mirror.ledger().lacking_bytes(child, range);
         if bytes > 0 {
@@ -207,10 +212,11 @@ impl Report {
             })
     }
 
-    /// Warns of each child that is no longer in sync, and tells when it is again. The node is not whole while a removed child is
-    /// neither back nor replaced. While the resync `is_searching` for bad sectors, no child counts as back.
-    // DIVERGES: a quorum says when it becomes degraded and when it is whole again; the C driver only sends an event for each failed
-    // request.
+    /// Warns of each child that is no longer in sync, and tells when it is again. The node is not whole while
+    /// a removed child is neither back nor replaced. While the resync `is_searching` for bad sectors, no
+    /// child counts as back.
+    // DIVERGES: a quorum says when it becomes degraded and when it is whole again; the C driver only sends an
+    // event for each failed request.
     pub(super) fn announce_changes(&self, metadata: &Metadata, is_searching: bool) {
         let (mirror, missing) = (metadata.mirror(), metadata.missing());
         let (name, whole) = (mirror.bs().name(), mirror.whole());
@@ -224,8 +230,8 @@ impl Report {
             if !said.missing.contains(id) {
                 said.missing.push(*id);
                 mirror.stats().warning(&format!(
-                    "quorum node '{name}' is degraded: the member {node} is missing; add it when it is back, or give it up with 'qom-set \
-                     /quorum/{name} resync lost:{node}'"
+                    "quorum node '{name}' is degraded: the member {node} is missing; add it when it is back, \
+                     or give it up with 'qom-set /quorum/{name} resync lost:{node}'"
                 ));
             }
         }
@@ -250,7 +256,8 @@ impl Report {
         let bytes = unreconciled_bytes(mirror);
         if !std::mem::replace(&mut said.is_reconciling, bytes > 0) && bytes > 0 {
             mirror.stats().warning(&format!(
-                "quorum node '{name}' is degraded: after a crash the members may differ in {bytes} bytes, which the resync compares"
+                "quorum node '{name}' is degraded: after a crash the members may differ in {bytes} bytes, \
+                 which the resync compares"
             ));
         }
         let are_in_sync = mirror.replicas().iter().all(|replica| is_in_sync(metadata, replica));
@@ -287,12 +294,14 @@ impl Report {
         }
         mirror.stats().log_events();
         mirror.stats().warning(&format!(
-            "quorum node '{name}': no child is known to have the newest data of {bytes} bytes; reads of them and all flushes fail until \
-             you stop the VM, and choose a member with 'qemu-block-rs quorum choose'; flushed data was lost with a member"
+            "quorum node '{name}': no child is known to have the newest data of {bytes} bytes; reads of them \
+             and all flushes fail until you stop the VM, and choose a member with 'qemu-block-rs quorum \
+             choose'; flushed data was lost with a member"
         ));
     }
 
-    /// Tells of the removal of a child that is not in sync. That of a healthy child is as quiet as with the C driver.
+    /// Tells of the removal of a child that is not in sync. That of a healthy child is as quiet as with the C
+    /// driver.
     pub(super) fn announce_removal(&self, metadata: &Metadata, replica: &Replica) {
         self.0.lock().children.retain(|child| *child != replica.id);
         if problem(metadata, replica).is_some() {
@@ -307,8 +316,8 @@ impl Report {
     /// Warns once of a child that can hide a crash of its server.
     pub(super) fn warn_of_hidden_losses(&self, mirror: &Mirror, replica: &Replica) {
         let problem = if replica.child.hides_reconnects() && !replica.child.is_replication() {
-            "has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss of \
-             unflushed writes; set reconnect-delay=0"
+            "has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss \
+             of unflushed writes; set reconnect-delay=0"
         } else if mirror.has_superblocks() && replica.child.has_remote_format() {
             "has an image format above a remote server, and can lose data unnoticed when the server crashes; \
              replace it with a raw member"

@@ -3,8 +3,9 @@
 
 //! Decides what each child is, and so whether it may be used. No I/O, no lock, no QEMU types.
 //!
-//! The ledger knows what a child *has*, and whether its link works. The roster knows what the child *is*: its [`Role`]. Only a read of the
-//! child's first bytes, its *identification*, lets a child get requests. This table has all transitions.
+//! The ledger knows what a child *has*, and whether its link works. The roster knows what the child *is*: its
+//! [`Role`]. Only a read of the child's first bytes, its *identification*, lets a child get requests. This
+//! table has all transitions.
 //!
 //! | role | change | next role |
 //! | --- | --- | --- |
@@ -20,8 +21,9 @@
 //! | attached | [`Change::Removed`] | `Absent` |
 //! | attached | any finding, after [`Roster::supersede`] | `Unfit` |
 //!
-//! A child that doesn't work is identified again and again, unless it is `Plain`: another disk may have taken its place. Two kinds of plain
-//! children are taken for `Plain` without a read: a replication node, which answers no read, and a child that the operator wants overwritten.
+//! A child that doesn't work is identified again and again, unless it is `Plain`: another disk may have taken
+//! its place. Two kinds of plain children are taken for `Plain` without a read: a replication node, which
+//! answers no read, and a child that the operator wants overwritten.
 
 use super::ledger::{ChildId, Event, Ledger, Stamp};
 use super::superblock::{Foreign, Standing};
@@ -51,7 +53,8 @@ pub(crate) enum Role {
     Plain,
     /// It has a superblock of the node's set.
     Member,
-    /// The operator wants it overwritten, unless it turns out to be a member. Has what the last identification has found.
+    /// The operator wants it overwritten, unless it turns out to be a member. Has what the last
+    /// identification has found.
     Joining(Option<Flaw>),
     /// It is neither read nor written.
     Unfit(Flaw),
@@ -143,7 +146,8 @@ impl Roster {
         (self.kind, self.is_superseded) = (kind, false);
     }
 
-    /// Records that another process has opened the set. No child is admitted any more, until the next [`Roster::decide`].
+    /// Records that another process has opened the set. No child is admitted any more, until the next
+    /// [`Roster::decide`].
     pub(crate) fn supersede(&mut self) {
         self.is_superseded = true;
     }

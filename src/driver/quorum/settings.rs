@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Settings from the environment. QEMU's schema refuses options that its own driver lacks, but every program has an environment.
+//! Settings from the environment. QEMU's schema refuses options that its own driver lacks, but every program
+//! has an environment.
 
 use std::env;
 use std::time::Duration;

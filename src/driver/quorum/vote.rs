@@ -3,7 +3,8 @@
 
 //! Votes: which version most children have. Pure logic.
 //!
-//! On a tie the version that was seen last wins, as in `block/quorum.c`. So with a threshold of 1 the last child wins there.
+//! On a tie the version that was seen last wins, as in `block/quorum.c`. So with a threshold of 1 the last
+//! child wins there.
 
 use sha2::{Digest, Sha256};
 
@@ -155,7 +156,9 @@ mod tests {
     proptest! {
         /// Compares with a naive count of all versions.
         #[test]
-        fn on_content_agrees_with_counting_every_version(contents in proptest::collection::vec(0..4_u8, 1..8)) {
+        fn on_content_agrees_with_counting_every_version(
+            contents in proptest::collection::vec(0..4_u8, 1..8),
+        ) {
             let buffers: Vec<Vec<u8>> = contents.iter().map(|content| vec![*content; 5]).collect();
             let mut versions: Vec<u8> = Vec::new();
             for content in &contents {

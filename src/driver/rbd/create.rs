@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Creating an image. Runs in a coroutine; what blocks runs on other threads. Source: RBD format document, sections 3.3 and 9.1.
+//! Creating an image. Runs in a coroutine; what blocks runs on other threads. Source: RBD format document,
+//! sections 3.3 and 9.1.
 //!
-//! Every step creates its object or entry exclusively, so two clients never create the same image. After a failure the earlier steps are
-//! undone, and also the failed step if its outcome is unknown.
+//! Every step creates its object or entry exclusively, so two clients never create the same image. After a
+//! failure the earlier steps are undone, and also the failed step if its outcome is unknown.
 
 use std::ffi::{CStr, CString};
 use std::hash::{BuildHasher, Hasher};
@@ -124,7 +125,8 @@ async fn create_in(
         })?;
     let order =
         options.order.or_else(|| defaults.number(c"rbd_default_order", value::uint)).unwrap_or(DEFAULT_ORDER);
-    // DIVERGES: format 1 is made if it is configured; the C driver wants RBD_FORCE_ALLOW_V1 in the environment, too.
+    // DIVERGES: format 1 is made if it is configured; the C driver wants RBD_FORCE_ALLOW_V1 in the
+    // environment, too.
     if defaults.number(c"rbd_default_format", value::uint) == Some(1) {
         // As with `rbd create`: format 1 has neither namespaces nor encryption.
         if !options.location.namespace.is_empty() {
@@ -276,7 +278,8 @@ impl Creator<'_> {
         Ok(())
     }
 
-    /// Undoes the creation of a format 2 image up to `made`, in the order in which images are removed. Errors are ignored.
+    /// Undoes the creation of a format 2 image up to `made`, in the order in which images are removed. Errors
+    /// are ignored.
     async fn undo_create2(&self, id: &ImageId, made: Made) {
         let (name, id_bytes) = (self.name.to_bytes(), id.as_str().as_bytes());
         if made >= Made::Journal {
@@ -298,8 +301,8 @@ impl Creator<'_> {
         }
     }
 
-    /// Creates the metadata objects of a format 2 image; an error comes with how far the creation may have got. `map` is the number of data
-    /// objects in the object map, and the number of those that exist.
+    /// Creates the metadata objects of a format 2 image; an error comes with how far the creation may have
+    /// got. `map` is the number of data objects in the object map, and the number of those that exist.
     async fn create2_objects(
         &self,
         new: &NewHeader,
@@ -415,7 +418,8 @@ impl Creator<'_> {
         }
     }
 
-    /// Validates, once for each pool, that the pool supports overwrites and self-managed snapshots. `data` is in the default namespace.
+    /// Validates, once for each pool, that the pool supports overwrites and self-managed snapshots. `data` is
+    /// in the default namespace.
     async fn validate(&self, data: &PoolHandle) -> Result<(), Errno> {
         let rq = self.lookup.rq;
         let op = ReadOp::new()?.read(names::VALIDATED.len().saturating_add(1));

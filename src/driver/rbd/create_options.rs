@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The options of a new image, from `qemu-img create` and from `blockdev-create`. Source: `block/rbd.c`, its `create_opts`, and
-//! `BlockdevCreateOptionsRbd`.
+//! The options of a new image, from `qemu-img create` and from `blockdev-create`. Source: `block/rbd.c`, its
+//! `create_opts`, and `BlockdevCreateOptionsRbd`.
 
 use std::ffi::CString;
 
@@ -56,8 +56,9 @@ impl CreateOptions {
         Self::new(location, size, order, source)
     }
 
-    /// Reads the options of `qemu-img create`: the file name, `size` and `cluster_size` in bytes (0 for what Ceph is configured to
-    /// make), the id of the secret with the connection's key, and `encrypt.*` in `source`.
+    /// Reads the options of `qemu-img create`: the file name, `size` and `cluster_size` in bytes (0 for what
+    /// Ceph is configured to make), the id of the secret with the connection's key, and `encrypt.*` in
+    /// `source`.
     ///
     /// # Errors
     /// The first thing that is wrong.
@@ -177,9 +178,8 @@ mod tests {
         assert_eq!(blockdev("location.pool=p,size=1"), Err(OptionsError::Missing("location.image".into())));
         let unknown = blockdev(&format!("{LOCATION},location.x=y"));
         assert_eq!(unknown, Err(OptionsError::Unexpected("location.x".into())));
-        assert!(
-            matches!(blockdev("location.pool=p,size=1k"), Err(OptionsError::Value { key, .. }) if key == "size")
-        );
+        assert!(matches!(blockdev("location.pool=p,size=1k"),
+                Err(OptionsError::Value { key, .. }) if key == "size"));
     }
 
     #[test]
@@ -257,7 +257,9 @@ mod tests {
         #[test]
         fn sizes_that_are_accepted_fit(size: u64, cluster_size: u64) {
             if let Ok(create) = img("rbd:p/i", size, cluster_size, "") {
-                prop_assert!(create.size >= size && i64::try_from(create.size).is_ok() && create.size % 512 == 0);
+                prop_assert!(
+                    create.size >= size && i64::try_from(create.size).is_ok() && create.size % 512 == 0
+                );
                 prop_assert_eq!(create.order.map_or(0, |order| 1 << order), cluster_size);
             }
         }

@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The settings for new images, from the image's options, from the pool's configuration (`rbd config pool set`), or from the client's
-//! configuration. Source: RBD format document, sections 1.3 and 8.1.
+//! The settings for new images, from the image's options, from the pool's configuration
+//! (`rbd config pool set`), or from the client's configuration. Source: RBD format document, sections 1.3 and
+//! 8.1.
 
 use std::ffi::{CStr, CString};
 
@@ -29,7 +30,8 @@ impl<'a> Defaults<'a> {
     /// Reads the pool's configuration. `pool` is in the default namespace.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn read(
         rq: &Request,
         cluster: &'a Cluster,
@@ -46,7 +48,8 @@ impl<'a> Defaults<'a> {
 
     /// The pool's value of a setting, unless the image's options set it.
     fn of_pool(&self, key: &CStr) -> Option<CString> {
-        // DIVERGES: options of the image win over what is configured for its pool; in the C driver it is the other way round.
+        // DIVERGES: options of the image win over what is configured for its pool; in the C driver it is the
+        // other way round.
         if key == FORMAT || self.options.pairs.iter().any(|(own, _)| own.as_c_str() == key) {
             return None;
         }

@@ -32,18 +32,20 @@ pub enum EncryptionError {
         /// The number of images in the chain: the image and its parents.
         images: usize,
     },
-    /// The header is a clone's, but the image has no parent: it was flattened without its passphrase. A clone's passphrase covers only the
-    /// clone's own data.
+    /// The header is a clone's, but the image has no parent: it was flattened without its passphrase. A
+    /// clone's passphrase covers only the clone's own data.
     #[error(
         "its header is that of a clone, which it is not any more: it was flattened without its passphrase"
     )]
     Flattened,
     /// The snapshot has the header of a clone and no parent, but its image was flattened with its passphrase.
     #[error(
-        "the snapshot is older than the flatten of its image, and still has the header of a clone; librbd refuses it, too"
+        "the snapshot is older than the flatten of its image, and still has the header of a clone; librbd \
+         refuses it, too"
     )]
     DetachedSnapshot,
-    /// The data offset is not at the start of an object set or is beyond the image, or a sector is larger than the stripe unit.
+    /// The data offset is not at the start of an object set or is beyond the image, or a sector is larger
+    /// than the stripe unit.
     #[error("its header doesn't fit to its size or its striping pattern")]
     Layout,
     /// The journal would hold a copy of the written data.

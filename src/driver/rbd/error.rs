@@ -143,7 +143,10 @@ pub enum Error {
         errno: Errno,
     },
     /// A snapshot that this node could not decrypt.
-    #[error("cannot go to snapshot '{0}': the image was not encrypted then as it is now, and could not be read any more")]
+    #[error(
+        "cannot go to snapshot '{0}': the image was not encrypted then as it is now, and could not be \
+             read any more"
+    )]
     SnapshotEncryption(String),
     /// The size can't be changed.
     #[error("cannot change the size to {size} bytes: {errno}")]
@@ -154,7 +157,10 @@ pub enum Error {
         errno: Errno,
     },
     /// A user has locked the image by hand.
-    #[error("image '{image}' is locked by {holder}: end the lock with 'rbd lock remove' when you know that nobody uses the image")]
+    #[error(
+        "image '{image}' is locked by {holder}: end the lock with 'rbd lock remove' when you know that \
+             nobody uses the image"
+    )]
     LockHeld {
         /// The image.
         image: String,
@@ -188,7 +194,10 @@ pub enum Error {
         holder: String,
     },
     /// The owner of the lock is dead, and can't be blocklisted.
-    #[error("image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; the capability 'profile rbd' for monitors allows that")]
+    #[error(
+        "image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; \
+             the capability 'profile rbd' for monitors allows that"
+    )]
     Blocklist {
         /// The image.
         image: String,
@@ -198,10 +207,18 @@ pub enum Error {
         errno: Errno,
     },
     /// Another client has blocklisted this client.
-    #[error("rbd image '{0}': this client was blocklisted, and nothing was written since. 'rbd lock ls' shows whether another client has taken over. If it was a mistake, remove the entry ('ceph osd blocklist ls' and 'rm'), and continue the VM")]
+    #[error(
+        "rbd image '{0}': this client was blocklisted, and nothing was written since. 'rbd lock ls' \
+             shows whether another client has taken over. If it was a mistake, remove the entry ('ceph osd \
+             blocklist ls' and 'rm'), and continue the VM"
+    )]
     Blocklisted(String),
     /// A blocklisting has ended, and another client may have written meanwhile.
-    #[error("rbd image '{image}': this client is no longer blocklisted, but stays down for writes: {reason}, so another client may have written meanwhile. Reads work again. To write, make sure that the VM runs on no other host; then shut it down and start it again, or reopen the node")]
+    #[error(
+        "rbd image '{image}': this client is no longer blocklisted, but stays down for writes: {reason}, \
+             so another client may have written meanwhile. Reads work again. To write, make sure that the VM \
+             runs on no other host; then shut it down and start it again, or reopen the node"
+    )]
     Fenced {
         /// The image.
         image: String,
@@ -209,13 +226,20 @@ pub enum Error {
         reason: &'static str,
     },
     /// The pool has no space, and the user has chosen not to wait.
-    #[error("rbd image '{0}': its pool is full or has reached its quota, so writes fail with ENOSPC. Make space, and continue the VM; it loses nothing unless it is ended first")]
+    #[error(
+        "rbd image '{0}': its pool is full or has reached its quota, so writes fail with ENOSPC. Make \
+             space, and continue the VM; it loses nothing unless it is ended first"
+    )]
     Full(String),
     /// No failure: the request starts again, if it can.
     #[error(transparent)]
     Restart(#[from] Restart),
     /// The journal is damaged.
-    #[error("rbd image '{image}' can't be written, as its journal can't be replayed: {what}. No entry was applied. 'rbd journal reset' or 'rbd feature disable IMAGE journaling' discards the entries; a mirror needs 'rbd mirror image resync' then")]
+    #[error(
+        "rbd image '{image}' can't be written, as its journal can't be replayed: {what}. No entry was \
+             applied. 'rbd journal reset' or 'rbd feature disable IMAGE journaling' discards the entries; a \
+             mirror needs 'rbd mirror image resync' then"
+    )]
     Journal {
         /// The image.
         image: String,
@@ -223,7 +247,10 @@ pub enum Error {
         what: String,
     },
     /// A flatten would copy the parent's data without encrypting it with the clone's key.
-    #[error("the clone has an encryption key of its own, and the node was opened without it; run 'rbd flatten' with the passphrase when the image is closed")]
+    #[error(
+        "the clone has an encryption key of its own, and the node was opened without it; run 'rbd \
+             flatten' with the passphrase when the image is closed"
+    )]
     FlattenWithoutKey,
     /// An errno without further context.
     #[error("{0}")]
@@ -324,7 +351,8 @@ impl Error {
     }
 }
 
-/// The part of a connect error that names the Ceph user. Empty for `ENOENT`: without a configuration or a key the user doesn't matter yet.
+/// The part of a connect error that names the Ceph user. Empty for `ENOENT`: without a configuration or a key
+/// the user doesn't matter yet.
 fn as_user(user: &str, errno: Errno) -> String {
     if errno == Errno::ENOENT {
         String::new()
@@ -336,7 +364,8 @@ fn as_user(user: &str, errno: Errno) -> String {
 /// Drops the result of a best-effort step, whose failure changes nothing for the caller.
 pub(super) fn ignore(_: Result<(), Errno>) {}
 
-/// `ENOSPC` instead of the `ECANCELED` of a change that [never waits](crate::backend::rados::PoolHandle::never_waiting).
+/// `ENOSPC` instead of the `ECANCELED` of a change that [never
+/// waits](crate::backend::rados::PoolHandle::never_waiting).
 pub(super) fn cancelled_as_full(errno: Errno) -> Errno {
     if errno.code() == libc::ECANCELED {
         Errno::ENOSPC
@@ -345,7 +374,8 @@ pub(super) fn cancelled_as_full(errno: Errno) -> Errno {
     }
 }
 
-/// Whether an error says that the pool is full or over its quota. A change of metadata has changed nothing then; a change of data may have.
+/// Whether an error says that the pool is full or over its quota. A change of metadata has changed nothing
+/// then; a change of data may have.
 pub(super) fn is_full(errno: Errno) -> bool {
     [libc::ENOSPC, libc::EDQUOT].contains(&errno.code())
 }

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! File names: `rbd:pool/[namespace/]image[@snapshot][:key=value[:key=value...]]`, where a backslash escapes the next character.
+//! File names: `rbd:pool/[namespace/]image[@snapshot][:key=value[:key=value...]]`, where a backslash escapes
+//! the next character.
 //!
-//! Only parses text. Parts are found from left to right, as in the C driver: the pool ends at the first `/`, the image at the first
-//! `@` if there is one anywhere, else at the first `:`.
+//! Only parses text. Parts are found from left to right, as in the C driver: the pool ends at the first `/`,
+//! the image at the first `@` if there is one anywhere, else at the first `:`.
 
 use crate::errno::{Errno, ToErrno};
 
@@ -142,14 +143,15 @@ pub(super) fn shown(text: &[u8]) -> String {
     }
 }
 
-/// A name as messages show it. A wrong separator in a file name makes the settings a part of a name, so it ends before the value of a key.
+/// A name as messages show it. A wrong separator in a file name makes the settings a part of a name, so it
+/// ends before the value of a key.
 pub(super) fn shown_name(name: &[u8]) -> String {
     let name = lossy(name);
     name.split_once("key=").map_or_else(|| name.clone(), |(before, _)| format!("{before}key=..."))
 }
 
-/// The name of a setting as messages show it. A key that lacks its `key=` passes for such a name, but begins with a capital letter. Ceph's
-/// settings have none.
+/// The name of a setting as messages show it. A key that lacks its `key=` passes for such a name, but begins
+/// with a capital letter. Ceph's settings have none.
 pub(super) fn shown_setting(name: &[u8]) -> String {
     let name = lossy(name);
     name.split_once(char::is_uppercase).map_or_else(|| name.clone(), |(before, _)| format!("{before}..."))
@@ -335,7 +337,8 @@ mod tests {
 
     #[test]
     fn parse_of_what_proxmox_writes() {
-        let text = r"rbd:pool/ns/vm-100-disk-0@snap:mon_host=1.1.1.1\:6789;2.2.2.2:auth_supported=cephx:id=admin:keyring=/etc/pve/priv/ceph/st.keyring:rbd_cache_policy=writeback";
+        let text = "rbd:pool/ns/vm-100-disk-0@snap:mon_host=1.1.1.1\\:6789;2.2.2.2:auth_supported=cephx:\
+         id=admin:keyring=/etc/pve/priv/ceph/st.keyring:rbd_cache_policy=writeback";
         let found = parse(text).unwrap();
         assert_eq!(
             (found.namespace.as_slice(), found.image.as_slice()),
@@ -350,7 +353,8 @@ mod tests {
 
     #[test]
     fn parse_of_what_cloudstack_and_openstack_write() {
-        let text = r"rbd:pool/img:mon_host=h1\:6789\;h2\:6789:auth_supported=cephx:id=U:key=SECRET==:rbd_default_format=2:client_mount_timeout=30";
+        let text = "rbd:pool/img:mon_host=h1\\:6789\\;h2\\:6789:auth_supported=cephx:id=U:key=SECRET==:\
+         rbd_default_format=2:client_mount_timeout=30";
         let found = parse(text).unwrap();
         assert_eq!(found.pairs[2], (b"key".to_vec(), b"SECRET==".to_vec()));
         assert_eq!(found.pairs.len(), 5);
@@ -372,7 +376,8 @@ mod tests {
 
         #[test]
         fn parse_finds_what_was_written(
-            parts in proptest::collection::vec("[a-z@:=/\\\\;. ]{0,8}", 3), snapshot in proptest::option::of("[a@:=/\\\\]{0,5}"),
+            parts in proptest::collection::vec("[a-z@:=/\\\\;. ]{0,8}", 3),
+            snapshot in proptest::option::of("[a@:=/\\\\]{0,5}"),
             settings in proptest::collection::vec(("[a-z@:=/\\\\]{0,5}", "[a-z@:=/\\\\]{0,5}"), 0..5),
         ) {
             let parts: Vec<Vec<u8>> = parts.into_iter().map(String::into_bytes).collect();

@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The queue of an open image's worker thread. Library callbacks and requests add jobs; `image::worker` runs them.
+//! The queue of an open image's worker thread. Library callbacks and requests add jobs; `image::worker` runs
+//! them.
 //!
-//! The worker exists as long as the image is open, so no job that a request waits for depends on whether the system can start a thread.
+//! The worker exists as long as the image is open, so no job that a request waits for depends on whether the
+//! system can start a thread.
 
 use std::mem;
 use std::sync::mpsc::Sender;
@@ -48,7 +50,8 @@ pub(crate) enum Job {
     Reacquire,
     /// Acquire the exclusive lock if it is free, and this client wants it.
     AcquireFree,
-    /// Follow changes of the client's settings, add the background jobs that are due, and release a lock that reads no longer use.
+    /// Follow changes of the client's settings, add the background jobs that are due, and release a lock that
+    /// reads no longer use.
     Poll,
     /// In the background: read the pool's overrides of settings.
     ReadPoolSettings,
@@ -62,7 +65,8 @@ pub(crate) enum Job {
     CopyOnRead,
     /// In the background: take objects out of the object map whose creation a full pool has refused.
     Unmark,
-    /// In the background: remove the snapshots of parents that are in the trash, and have lost their last clone.
+    /// In the background: remove the snapshots of parents that are in the trash, and have lost their last
+    /// clone.
     RemoveOrphans,
 }
 
@@ -219,7 +223,8 @@ impl JobQueue {
         self.update(|state| state.next.stop = true);
     }
 
-    /// Adds [`Round::quiesce`], or refuses a request beyond [`MAX_QUIESCED`] with `EBUSY`. Any thread; does not block.
+    /// Adds [`Round::quiesce`], or refuses a request beyond [`MAX_QUIESCED`] with `EBUSY`. Any thread; does
+    /// not block.
     pub(crate) fn quiesce(&self, request: RequestId, ack: Ack) {
         let mut state = self.state.lock();
         state.quiesced.retain(|(_, since)| since.elapsed() < QUIESCE_REPEATED);
@@ -240,8 +245,8 @@ impl JobQueue {
         self.update(|state| state.quiesced.retain(|(known, _)| *known != request));
     }
 
-    /// Blocks until all Quiesce requests have ended or timed out, or the node is closed or inactivated. Returns earlier, with their
-    /// acknowledgements, if further requests come. Only for the worker.
+    /// Blocks until all Quiesce requests have ended or timed out, or the node is closed or inactivated.
+    /// Returns earlier, with their acknowledgements, if further requests come. Only for the worker.
     pub(crate) fn wait_for_unquiesce(&self) -> Vec<Ack> {
         let mut state = self.state.lock();
         while !state.next.is_awaited() {

@@ -3,8 +3,8 @@
 
 //! Images on Ceph, as a client of the RBD format on librados.
 //!
-//! The counterpart of `block/rbd.c` in its options and messages only: the format is written from its description. What differs on
-//! purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.
+//! The counterpart of `block/rbd.c` in its options and messages only: the format is written from its
+//! description. What differs on purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.
 
 pub mod create_options;
 pub mod filename;

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The LUKS header of a new image. The header is written before the image is in any directory, so no client ever sees the image without it.
+//! The LUKS header of a new image. The header is written before the image is in any directory, so no client
+//! ever sees the image without it.
 //! Source: RBD format document, section 22.6.
 
 use super::create_options::CreateEncryption;
@@ -74,7 +75,8 @@ impl NewEncryption {
     /// Writes the header; after an error, removes the objects written so far.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn write(
         &self,
         rq: &Request,

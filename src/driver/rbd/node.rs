@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A node that QEMU has open: an image, the options and connection with which it was opened, and the node's access mode.
+//! A node that QEMU has open: an image, the options and connection with which it was opened, and the node's
+//! access mode.
 
 use std::ffi::CString;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -101,7 +102,8 @@ impl Rbd {
     /// Closes the node, and the image if no other node has it. Main loop; blocks for some seconds at most.
     pub fn close(self) {
         if let Some(origin) = Arc::into_inner(self.origin) {
-            // A format driver writes its metadata when it is closed, and nobody repeats a write that fails then.
+            // A format driver writes its metadata when it is closed, and nobody repeats a write that fails
+            // then.
             // qcow2 does not even send its tables if the flush before them fails.
             let (stats, name) = (self.image.state().stats(), self.image.state().header().text());
             if origin.last_write.0.into_inner() {
@@ -110,8 +112,8 @@ impl Rbd {
                 ));
             } else if origin.last_flush.0.into_inner() {
                 stats.loss(&format!(
-                    "rbd image '{name}' is closed after a flush that failed, as its pool is full; a format such as qcow2 has lost the writes \
-                     since the last successful flush"
+                    "rbd image '{name}' is closed after a flush that failed, as its pool is full; a format \
+                     such as qcow2 has lost the writes since the last successful flush"
                 ));
             }
             self.image.close(origin.connection);
@@ -126,7 +128,8 @@ impl Rbd {
         }
     }
 
-    /// Passes the result of a write or a flush on, and records in `last` whether a full pool has refused the request.
+    /// Passes the result of a write or a flush on, and records in `last` whether a full pool has refused the
+    /// request.
     fn end_request(&self, last: &Refused, result: Result<(), Error>) -> Result<(), Error> {
         let result = result.map_err(|error| self.image.refused(error));
         let is_refused = matches!(result, Err(Error::Full(_)));
@@ -149,8 +152,8 @@ impl Rbd {
         self.data_offset() > 0
     }
 
-    /// The sector size in bytes, if a write of `range` begins or ends within a sector. No other write may touch that sector during the
-    /// read-modify-write.
+    /// The sector size in bytes, if a write of `range` begins or ends within a sector. No other write may
+    /// touch that sector during the read-modify-write.
     #[must_use]
     pub fn sector_to_share(&self, range: ByteRange) -> Option<u32> {
         let data = self.image.state().data();
@@ -182,7 +185,8 @@ impl Rbd {
     /// Reads a range. Missing objects, and bytes beyond the end of an object, read as zeroes.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub async fn read(
         &self,
         rq: &Request,
@@ -193,8 +197,8 @@ impl Rbd {
         self.image.read(rq, node, iov, self.in_image(range)).await
     }
 
-    /// Writes a range; the image grows if the range ends beyond its end. With `is_durable` the bytes are durable on return. See
-    /// [`Rbd::sector_to_share`].
+    /// Writes a range; the image grows if the range ends beyond its end. With `is_durable` the bytes are
+    /// durable on return. See [`Rbd::sector_to_share`].
     ///
     /// # Errors
     /// The librados error; `EROFS` if the node only reads; `ENOSPC` with `abort_on_full`.
@@ -221,11 +225,13 @@ impl Rbd {
         self.end_request(&self.origin.last_flush, self.image.flush(rq).await)
     }
 
-    /// Writes zeroes without allocating space, as a pool can't reserve space. The image grows if the range ends beyond its end.
+    /// Writes zeroes without allocating space, as a pool can't reserve space. The image grows if the range
+    /// ends beyond its end.
     ///
     /// # Errors
-    /// As [`Rbd::write`]; `ENOTSUP` makes the block layer write the zeroes as data. That is the answer for an encrypted image, as
-    /// librbd would decrypt unallocated zeroes to garbage, and without `may_unmap` for an image that is mirrored by snapshots.
+    /// As [`Rbd::write`]; `ENOTSUP` makes the block layer write the zeroes as data. That is the answer for an
+    /// encrypted image, as librbd would decrypt unallocated zeroes to garbage, and without `may_unmap` for an
+    /// image that is mirrored by snapshots.
     pub async fn write_zeroes(
         &self,
         rq: &Request,
@@ -249,7 +255,8 @@ impl Rbd {
         self.image.discard(rq, node, self.in_image(range)).await.map_err(|error| self.image.refused(error))
     }
 
-    /// Sets the length to `size` bytes. What is added reads as zeroes; what is cut off is gone, except in snapshots.
+    /// Sets the length to `size` bytes. What is added reads as zeroes; what is cut off is gone, except in
+    /// snapshots.
     ///
     /// # Errors
     /// As [`Rbd::write`]; `EFBIG` for a size that no image can have.
@@ -261,7 +268,8 @@ impl Rbd {
     /// The block status of the beginning of a range. Without `want_zero` everything may be reported as data.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub async fn block_status(
         &self,
         rq: &Request,
@@ -271,7 +279,8 @@ impl Rbd {
         self.image.block_status(rq, want_zero, self.in_image(range)).await
     }
 
-    /// The user snapshots as of the last refresh, the oldest first. Never asks the cluster: QEMU's monitor must not wait.
+    /// The user snapshots as of the last refresh, the oldest first. Never asks the cluster: QEMU's monitor
+    /// must not wait.
     #[must_use]
     pub fn snapshot_list(&self) -> Vec<SnapInfo> {
         let snapshots = self.image.state().snapshots();
@@ -283,8 +292,8 @@ impl Rbd {
             .collect()
     }
 
-    /// Creates a snapshot. The id that QEMU passes is ignored: `savevm` passes on the id that the previous disk has chosen. Main loop;
-    /// blocks on the network.
+    /// Creates a snapshot. The id that QEMU passes is ignored: `savevm` passes on the id that the previous
+    /// disk has chosen. Main loop; blocks on the network.
     ///
     /// # Errors
     /// `EINVAL` without a name; `ERANGE` for a name that is too long; `EEXIST`; as [`Rbd::write`].
@@ -305,8 +314,8 @@ impl Rbd {
     /// Removes a snapshot, which may be named by its id. Main loop; blocks on the network.
     ///
     /// # Errors
-    /// `EINVAL` without a name, or with an id that differs from the name; `ENOENT`; `EBUSY` if the snapshot is protected; as
-    /// [`Rbd::write`].
+    /// `EINVAL` without a name, or with an id that differs from the name; `ENOENT`; `EBUSY` if the snapshot
+    /// is protected; as [`Rbd::write`].
     pub async fn snapshot_delete(
         &self,
         rq: &Request,
@@ -326,7 +335,8 @@ impl Rbd {
     /// Rolls the image back to the content and the size of a snapshot. Main loop; blocks on the network.
     ///
     /// # Errors
-    /// `ENOENT`; `EROFS` if a live client owns the lock; as [`Rbd::write`], and then some objects may have been rolled back and others not.
+    /// `ENOENT`; `EROFS` if a live client owns the lock; as [`Rbd::write`], and then some objects may have
+    /// been rolled back and others not.
     pub async fn snapshot_goto(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
         let rolled_back = self.image.execute(rq, &Operation::Rollback(SnapshotName::user(name)), None).await;
         let is_missing = || {
@@ -342,11 +352,12 @@ impl Rbd {
         })
     }
 
-    /// Prepares a change of QEMU's permissions, after which the node has a writer or none. If the image is to have one writer, this
-    /// acquires the exclusive lock. Main loop; blocks for some seconds at most then.
+    /// Prepares a change of QEMU's permissions, after which the node has a writer or none. If the image is to
+    /// have one writer, this acquires the exclusive lock. Main loop; blocks for some seconds at most then.
     ///
     /// # Errors
-    /// Only for the node's first writer: `EROFS` if another client uses the image; why the lock can't be acquired.
+    /// Only for the node's first writer: `EROFS` if another client uses the image; why the lock can't be
+    /// acquired.
     pub fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
         self.image.check_perm(has_writer)
     }
@@ -361,14 +372,15 @@ impl Rbd {
         self.image.abort_perm_update();
     }
 
-    /// Records that the node was opened inactive, as on the target of a migration. Its reads leave the exclusive lock to the source.
+    /// Records that the node was opened inactive, as on the target of a migration. Its reads leave the
+    /// exclusive lock to the source.
     // DIVERGES: an inactive node takes no lock, also if the image has a journal.
     pub fn begin_inactive(&self) {
         self.image.begin_inactive();
     }
 
-    /// Releases the exclusive lock before another process takes over the image. Main loop; blocks until all acknowledged writes
-    /// are durable, and then for some seconds at most.
+    /// Releases the exclusive lock before another process takes over the image. Main loop; blocks until all
+    /// acknowledged writes are durable, and then for some seconds at most.
     ///
     /// # Errors
     /// `EIO` or `ETIMEDOUT` if the node has to stay active.
@@ -381,7 +393,8 @@ impl Rbd {
         Ok(())
     }
 
-    /// Reads the header again, as after a migration. Blocks on the network if another client may have changed the length.
+    /// Reads the header again, as after a migration. Blocks on the network if another client may have changed
+    /// the length.
     ///
     /// # Errors
     /// Why the header can't be read; another attempt may succeed.

@@ -39,8 +39,8 @@ pub fn parse_filename(name: &[u8]) -> Result<OptionMap, Error> {
 
 /// Opens a node. Unknown options stay in the dictionary for the block layer to refuse.
 ///
-/// `secret` gives the content of a secret object in base64. `allow_read_only` is asked when the image can only be read; it fails
-/// if the user insists on writing.
+/// `secret` gives the content of a secret object in base64. `allow_read_only` is asked when the image can
+/// only be read; it fails if the user insists on writing.
 ///
 /// # Errors
 /// Wrong options, no connection, no such image, no permission, an image that is not supported.
@@ -78,8 +78,8 @@ pub fn open(
     Ok(node)
 }
 
-/// Makes the node that replaces `old`, with another mode for the same image. The image stays open, unless its connection has become
-/// unusable: then the reopen recovers with a new connection.
+/// Makes the node that replaces `old`, with another mode for the same image. The image stays open, unless its
+/// connection has become unusable: then the reopen recovers with a new connection.
 ///
 /// # Errors
 /// As for [`open`]; also if the name now belongs to another image.
@@ -136,7 +136,8 @@ fn connect_and_open(
 ) -> Result<Rbd, Error> {
     let open = |connection| open_through(connection, options, key.clone(), encryption, mode, stats);
     match Connection::existing(options, key.as_ref()).map(open) {
-        // The tickets of the connection may be older than the user's capabilities, or it was blocklisted unnoticed.
+        // The tickets of the connection may be older than the user's capabilities, or it was blocklisted
+        // unnoticed.
         Some(Err(error)) if error.errno().is_denied() || error.errno().code() == libc::ESHUTDOWN => {}
         Some(opened) => return opened,
         None => {}
@@ -190,8 +191,8 @@ fn open_through(
     }
 }
 
-/// Registers the watch, and refreshes the image, which may have changed since it was loaded. Returns the encryption that the image's first
-/// bytes show, whether or not this node decrypts.
+/// Registers the watch, and refreshes the image, which may have changed since it was loaded. Returns the
+/// encryption that the image's first bytes show, whether or not this node decrypts.
 fn begin(image: &Arc<Image>, options: &Options, access: Access) -> Result<Option<Probe>, Error> {
     match image.watch() {
         // A read-only client may lack the permission to watch, and then gets no notifications.

@@ -3,8 +3,8 @@
 
 //! Runtime options: from the flat options of a node to the image it wants and the settings of its connection.
 //!
-//! Names, types and precedence are those of `BlockdevOptionsRbd` and `block/rbd.c`. What is left over is refused by the block
-//! layer, except for members of lists and structures, which are refused here.
+//! Names, types and precedence are those of `BlockdevOptionsRbd` and `block/rbd.c`. What is left over is
+//! refused by the block layer, except for members of lists and structures, which are refused here.
 
 use std::ffi::CString;
 
@@ -15,7 +15,8 @@ use crate::options::OptionMap;
 
 /// The warning that goes with [`Options::is_legacy`], in the words that QEMU's tests look for.
 pub const LEGACY_WARNING: &str = "RBD options encoded in the filename as keyvalue pairs is deprecated";
-/// The option in which the settings of a file name travel from the parser to the node: a JSON list of keys and values.
+/// The option in which the settings of a file name travel from the parser to the node: a JSON list of keys
+/// and values.
 pub const PAIRS: &str = "=keyvalue-pairs";
 
 /// As [`PAIRS`], for secret settings, which are not part of the names that QEMU generates and prints.
@@ -32,7 +33,8 @@ pub struct Options {
     pub namespace: CString,
     /// Name of the image.
     pub image: CString,
-    /// Name of the snapshot; a node of a snapshot is read-only. An empty name stands for the image itself, which is read-only, too.
+    /// Name of the snapshot; a node of a snapshot is read-only. An empty name stands for the image itself,
+    /// which is read-only, too.
     pub snapshot: Option<CString>,
     /// Ceph's configuration file; without it the default ones are tried.
     pub conf: Option<CString>,
@@ -48,7 +50,8 @@ pub struct Options {
     pub key_secret: Option<CString>,
     /// The image's own encryption first, then that of each parent. Empty for a node that does not decrypt.
     pub encryption: Vec<Encryption>,
-    /// The options came as a file name within structured options, which is deprecated: see [`LEGACY_WARNING`].
+    /// The options came as a file name within structured options, which is deprecated: see
+    /// [`LEGACY_WARNING`].
     pub is_legacy: bool,
 }
 
@@ -172,14 +175,16 @@ impl Options {
     /// # Errors
     /// The first thing that is wrong.
     pub fn parse(source: &mut OptionMap) -> Result<Self, OptionsError> {
-        // Beside settings of a parsed file name, "filename" is a stray option: it stays, and the block layer refuses it.
+        // Beside settings of a parsed file name, "filename" is a stray option: it stays, and the block layer
+        // refuses it.
         let legacy = if source.contains(PAIRS) || source.contains(SECRET_PAIRS) {
             None
         } else {
             source.take("filename")
         };
         if let Some(text) = &legacy {
-            // DIVERGES: a file name that can't be parsed is an error; the C driver goes on without options and crashes.
+            // DIVERGES: a file name that can't be parsed is an error; the C driver goes on without options
+            // and crashes.
             let found = FileName::parse(text).map_err(|source| OptionsError::file_name(text, source))?;
             // What the file name says wins.
             let found = found.into_options();
@@ -220,8 +225,8 @@ impl Options {
         })
     }
 
-    /// The connection's settings that are applied after the configuration file, in order: later settings win. `key` is the content of the
-    /// secret object, in base64.
+    /// The connection's settings that are applied after the configuration file, in order: later settings win.
+    /// `key` is the content of the secret object, in base64.
     pub fn settings<'a>(
         &'a self,
         key: Option<&'a CString>,
@@ -247,7 +252,8 @@ impl FileName {
         for (key, value) in parts.into_iter().chain(given) {
             map.insert(key.to_owned(), value);
         }
-        // DIVERGES: settings stay in generated names, but for a secret one; the C driver drops all of them there.
+        // DIVERGES: settings stay in generated names, but for a secret one; the C driver drops all of them
+        // there.
         let (secret, open): (Vec<_>, Vec<_>) = self.pairs.iter().partition(|(key, _)| key == SECRET);
         for (option, pairs) in [(PAIRS, open), (SECRET_PAIRS, secret)] {
             let list: Vec<String> =
@@ -280,7 +286,8 @@ fn parse_pairs(source: &mut OptionMap, key: &str) -> Result<Vec<(CString, CStrin
 /// The monitors, in the order of their numbers, which must have no gap.
 fn parse_servers(source: &mut OptionMap, list: &str) -> Result<Option<CString>, OptionsError> {
     let servers = parse_list(source, list, |source, server| {
-        // librados judges the addresses. It accepts more than numbers as a port, and skips some that it can't use.
+        // librados judges the addresses. It accepts more than numbers as a port, and skips some that it can't
+        // use.
         let mut member = |key: String| optional(source, &key)?.ok_or(OptionsError::Missing(key));
         let (host, port) = (member(format!("{server}.host"))?, member(format!("{server}.port"))?);
         let is_ipv6 = host.to_bytes().contains(&b':');
@@ -305,7 +312,8 @@ fn parse_auth(source: &mut OptionMap, list: &str) -> Result<Option<CString>, Opt
     joined(list, &ways)
 }
 
-/// The elements of a list whose keys begin with `list`, in the order of their numbers, which must have no gap.
+/// The elements of a list whose keys begin with `list`, in the order of their numbers, which must have no
+/// gap.
 fn parse_list(
     source: &mut OptionMap,
     list: &str,

@@ -107,7 +107,8 @@ fn parse_refuses_members_that_do_not_exist() {
         ("server.x=h", "server.x"),
         ("auth-client-required.0=none,auth-client-required.0.x=1", "auth-client-required.0.x"),
         ("encrypt.format=luks,encrypt.key-secret=s,encrypt.cipher=x", "encrypt.cipher"),
-        ("encrypt.format=luks,encrypt.key-secret=s,encrypt.parent.format=luks,encrypt.parent.key-secret=t,encrypt.x=y", "encrypt.x"),
+        ("encrypt.format=luks,encrypt.key-secret=s,encrypt.parent.format=luks,encrypt.parent.key-secret=t,\
+          encrypt.x=y", "encrypt.x"),
     ] {
         let error = parse(&format!("pool=p,image=i,{text}")).unwrap_err();
         assert_eq!(error, OptionsError::Unexpected(name.into()), "{text}");
@@ -140,7 +141,8 @@ fn parse_takes_both_spellings_of_the_secret_but_not_together() {
 #[test]
 fn parse_of_layers_of_encryption() {
     let text = "pool=p,image=i,encrypt.format=luks-any,encrypt.key-secret=x,encrypt.parent.format=luks,\
-                encrypt.parent.key-secret=y,encrypt.parent.parent.format=luks2,encrypt.parent.parent.key-secret=z";
+                encrypt.parent.key-secret=y,encrypt.parent.parent.format=luks2,\
+                encrypt.parent.parent.key-secret=z";
     let layers = parse(text).unwrap().encryption;
     let formats: Vec<_> = layers.iter().map(|layer| layer.format).collect();
     assert_eq!(formats, [Format::LuksAny, Format::Luks, Format::Luks2]);
@@ -250,9 +252,9 @@ fn legacy_file_name_beside_settings_is_left_for_the_block_layer_to_refuse() {
 #[test]
 fn parse_takes_what_libvirt_generates() {
     let text = "pool=P,image=I,snapshot=S,namespace=N,conf=/path,server.0.host=mon1,server.0.port=6321,\
-                server.1.host=::1,server.1.port=6322,user=U,auth-client-required.0=cephx,auth-client-required.1=none,\
-                key-secret=libvirt-2-storage-auth-secret0,encrypt.format=luks,encrypt.key-secret=X,\
-                encrypt.parent.format=luks2,encrypt.parent.key-secret=Y";
+                server.1.host=::1,server.1.port=6322,user=U,auth-client-required.0=cephx,\
+                auth-client-required.1=none,key-secret=libvirt-2-storage-auth-secret0,encrypt.format=luks,\
+                encrypt.key-secret=X,encrypt.parent.format=luks2,encrypt.parent.key-secret=Y";
     let mut source = map(text);
     let options = Options::parse(&mut source).unwrap();
     assert_eq!(source, OptionMap::default());
@@ -272,13 +274,22 @@ fn parse_takes_what_proxmox_generates() {
 proptest! {
     #[test]
     fn file_names_reach_the_node_through_their_options(
-        pool in "[a-z]{1,5}", image in "[a-z]{1,5}", pairs in proptest::collection::vec(("[^\0]{0,5}", "[^\0]{0,5}"), 0..4),
+        pool in "[a-z]{1,5}",
+        image in "[a-z]{1,5}",
+        pairs in proptest::collection::vec(("[^\0]{0,5}", "[^\0]{0,5}"), 0..4),
     ) {
-        let pairs: Vec<_> = pairs.into_iter().map(|(key, value)| (key.into_bytes(), value.into_bytes())).collect();
-        let name = FileName { pool: pool.clone().into(), image: image.into(), pairs: pairs.clone(), ..FileName::default() };
+        let pairs: Vec<_> =
+            pairs.into_iter().map(|(key, value)| (key.into_bytes(), value.into_bytes())).collect();
+        let name = FileName {
+            pool: pool.clone().into(),
+            image: image.into(),
+            pairs: pairs.clone(),
+            ..FileName::default()
+        };
         let options = Options::parse(&mut name.into_options()).unwrap();
         prop_assert_eq!(options.pool.to_bytes(), pool.as_bytes());
-        let found: Vec<_> = options.pairs.into_iter().map(|(key, value)| (key.into_bytes(), value.into_bytes())).collect();
+        let found: Vec<_> =
+            options.pairs.into_iter().map(|(key, value)| (key.into_bytes(), value.into_bytes())).collect();
         prop_assert_eq!(found, pairs);
     }
 }

@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The features for which an image is refused, or refused for writing; each with its name and advice for the user.
+//! The features for which an image is refused, or refused for writing; each with its name and advice for the
+//! user.
 //!
-//! Nothing is guessed: a feature that isn't named in a table here is refused. Source: RBD format document, sections 4 and 22.
+//! Nothing is guessed: a feature that isn't named in a table here is refused. Source: RBD format document,
+//! sections 4 and 22.
 
 use super::format::features::{Features, OpFeatures};
 use super::format::header::State;
@@ -26,25 +28,43 @@ pub enum FeatureError {
     #[error("the image has features that this driver does not know: {0}")]
     Unknown(Features),
     /// The newest data is in librbd's persistent cache.
-    #[error("the image has the feature 'dirty-cache': a cache on another host holds newer data, write it back with 'rbd persistent-cache flush'")]
+    #[error(
+        "the image has the feature 'dirty-cache': a cache on another host holds newer data, write it \
+             back with 'rbd persistent-cache flush'"
+    )]
     DirtyCache,
     /// The data is in a stream or in another cluster.
-    #[error("the image is being imported, and this driver does not read the source of an import: copy the data with 'rbd migration execute'")]
+    #[error(
+        "the image is being imported, and this driver does not read the source of an import: copy the \
+             data with 'rbd migration execute'"
+    )]
     Import,
     /// The image is the target of a migration that is not prepared.
-    #[error("the migration to this image is not prepared: wait for 'rbd migration prepare', or undo it with 'rbd migration abort'")]
+    #[error(
+        "the migration to this image is not prepared: wait for 'rbd migration prepare', or undo it with \
+             'rbd migration abort'"
+    )]
     MigrationNotPrepared,
     /// The image is the source of a migration, or the target of one that is being aborted.
-    #[error("the image is being migrated away and is read-only: use the target, or complete 'rbd migration abort'")]
+    #[error(
+        "the image is being migrated away and is read-only: use the target, or complete 'rbd migration \
+             abort'"
+    )]
     MigratingAway,
     /// An operation that needs all objects in the image itself.
     #[error("the image is being migrated: run 'rbd migration execute' first")]
     MigrationNotExecuted,
     /// A non-primary mirror image, which no client may write.
-    #[error("the image is not primary, as it is demoted or a mirror's copy, and is read-only: promote it with 'rbd mirror image promote'")]
+    #[error(
+        "the image is not primary, as it is demoted or a mirror's copy, and is read-only: promote it \
+             with 'rbd mirror image promote'"
+    )]
     NonPrimary,
     /// The image has unknown op features: I/O is allowed, maintenance operations are not.
-    #[error("the image has operations that this driver does not know ({0:#x}): resize and snapshots need a newer one")]
+    #[error(
+        "the image has operations that this driver does not know ({0:#x}): resize and snapshots need a \
+             newer one"
+    )]
     UnknownOperation(u64),
 }
 
@@ -78,7 +98,8 @@ fn check_migration(access: Access, migration: &Migration) -> Result<(), FeatureE
     }
 }
 
-/// `incompatible` is the second word that `get_features` answered for this kind of access: the features that must be understood.
+/// `incompatible` is the second word that `get_features` answered for this kind of access: the features that
+/// must be understood.
 fn check_features(access: Access, features: Features, incompatible: Features) -> Result<(), FeatureError> {
     if features.contains(Features::DIRTY_CACHE) {
         return Err(FeatureError::DirtyCache);

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Why a request starts again. A restart travels up the layers as an error, which drops the guards on its way; `Image::restart` ends it.
+//! Why a request starts again. A restart travels up the layers as an error, which drops the guards on its
+//! way; `Image::restart` ends it.
 
 use crate::errno::{Errno, ToErrno};
 
@@ -9,7 +10,10 @@ use crate::errno::{Errno, ToErrno};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Restart {
     /// This client has lost the exclusive lock in the middle of a change, and has to acquire it again.
-    #[error("the lock of the image was lost meanwhile: an administrator has ended it, or another client has taken it")]
+    #[error(
+        "the lock of the image was lost meanwhile: an administrator has ended it, or another client has \
+             taken it"
+    )]
     LockLost,
     /// A flatten or a migration has moved the data of a parent, so the chain has to be reopened.
     #[error("the parents of the image have changed meanwhile")]
@@ -37,7 +41,8 @@ pub enum Changed {
     /// The object of a read-modify-write was written or created.
     #[error("a data object")]
     Object,
-    /// The write was merged with others, and the header or the lock changed while they waited, or their leader had to start again.
+    /// The write was merged with others, and the header or the lock changed while they waited, or their
+    /// leader had to start again.
     #[error("the state of a merged write")]
     Batch,
     /// The journal was replayed, or has another tag or fewer entries than were counted.

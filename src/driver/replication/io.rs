@@ -32,16 +32,16 @@ impl Replication {
         if self.mode() == Mode::Primary || self.status.disk_access() == DiskAccess::Refused {
             return Err(Errno::EIO);
         }
-        // DIVERGES: requests reach the disks as they are; the C driver widens them to whole sectors, which needs a read that a
-        // primary refuses.
+        // DIVERGES: requests reach the disks as they are; the C driver widens them to whole sectors, which
+        // needs a read that a primary refuses.
         self.file.read(to, range)
     }
 
     /// Writes a range.
     ///
     /// # Errors
-    /// The disk's error; `EIO` if the replication is not running. A primary also records the error, as its secondary is out of
-    /// sync then.
+    /// The disk's error; `EIO` if the replication is not running. A primary also records the error, as its
+    /// secondary is out of sync then.
     #[inline]
     pub fn write(&self, from: GuestPart<'_>, range: ByteRange, flags: u32) -> Result<(), Errno> {
         self.change(range, Fallback::No, move |child, piece, skip| {
@@ -61,8 +61,10 @@ impl Replication {
     /// Makes what was written durable.
     ///
     /// # Errors
-    /// The error of a disk. A primary also records the error, as writes that the secondary has acknowledged may be lost.
-    // DIVERGES: a failed flush of a primary is remembered; the C driver only passes the error on, which the quorum ignores.
+    /// The error of a disk. A primary also records the error, as writes that the secondary has acknowledged
+    /// may be lost.
+    // DIVERGES: a failed flush of a primary is remembered; the C driver only passes the error on, which the
+    // quorum ignores.
     pub fn flush(&self, bs: Bs) -> Result<(), Errno> {
         bs.flush_filter().inspect_err(|errno| self.lost_change(*errno))
     }
@@ -75,8 +77,8 @@ impl Replication {
         self.file.length()
     }
 
-    /// Applies a change to the disks that the stage selects. `change` gets a disk, a piece of the range, and the piece's offset
-    /// in the range.
+    /// Applies a change to the disks that the stage selects. `change` gets a disk, a piece of the range, and
+    /// the piece's offset in the range.
     #[inline]
     fn change(
         &self,
@@ -89,8 +91,8 @@ impl Replication {
             DiskAccess::Refused => return Err(self.refused()),
             DiskAccess::Split => self.change_pieces(self.file, range, change),
         };
-        // DIVERGES: a change that a primary can't pass on fails; the C driver reports success. A quorum counts that as a vote, so
-        // the guest may see success although no disk has the change.
+        // DIVERGES: a change that a primary can't pass on fails; the C driver reports success. A quorum
+        // counts that as a vote, so the guest may see success although no disk has the change.
         result.inspect_err(|errno| {
             if (*errno, fallback) != (Errno::ENOTSUP, Fallback::Yes) {
                 self.lost_change(*errno);
@@ -111,11 +113,11 @@ impl Replication {
         self.status.step(|now| now.lost_change(errno));
     }
 
-    /// Applies a change after a failed failover. Pieces that are allocated in the active or the hidden disk go to the active
-    /// disk, all others to the secondary disk.
+    /// Applies a change after a failed failover. Pieces that are allocated in the active or the hidden disk
+    /// go to the active disk, all others to the secondary disk.
     ///
-    /// Changes are serialised. A change of the active disk may copy the surrounding data into that disk, which would hide a
-    /// concurrent write to the secondary disk.
+    /// Changes are serialised. A change of the active disk may copy the surrounding data into that disk,
+    /// which would hide a concurrent write to the secondary disk.
     // DIVERGES: in the C driver such changes run beside one another, and an acknowledged write can be lost.
     #[cold]
     fn change_pieces(

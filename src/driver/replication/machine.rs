@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The state machine of a replication: the operations that each stage allows, and the transitions. No I/O, no host services.
+//! The state machine of a replication: the operations that each stage allows, and the transitions. No I/O, no
+//! host services.
 
 use crate::errno::Errno;
 
@@ -106,8 +107,8 @@ pub enum StageError {
     },
     /// A start of a secondary that has taken over.
     #[error(
-        "Block replication can't start as secondary: the node has failed over, and the active and hidden disks are merged \
-         into the secondary disk; to go on, open a new node over new active and hidden disks"
+        "Block replication can't start as secondary: the node has failed over, and the active and hidden \
+         disks are merged into the secondary disk; to go on, open a new node over new active and hidden disks"
     )]
     FailedOver,
     /// A start of a secondary that is taking over.
@@ -115,8 +116,9 @@ pub enum StageError {
     FailingOver,
     /// A start of a primary whose secondary has missed changes.
     #[error(
-        "Block replication can't start as primary: the secondary has missed writes, as they failed or came while the replication \
-         was stopped; copy the disk to the secondary, and put a new replication node in the place of this one"
+        "Block replication can't start as primary: the secondary has missed writes, as they failed or came \
+         while the replication was stopped; copy the disk to the secondary, and put a new replication node \
+         in the place of this one"
     )]
     Missed,
     /// A checkpoint of a primary whose secondary has missed changes.
@@ -140,7 +142,8 @@ pub enum DiskAccess {
     Refused,
     /// Requests go to the filtered disk.
     Allowed,
-    /// A change goes to the active disk where that or the hidden disk is allocated, and to the secondary disk elsewhere.
+    /// A change goes to the active disk where that or the hidden disk is allocated, and to the secondary disk
+    /// elsewhere.
     Split,
 }
 
@@ -167,14 +170,18 @@ impl Status {
             (mode, Stage::None) if !is_own => {
                 Err(StageError::Mode { needs: mode.number(), got: wanted.number() })
             }
-            // DIVERGES: a replication that was stopped can be started again; in the C driver that does nothing.
+            // DIVERGES: a replication that was stopped can be started again; in the C driver that does
+            // nothing.
             (_, Stage::None | Stage::Done(End::Stopped)) if is_own => Ok(Action::Perform),
-            // DIVERGES: a primary whose secondary has missed writes can't be started; after a start it would report no error.
+            // DIVERGES: a primary whose secondary has missed writes can't be started; after a start it would
+            // report no error.
             (Mode::Primary, Stage::Done(End::Missed)) if is_own => Err(StageError::Missed),
-            // DIVERGES: a secondary that has failed over says why it can't start; in the C driver that does nothing.
+            // DIVERGES: a secondary that has failed over says why it can't start; in the C driver that does
+            // nothing.
             (Mode::Secondary, Stage::Failover) if is_own => Err(StageError::FailingOver),
             (Mode::Secondary, Stage::Done(End::FailedOver)) if is_own => Err(StageError::FailedOver),
-            // After a failover the secondary's process may become a primary, whose start also reaches this node.
+            // After a failover the secondary's process may become a primary, whose start also reaches this
+            // node.
             _ => Ok(Action::Ignore),
         }
     }
@@ -185,8 +192,8 @@ impl Status {
     /// If a primary has lost a change, or a secondary lacks its backup job.
     pub fn checkpoint(self, has_backup: bool) -> Result<Action, StageError> {
         match (self.mode, self.stage) {
-            // DIVERGES: a primary whose secondary has missed writes refuses checkpoints; with the C driver the secondary
-            // continues on a disk that lacks the writes, and a failover loses them.
+            // DIVERGES: a primary whose secondary has missed writes refuses checkpoints; with the C driver
+            // the secondary continues on a disk that lacks the writes, and a failover loses them.
             (Mode::Primary, Stage::Running) => {
                 self.error.map_or(Ok(Action::Ignore), |e| Err(StageError::LostChange(e)))
             }
@@ -203,8 +210,8 @@ impl Status {
     /// # Errors
     /// The recorded error, or that the replication was not started.
     pub fn get_error(self) -> Result<(), StageError> {
-        // DIVERGES: the status says what went wrong, and keeps the first of several errors; the C driver only reports that an
-        // error occurred.
+        // DIVERGES: the status says what went wrong, and keeps the first of several errors; the C driver only
+        // reports that an error occurred.
         match (self.stage, self.error) {
             (Stage::None, _) => Err(StageError::NotRunning),
             (Stage::FailoverFailed, error) => Err(StageError::Failover(error.unwrap_or(Errno::EIO))),
@@ -221,8 +228,9 @@ impl Status {
         match self.stage {
             Stage::Running => Ok(Action::Perform),
             Stage::Failover | Stage::Done(_) => Ok(Action::Ignore),
-            // DIVERGES: a failover passes over a node that was never started, or whose failover has failed. QEMU's replication
-            // core stops at the first error, so an error here would keep the other nodes of the process from failing over.
+            // DIVERGES: a failover passes over a node that was never started, or whose failover has failed.
+            // QEMU's replication core stops at the first error, so an error here would keep the other nodes
+            // of the process from failing over.
             Stage::None | Stage::FailoverFailed if failover => Ok(Action::Ignore),
             Stage::None | Stage::FailoverFailed => Err(StageError::NotRunning),
         }
@@ -258,8 +266,8 @@ impl Status {
     /// The state after a failover has begun.
     #[must_use]
     pub fn failing_over(self) -> Self {
-        // DIVERGES: no error is told while the failover runs, unless one was recorded before; the C driver reports an error until
-        // the failover ends.
+        // DIVERGES: no error is told while the failover runs, unless one was recorded before; the C driver
+        // reports an error until the failover ends.
         Self { stage: Stage::Failover, ..self }
     }
 
@@ -286,15 +294,15 @@ impl Status {
     pub fn checkpointed(self, result: Result<(), Errno>) -> Self {
         match (self.stage, result) {
             (Stage::Running, Ok(())) => Self { error: None, ..self },
-            // DIVERGES: a checkpoint that fails half-way is recorded until another succeeds; the C driver's status doesn't show
-            // the failure.
+            // DIVERGES: a checkpoint that fails half-way is recorded until another succeeds; the C driver's
+            // status doesn't show the failure.
             (_, Err(errno)) => self.failed(errno),
             _ => self,
         }
     }
 
-    /// Records that a primary's change did not reach the secondary. The replication may have been stopped or started since the
-    /// change began.
+    /// Records that a primary's change did not reach the secondary. The replication may have been stopped or
+    /// started since the change began.
     #[must_use]
     pub fn lost_change(self, errno: Errno) -> Self {
         match (self.mode, self.stage) {

@@ -6,9 +6,9 @@
 use crate::abi::{QBR_PERM_CONSISTENT_READ, QBR_PERM_WRITE, QBR_PERM_WRITE_UNCHANGED};
 use crate::host::graph::Permissions;
 
-/// The permissions on a child, which don't depend on the node's parents. `is_filtered` is true for the active disk, and false for
-/// the hidden and the secondary disk. `is_writable` tells whether the node is active and open for writing. Resizing is never
-/// shared, as all disks must have the same length.
+/// The permissions on a child, which don't depend on the node's parents. `is_filtered` is true for the active
+/// disk, and false for the hidden and the secondary disk. `is_writable` tells whether the node is active and
+/// open for writing. Resizing is never shared, as all disks must have the same length.
 #[must_use]
 pub fn permissions(is_filtered: bool, is_writable: bool) -> Permissions {
     let read = if is_filtered { QBR_PERM_CONSISTENT_READ } else { 0 };

@@ -3,8 +3,9 @@
 
 //! Performs the start, checkpoint, stop and failover that the state machine allows.
 //!
-//! Runs in the main loop. The host services may run the event loop, so no mutex is held while they are called. Jobs report their
-//! end through [`Replication::backup_ended`] and [`Replication::commit_ended`], possibly from within a cancel.
+//! Runs in the main loop. The host services may run the event loop, so no mutex is held while they are
+//! called. Jobs report their end through [`Replication::backup_ended`] and [`Replication::commit_ended`],
+//! possibly from within a cancel.
 
 use super::error::Error;
 use super::machine::{Action, Mode, Stage, StageError, Status};
@@ -26,8 +27,8 @@ impl Replication {
         if self.status.now().start(wanted)? == Action::Ignore {
             return Ok(());
         }
-        // DIVERGES: a start that fails leaves nothing behind and can be repeated; in the C driver children, blocker and writable
-        // disks stay, and the next start aborts.
+        // DIVERGES: a start that fails leaves nothing behind and can be repeated; in the C driver children,
+        // blocker and writable disks stay, and the next start aborts.
         let started = self.do_start(bs, wanted);
         if started.is_err() {
             self.release(bs);
@@ -93,13 +94,13 @@ impl Replication {
     }
 
     /// Empties the active and the hidden disk. The secondary's guest sees what the primary has written then.
-    // DIVERGES: without a request in between: the disks are drained. In the C driver the backup job may copy data for the
-    // primary's next write to the hidden disk just before that disk is emptied.
+    // DIVERGES: without a request in between: the disks are drained. In the C driver the backup job may copy
+    // data for the primary's next write to the hidden disk just before that disk is emptied.
     fn do_checkpoint(&self, hidden: Child) -> Result<(), Error> {
         hidden.drained(|| {
             self.backup()?.checkpoint().map_err(Error::Host)?;
-            // The backup job may end while the event loop runs. That error is permanent, as no later checkpoint can succeed and
-            // clear it.
+            // The backup job may end while the event loop runs. That error is permanent, as no later
+            // checkpoint can succeed and clear it.
             let emptied = self.empty_disks().and_then(|()| self.backup().map(drop));
             let result = number(&emptied);
             self.status.step(|now| now.checkpointed(result));
@@ -146,8 +147,9 @@ impl Replication {
         Ok(())
     }
 
-    /// Starts to commit the writes of the secondary's guest to the secondary disk. A failure to start is printed and recorded in
-    /// the status, but not returned: after an error QEMU's replication core would skip all other nodes.
+    /// Starts to commit the writes of the secondary's guest to the secondary disk. A failure to start is
+    /// printed and recorded in the status, but not returned: after an error QEMU's replication core would
+    /// skip all other nodes.
     fn fail_over(&self, bs: Bs) {
         if let Err(error) = self.begin_failover(bs) {
             self.status
@@ -162,7 +164,8 @@ impl Replication {
         let secondary = self.held().secondary.ok_or(Errno::EIO)?;
         self.end_backup(bs);
         self.status.step(Status::failing_over);
-        // DIVERGES: a failover that can't begin has failed; in the C driver it seems to run for ever, and close crashes.
+        // DIVERGES: a failover that can't begin has failed; in the C driver it seems to run for ever, and
+        // close crashes.
         let job = bs.start_commit(self.file, secondary).map_err(|error| {
             self.failover_failed(Errno::EIO);
             Error::Host(error)
@@ -173,8 +176,8 @@ impl Replication {
 
     /// Records that the failover has failed.
     fn failover_failed(&self, errno: Errno) {
-        // Drain first: a request that still goes to the active disk may copy the surrounding data into that disk, and hide a
-        // later write to the secondary disk.
+        // Drain first: a request that still goes to the active disk may copy the surrounding data into that
+        // disk, and hide a later write to the secondary disk.
         self.file.drained(|| self.status.step(|now| now.failed_over(Err(errno))));
     }
 
@@ -186,7 +189,8 @@ impl Replication {
         if let Some(blocker) = blocker {
             blocker.unblock();
         }
-        // `end_backup` takes the job out before it cancels it. So a job that is still here has ended unexpectedly.
+        // `end_backup` takes the job out before it cancels it. So a job that is still here has ended
+        // unexpectedly.
         if backup.is_some() {
             self.status.step(Status::lost_backup);
         }
@@ -237,7 +241,8 @@ impl Replication {
         }
     }
 
-    /// Cancels the node's jobs and releases its resources, in any stage and also after a panic. The disks keep their content.
+    /// Cancels the node's jobs and releases its resources, in any stage and also after a panic. The disks
+    /// keep their content.
     pub fn close(&self, bs: Bs) {
         let commit = self.held().commit.take();
         if let Some(commit) = commit {
@@ -264,8 +269,8 @@ fn empty(which: &'static str, disk: Child) -> Result<(), Error> {
 }
 
 /// Checks that a secondary may change its disks: the node must be active and open for writing.
-// DIVERGES: a secondary that can't be written to is refused, and keeps its stage; the C driver aborts when it empties the active
-// disk.
+// DIVERGES: a secondary that can't be written to is refused, and keeps its stage; the C driver aborts when it
+// empties the active disk.
 fn check_writable(bs: Bs) -> Result<(), Error> {
     if bs.is_writable() {
         return Ok(());

@@ -13,8 +13,8 @@ use crate::host::graph::Child;
 use crate::host::stats::Stats;
 use crate::host::{Mutex, RwLock};
 
-/// The resources of a started secondary. Only the main loop accesses them, with one exception: after a failed failover requests
-/// use `secondary`, which then stays attached until close.
+/// The resources of a started secondary. Only the main loop accesses them, with one exception: after a failed
+/// failover requests use `secondary`, which then stays attached until close.
 #[derive(Debug, Default)]
 pub(super) struct Held {
     /// Whether the hidden and the secondary disk were read-only before the start.
@@ -65,7 +65,8 @@ impl Replication {
     }
 }
 
-/// Locks a mutex, and ignores poisoning. The guards only cover short updates, so a panic leaves no inconsistent state.
+/// Locks a mutex, and ignores poisoning. The guards only cover short updates, so a panic leaves no
+/// inconsistent state.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
 }

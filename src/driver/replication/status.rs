@@ -10,8 +10,8 @@ use super::machine::{DiskAccess, End, Mode, Stage, Status};
 use crate::errno::Errno;
 use crate::host::stats::Stats;
 
-/// A [`Status`] in one atomic word. Each transition is a compare-and-swap, so it applies to exactly the status from which it was
-/// computed, whatever other threads do.
+/// A [`Status`] in one atomic word. Each transition is a compare-and-swap, so it applies to exactly the
+/// status from which it was computed, whatever other threads do.
 #[derive(Debug)]
 pub(super) struct SharedStatus {
     mode: Mode,
@@ -71,8 +71,8 @@ impl SharedStatus {
         let Ok(()) = self.try_step(|now| Ok::<_, Infallible>(next(now)));
     }
 
-    /// Applies a transition atomically, unless `next` fails. Any thread. If another thread changes the status meanwhile, `next`
-    /// is called again.
+    /// Applies a transition atomically, unless `next` fails. Any thread. If another thread changes the status
+    /// meanwhile, `next` is called again.
     pub(super) fn try_step<E>(&self, next: impl Fn(Status) -> Result<Status, E>) -> Result<(), E> {
         let mut word = self.word.load(Ordering::Acquire);
         loop {
@@ -94,7 +94,8 @@ impl SharedStatus {
     }
 }
 
-/// The mutable part of a [`Status`]: the stage's index in [`Stage::ALL`] in the low byte, and the errno or 0 above it.
+/// The mutable part of a [`Status`]: the stage's index in [`Stage::ALL`] in the low byte, and the errno or 0
+/// above it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Word(u32);
 

@@ -110,7 +110,8 @@ impl Child {
         unsafe { take_string(name) }.unwrap_or_default().to_string_lossy().into_owned()
     }
 
-    /// The length of the child's node in bytes, as the block layer has cached it: a multiple of 512. Does no I/O.
+    /// The length of the child's node in bytes, as the block layer has cached it: a multiple of 512. Does no
+    /// I/O.
     #[must_use]
     pub fn known_length(self) -> i64 {
         // SAFETY: valid by the constructor's contract.
@@ -154,23 +155,24 @@ impl Child {
         unsafe { raw::qbr_host_child_is_replication(self.as_raw()) }
     }
 
-    /// Allows reads of a child that was opened for its properties only, if that is possible. Returns whether the child can be read. In
-    /// the parent's open.
+    /// Allows reads of a child that was opened for its properties only, if that is possible. Returns whether
+    /// the child can be read. In the parent's open.
     #[must_use]
     pub fn allow_reads(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_allow_reads(self.as_raw()) }
     }
 
-    /// Whether the child's data is reached through anything but files and devices of this host. Main loop, or in a request.
+    /// Whether the child's data is reached through anything but files and devices of this host. Main loop, or
+    /// in a request.
     #[must_use]
     pub fn is_remote(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_is_remote(self.as_raw()) }
     }
 
-    /// Whether an NBD node below the child repeats requests after it has reconnected, instead of failing them. Main loop,
-    /// or in a request.
+    /// Whether an NBD node below the child repeats requests after it has reconnected, instead of failing
+    /// them. Main loop, or in a request.
     #[must_use]
     pub fn hides_reconnects(self) -> bool {
         // SAFETY: valid by the constructor's contract.
@@ -184,16 +186,17 @@ impl Child {
         self.hides_reconnects() || unsafe { raw::qbr_host_child_is_on_gluster(self.as_raw()) }
     }
 
-    /// Ends the child's NBD connection for good, so that its operations in flight fail. Returns false if the child has no such
-    /// connection. Main loop, outside of coroutines.
+    /// Ends the child's NBD connection for good, so that its operations in flight fail. Returns false if the
+    /// child has no such connection. Main loop, outside of coroutines.
     #[must_use]
     pub fn yank(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_yank(self.as_raw()) }
     }
 
-    /// Ends the child's current NBD connection, if the caller's operation is the only one in flight. The child
-    /// connects again later. Returns whether a connection was ended. In the request that has started the operation.
+    /// Ends the child's current NBD connection, if the caller's operation is the only one in flight. The
+    /// child connects again later. Returns whether a connection was ended. In the request that has started
+    /// the operation.
     #[must_use]
     pub fn disconnect(self) -> bool {
         // SAFETY: valid by the constructor's contract.
@@ -207,8 +210,9 @@ impl Child {
         unsafe { raw::qbr_host_child_has_remote_format(self.as_raw()) }
     }
 
-    /// Has the kernel discard the requests that the server of an NBD child has not received, when the current connection is closed or the
-    /// process dies, and turns TCP keepalive on. In a request, while the child has no other operation that could make it reconnect.
+    /// Has the kernel discard the requests that the server of an NBD child has not received, when the current
+    /// connection is closed or the process dies, and turns TCP keepalive on. In a request, while the child
+    /// has no other operation that could make it reconnect.
     pub fn set_socket_options(self) {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_set_socket_options(self.as_raw()) }
@@ -228,8 +232,8 @@ impl Child {
         unsafe { raw::qbr_host_child_is_only_parent_of(self.as_raw(), node.as_ptr()) }
     }
 
-    /// Runs `work` while the child's node and all nodes above it are drained. `work` must not detach the child. Call this in the
-    /// main loop, which may process events meanwhile.
+    /// Runs `work` while the child's node and all nodes above it are drained. `work` must not detach the
+    /// child. Call this in the main loop, which may process events meanwhile.
     pub fn drained<T>(self, work: impl FnOnce() -> T) -> T {
         let _section = DrainedSection::begin(self);
         work()
@@ -242,7 +246,8 @@ impl Child {
     #[inline]
     pub fn read(self, to: GuestPart<'_>, range: ByteRange) -> Result<(), Errno> {
         let (qiov, skip) = to.as_raw();
-        // SAFETY: child and vector are valid until the call returns, and the block layer stays within the vector.
+        // SAFETY: child and vector are valid until the call returns, and the block layer stays within the
+        // vector.
         to_result(unsafe {
             raw::qbr_host_child_read(self.as_raw(), range.offset(), range.bytes(), qiov, skip, 0)
         })
@@ -270,8 +275,8 @@ impl Child {
         self.run(&mut io).map(drop)
     }
 
-    /// Whether the start of the range is allocated in the child's backing chain above `base`, and for how many bytes the answer
-    /// holds. The coroutine may sleep.
+    /// Whether the start of the range is allocated in the child's backing chain above `base`, and for how
+    /// many bytes the answer holds. The coroutine may sleep.
     ///
     /// # Errors
     /// The child's.

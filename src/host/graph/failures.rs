@@ -3,8 +3,8 @@
 
 //! The operations that have failed on a node's children.
 //!
-//! An operation reports its failure when it completes, and not when its request ends: the request may wait for other children for a long
-//! time, while other requests find the failed child working again.
+//! An operation reports its failure when it completes, and not when its request ends: the request may wait
+//! for other children for a long time, while other requests find the failed child working again.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -59,7 +59,8 @@ impl Failures {
         self.queue.lock().push(failure);
     }
 
-    /// Whether a failure has not been handled. After a return of false, the caller sees all that the handlers have done.
+    /// Whether a failure has not been handled. After a return of false, the caller sees all that the handlers
+    /// have done.
     #[inline]
     #[must_use]
     pub fn are_pending(&self) -> bool {

@@ -7,8 +7,8 @@ use std::cell::UnsafeCell;
 
 /// A value that QEMU's graph lock protects, so requests read it without another lock.
 ///
-/// QEMU holds the graph lock for reading during every request and query of a node, on any thread. QEMU 7.2 has no such lock, and
-/// drains the node before a change.
+/// QEMU holds the graph lock for reading during every request and query of a node, on any thread. QEMU 7.2
+/// has no such lock, and drains the node before a change.
 #[derive(Debug, Default)]
 pub struct GraphLocked<T>(UnsafeCell<T>);
 
@@ -23,16 +23,17 @@ impl<T> GraphLocked<T> {
 
     /// The value.
     pub fn get(&self) -> &T {
-        // SAFETY: the reference lives within one callback, and the caller of `update` guarantees that no other callback is
-        // active.
+        // SAFETY: the reference lives within one callback, and the caller of `update` guarantees that no
+        // other callback is active.
         unsafe { &*self.0.get() }
     }
 
     /// Changes the value.
     ///
     /// # Safety
-    /// No other callback of the node is running or suspended. That holds in open and close, while QEMU holds the graph lock for
-    /// writing, and while the node is drained. No reference from [`GraphLocked::get`] is used during or after `change`.
+    /// No other callback of the node is running or suspended. That holds in open and close, while QEMU holds
+    /// the graph lock for writing, and while the node is drained. No reference from [`GraphLocked::get`] is
+    /// used during or after `change`.
     pub unsafe fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
         // SAFETY: the caller promises that nobody else has a reference.
         change(unsafe { &mut *self.0.get() })

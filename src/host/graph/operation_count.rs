@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A countdown latch for a group of operations that the request counts as one. The last operation to complete wakes the request.
-//! Model-checked with loom, together with `Park`.
+//! A countdown latch for a group of operations that the request counts as one. The last operation to complete
+//! wakes the request. Model-checked with loom, together with `Park`.
 
 #[cfg(loom)]
 use loom::sync::atomic::{AtomicUsize, Ordering};
@@ -24,30 +24,32 @@ impl OperationCount {
         Self { remaining: AtomicUsize::new(0) }
     }
 
-    /// The starter calls this before it starts `operations`. It releases its own count with [`OperationCount::end`] before it
-    /// sleeps.
+    /// The starter calls this before it starts `operations`. It releases its own count with
+    /// [`OperationCount::end`] before it sleeps.
     pub(crate) fn begin(&self, operations: usize) {
         self.remaining.store(operations.saturating_add(1), Ordering::Relaxed);
     }
 
-    /// Whether all operations have completed while the starter still holds its count. Then no operation wakes the request.
+    /// Whether all operations have completed while the starter still holds its count. Then no operation wakes
+    /// the request.
     pub(crate) fn only_starter_left(&self) -> bool {
         self.remaining.load(Ordering::Acquire) == 1
     }
 
-    /// Releases the count of an operation or of the starter. Returns true to the last caller, which has to wake the request. Any
-    /// other caller must not access the group afterwards.
+    /// Releases the count of an operation or of the starter. Returns true to the last caller, which has to
+    /// wake the request. Any other caller must not access the group afterwards.
     pub(crate) fn end(&self) -> bool {
         self.remaining.fetch_sub(1, Ordering::AcqRel) & !INTERRUPTIBLE == 1
     }
 
-    /// Like [`OperationCount::end`] for the starter, which [`OperationCount::interrupt`] may wake from now on.
+    /// Like [`OperationCount::end`] for the starter, which [`OperationCount::interrupt`] may wake from now
+    /// on.
     pub(crate) fn end_interruptibly(&self) -> bool {
         self.remaining.fetch_add(INTERRUPTIBLE - 1, Ordering::SeqCst) == 1
     }
 
-    /// Gives a sleeping starter its count back while operations are pending. Returns true if it did; the caller then has to wake
-    /// the request. Any thread, at any time.
+    /// Gives a sleeping starter its count back while operations are pending. Returns true if it did; the
+    /// caller then has to wake the request. Any thread, at any time.
     pub(crate) fn interrupt(&self) -> bool {
         let resume = |word: usize| (word > INTERRUPTIBLE).then(|| (word & !INTERRUPTIBLE).saturating_add(1));
         self.remaining.fetch_update(Ordering::SeqCst, Ordering::SeqCst, resume).is_ok()

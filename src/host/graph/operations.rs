@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Runs one operation on several children concurrently. Each child has a slot, with a private buffer and the result.
+//! Runs one operation on several children concurrently. Each child has a slot, with a private buffer and the
+//! result.
 //!
-//! Each operation runs in a new coroutine. If one completes without yielding, the next operation reuses its coroutine. The last
-//! operation may run in the request's own coroutine instead, which is cheaper, but can't be abandoned. The request is woken once,
-//! when all operations have completed, unless a [`Watchlist`] wakes it earlier.
+//! Each operation runs in a new coroutine. If one completes without yielding, the next operation reuses its
+//! coroutine. The last operation may run in the request's own coroutine instead, which is cheaper, but can't
+//! be abandoned. The request is woken once, when all operations have completed, unless a [`Watchlist`] wakes
+//! it earlier.
 
 use std::cell::UnsafeCell;
 use std::mem::{self, ManuallyDrop};
@@ -54,7 +56,8 @@ pub enum Op<'rq> {
     WriteZeroes(u32),
     /// Make what was written durable.
     Flush,
-    /// Query the block status, with `BDRV_WANT_*` flags. The result is `BDRV_BLOCK_*`; see also [`ChildOperations::reach`].
+    /// Query the block status, with `BDRV_WANT_*` flags. The result is `BDRV_BLOCK_*`; see also
+    /// [`ChildOperations::reach`].
     BlockStatus(u32),
 }
 
@@ -84,7 +87,8 @@ pub enum Target {
 #[derive(Debug, Default)]
 #[repr(C)]
 struct Slot {
-    /// The descriptor for C. It is the first field, so its address is the slot's. Written only while no operation is in flight.
+    /// The descriptor for C. It is the first field, so its address is the slot's. Written only while no
+    /// operation is in flight.
     io: UnsafeCell<QbrChildIo>,
     result: AtomicI64,
     /// For how many bytes a block status holds.
@@ -111,8 +115,8 @@ struct Group {
     begun: AtomicU64,
     /// The head of the queue of operations to be started.
     queued: AtomicPtr<Slot>,
-    /// The slot whose operation was started last, while `start` is running. If a completion finds its own slot here, its
-    /// coroutine has not yielded.
+    /// The slot whose operation was started last, while `start` is running. If a completion finds its own
+    /// slot here, its coroutine has not yielded.
     starting: AtomicPtr<Slot>,
 }
 
@@ -123,8 +127,8 @@ pub struct ChildOperations(Option<Box<Inner>>);
 /// The heap allocation that operations in flight point to.
 ///
 /// # Invariants
-/// While operations are in flight, a [`Running`] borrows this value, an [`Abandoned`] owns it, or one of them has leaked it. So it
-/// neither moves nor is freed.
+/// While operations are in flight, a [`Running`] borrows this value, an [`Abandoned`] owns it, or one of them
+/// has leaked it. So it neither moves nor is freed.
 #[derive(Debug)]
 struct Inner {
     group: Group,
@@ -136,11 +140,13 @@ struct Inner {
 
 // SAFETY: the pointers in the slots are only dereferenced while operations are in flight.
 unsafe impl Send for ChildOperations {}
-// SAFETY: a shared reference only reads the atomic results and the buffers, and no operation writes to the buffers meanwhile.
+// SAFETY: a shared reference only reads the atomic results and the buffers, and no operation writes to the
+// buffers meanwhile.
 unsafe impl Sync for ChildOperations {}
 
 impl ChildOperations {
-    /// Makes all later operations report to `failures` and `stats`. Only the first call counts, as a pool belongs to one node.
+    /// Makes all later operations report to `failures` and `stats`. Only the first call counts, as a pool
+    /// belongs to one node.
     #[inline]
     pub fn report_to(&mut self, failures: &Arc<Failures>, stats: &Stats) {
         if let Some(inner) = self.0.as_deref_mut().filter(|inner| inner.group.failures.is_none()) {
@@ -149,12 +155,12 @@ impl ChildOperations {
         }
     }
 
-    /// Starts a job on the children. `target` is called once with each child's index. With `runs_last_here` the last operation
-    /// runs in the caller's coroutine, and has completed when this returns.
+    /// Starts a job on the children. `target` is called once with each child's index. With `runs_last_here`
+    /// the last operation runs in the caller's coroutine, and has completed when this returns.
     ///
     /// # Errors
-    /// `EINVAL` if there are more children than slots, or the range exceeds its memory. [`ChildOperations::result`] has the
-    /// results of the children.
+    /// `EINVAL` if there are more children than slots, or the range exceeds its memory.
+    /// [`ChildOperations::result`] has the results of the children.
     #[inline]
     pub fn start<'a>(
         &'a mut self,
@@ -234,15 +240,18 @@ impl ChildOperations {
             return &[];
         }
         let start = inner.buffer(slot);
-        // Neither the guest nor a child can write here: the memory is private, and no operation is in flight during this borrow.
+        // Neither the guest nor a child can write here: the memory is private, and no operation is in flight
+        // during this borrow.
         #[expect(clippy::disallowed_methods, reason = "private memory")]
-        // SAFETY: within the mapping of `count * capacity` bytes, which was initialised by the system; see above.
+        // SAFETY: within the mapping of `count * capacity` bytes, which was initialised by the system; see
+        // above.
         unsafe {
             std::slice::from_raw_parts(start, bytes)
         }
     }
 
-    /// Copies `bytes` bytes at offset `at` from one slot's buffer to the same offset in another slot's buffer.
+    /// Copies `bytes` bytes at offset `at` from one slot's buffer to the same offset in another slot's
+    /// buffer.
     pub fn copy(&mut self, from: usize, to: usize, at: usize, bytes: usize) {
         let Some(inner) = &mut self.0 else { return };
         let fits = at.checked_add(bytes).is_some_and(|end| end <= inner.capacity);
@@ -250,7 +259,8 @@ impl ChildOperations {
             return;
         }
         let place = |slot: usize| inner.buffer(slot).wrapping_add(at);
-        // SAFETY: both ranges are within the mapping, and in different slots. The mutable borrow excludes all other access.
+        // SAFETY: both ranges are within the mapping, and in different slots. The mutable borrow excludes all
+        // other access.
         unsafe { place(to).copy_from_nonoverlapping(place(from), bytes) }
     }
 }
@@ -294,8 +304,8 @@ impl Inner {
         (result != PENDING).then(|| Errno::check(result))
     }
 
-    /// Fills in the descriptors of the chosen slots, and queues them. With `keeps_last` the last one is returned instead. Also
-    /// returns the length of the queue. No operation may be in flight.
+    /// Fills in the descriptors of the chosen slots, and queues them. With `keeps_last` the last one is
+    /// returned instead. Also returns the length of the queue. No operation may be in flight.
     fn queue(
         &self,
         children: &[Child],
@@ -339,11 +349,13 @@ impl Inner {
 }
 
 impl Group {
-    /// Starts the queued operations. Each gets a new coroutine, unless it reuses the coroutine of the previous operation.
+    /// Starts the queued operations. Each gets a new coroutine, unless it reuses the coroutine of the
+    /// previous operation.
     fn start(&self) {
         while let Some(slot) = self.next_slot() {
             self.starting.store(slot, Ordering::Relaxed);
-            // SAFETY: the slot is valid and unchanged until `completed` is called, or is leaked (invariant of `Inner`).
+            // SAFETY: the slot is valid and unchanged until `completed` is called, or is leaked (invariant of
+            // `Inner`).
             unsafe { qbr_host_child_start(slot.cast()) }
         }
         self.starting.store(ptr::null_mut(), Ordering::Relaxed);
@@ -420,8 +432,8 @@ enum Stage {
     Ended,
 }
 
-/// A job whose operations may be in flight. If it is dropped early, as in a panic, the slots are leaked, and `host::block_on` still
-/// waits for the operations.
+/// A job whose operations may be in flight. If it is dropped early, as in a panic, the slots are leaked, and
+/// `host::block_on` still waits for the operations.
 #[derive(Debug)]
 pub struct Running<'a> {
     operations: &'a mut ChildOperations,
@@ -440,8 +452,8 @@ impl Running<'_> {
         self.stage == Stage::Ended
     }
 
-    /// Waits until all operations have completed, or the `watchlist` wakes the request. Calls `asleep` once the latter is possible.
-    /// The request must have no other operation in flight.
+    /// Waits until all operations have completed, or the `watchlist` wakes the request. Calls `asleep` once
+    /// the latter is possible. The request must have no other operation in flight.
     #[inline]
     pub async fn wait(&mut self, watchlist: &Watchlist, asleep: impl FnOnce()) {
         let Some(inner) = self.operations.0.as_deref().filter(|_| self.stage == Stage::Awake) else { return };
@@ -464,8 +476,9 @@ impl Running<'_> {
         self.operations.0.as_deref()?.outcome(slot)
     }
 
-    /// Ends the job without the operations in flight, whose result becomes `errno`. They keep their slots and buffers, and the
-    /// caller's [`ChildOperations`] get new ones with the results and the data of the completed reads.
+    /// Ends the job without the operations in flight, whose result becomes `errno`. They keep their slots and
+    /// buffers, and the caller's [`ChildOperations`] get new ones with the results and the data of the
+    /// completed reads.
     ///
     /// Returns `None` and changes nothing if the operations use guest memory, or if memory is short.
     pub fn abandon(&mut self, errno: Errno) -> Option<Abandoned> {
@@ -483,12 +496,14 @@ impl Running<'_> {
             }
             to.reach.store(from.reach.load(Ordering::Relaxed), Ordering::Relaxed);
             if matches!(self.job.op, Op::Read) {
-                // SAFETY: `start` has checked that the range fits in a buffer, and this slot's read has completed.
+                // SAFETY: `start` has checked that the range fits in a buffer, and this slot's read has
+                // completed.
                 unsafe { new.buffer(index).copy_from_nonoverlapping(old.buffer(index), self.job.range.len()) }
             }
         }
         self.stage = Stage::Ended;
-        // INVARIANT: the starter's count is never released, so no operation wakes the request, which may be gone by then.
+        // INVARIANT: the starter's count is never released, so no operation wakes the request, which may be
+        // gone by then.
         Some(Abandoned(mem::replace(self.operations, replacement), self.pin()))
     }
 
@@ -523,7 +538,8 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Operations that no request waits for. They use private memory only, which is leaked if this is dropped before they end.
+/// Operations that no request waits for. They use private memory only, which is leaked if this is dropped
+/// before they end.
 #[derive(Debug)]
 pub struct Abandoned(ChildOperations, Option<Pin>);
 
@@ -579,11 +595,12 @@ fn describe(
     }
 }
 
-/// The completion callback of a child's operation. Runs in the operation's coroutine, and returns the next operation for that
-/// coroutine, or NULL.
+/// The completion callback of a child's operation. Runs in the operation's coroutine, and returns the next
+/// operation for that coroutine, or NULL.
 unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChildIo {
     let raw: *mut Slot = io.cast();
-    // SAFETY: `start` passed the address of a slot, which is valid until this callback has run; `io` is the slot's first field.
+    // SAFETY: `start` passed the address of a slot, which is valid until this callback has run; `io` is the
+    // slot's first field.
     let slot = unsafe { &*raw };
     // SAFETY: the pointer is valid until this operation decrements the count below.
     let group = unsafe { &*slot.group.load(Ordering::Relaxed) };
@@ -591,8 +608,8 @@ unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChil
     let request = group.latch.request.load(Ordering::Relaxed);
     let mut next = ptr::null_mut();
     if group.starting.load(Ordering::Relaxed) == raw {
-        // The operation has not yielded, so `start` is still waiting for it. This coroutine can run the next operation, which
-        // saves creating another.
+        // The operation has not yielded, so `start` is still waiting for it. This coroutine can run the next
+        // operation, which saves creating another.
         if let Some(slot) = group.next_slot() {
             group.starting.store(slot, Ordering::Relaxed);
             next = slot;
@@ -600,7 +617,8 @@ unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChil
     }
     // Unless this was the last operation, the slot and the request may be freed after the decrement.
     if group.latch.pending.end() {
-        // SAFETY: the request still counts the group as one operation in flight, so `block_on` keeps the request alive.
+        // SAFETY: the request still counts the group as one operation in flight, so `block_on` keeps the
+        // request alive.
         unsafe { (*request).complete_operation() }
     }
     next.cast()

@@ -15,7 +15,8 @@ use crate::host::text::c_text;
 use crate::host::unwind::Panicked;
 use crate::sys::host as raw;
 
-/// A quorum node's registration with QEMU's replication core and object model, and its timers. Created and dropped in the main loop.
+/// A quorum node's registration with QEMU's replication core and object model, and its timers. Created and
+/// dropped in the main loop.
 #[derive(Debug)]
 pub struct QuorumNode(*mut raw::QbrQuorumNode, Bs);
 
@@ -45,13 +46,15 @@ impl QuorumNode {
         unsafe { raw::qbr_host_quorum_schedule_watch(self.0, milliseconds(delay)) }
     }
 
-    /// Has the main loop begin a round of the resync after `delay`, or later if the node is drained then. Any thread.
+    /// Has the main loop begin a round of the resync after `delay`, or later if the node is drained then. Any
+    /// thread.
     pub fn schedule_resync(&self, delay: Duration) {
         // SAFETY: the node is registered.
         unsafe { raw::qbr_host_quorum_schedule_resync(self.0, milliseconds(delay)) }
     }
 
-    /// Has the main loop begin a periodic probe after `delay`, or later if the node is drained then. Any thread.
+    /// Has the main loop begin a periodic probe after `delay`, or later if the node is drained then. Any
+    /// thread.
     pub fn schedule_probe(&self, delay: Duration) {
         // SAFETY: the node is registered.
         unsafe { raw::qbr_host_quorum_schedule_probe(self.0, milliseconds(delay)) }
@@ -63,7 +66,8 @@ impl QuorumNode {
         unsafe { raw::qbr_host_quorum_start_probe(self.0) }
     }
 
-    /// Starts a flush of the node, and doesn't wait for it. Only in a request that holds no mutex, as the flush runs until it has to wait.
+    /// Starts a flush of the node, and doesn't wait for it. Only in a request that holds no mutex, as the
+    /// flush runs until it has to wait.
     pub fn start_flush(&self) {
         // SAFETY: the node is registered.
         unsafe { raw::qbr_host_quorum_start_flush(self.0) }
@@ -93,7 +97,8 @@ impl QuorumNode {
         }
     }
 
-    /// Runs `work` as a request of the node, and drains the node. Main loop, outside of coroutines; not in the open. A panic is resumed here.
+    /// Runs `work` as a request of the node, and drains the node. Main loop, outside of coroutines; not in
+    /// the open. A panic is resumed here.
     pub fn run<T>(&self, work: impl AsyncFnOnce(&Request) -> T) -> T {
         self.run_as_request(false, work)
     }
@@ -135,8 +140,8 @@ fn milliseconds(delay: Duration) -> u32 {
     u32::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
 }
 
-/// Counts as a request in flight: drains, changes of the block graph and the node's close wait until this is dropped. Drop it in
-/// the main loop.
+/// Counts as a request in flight: drains, changes of the block graph and the node's close wait until this is
+/// dropped. Drop it in the main loop.
 #[derive(Debug)]
 #[must_use = "the drop ends the protection"]
 pub struct NodeHold(*mut raw::QbrQuorumNode);

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What the replication driver needs besides children: QEMU's replication core, jobs, and the disks of a secondary.
+//! What the replication driver needs besides children: QEMU's replication core, jobs, and the disks of a
+//! secondary.
 
 use std::ptr::{self, NonNull};
 
@@ -37,7 +38,8 @@ pub struct Job(NonNull<BlockJob>);
 unsafe impl Send for Job {}
 
 impl Job {
-    /// Cancels the job. Its completion callback runs during this call. With `force` the job doesn't complete even if it could.
+    /// Cancels the job. Its completion callback runs during this call. With `force` the job doesn't complete
+    /// even if it could.
     pub fn cancel(self, bs: Bs, force: bool) {
         // SAFETY: the job is valid, as its completion callback has not run yet.
         unsafe { raw::qbr_host_job_cancel(bs.as_raw(), self.0.as_ptr(), force) }
@@ -91,7 +93,8 @@ fn job_or_error(service: impl FnOnce(*mut *mut raw::Error) -> *mut BlockJob) -> 
     NonNull::new(job).map(Job).ok_or(error)
 }
 
-/// Services for a replication node. They run in the main loop, outside of coroutines, unless they say otherwise.
+/// Services for a replication node. They run in the main loop, outside of coroutines, unless they say
+/// otherwise.
 impl Bs {
     /// Adds the node to QEMU's list of replications.
     #[must_use]
@@ -153,7 +156,8 @@ impl Bs {
     /// Flushes the children of a filter. In a coroutine, which may sleep.
     ///
     /// # Errors
-    /// The error of the first child that fails; `ENOMEDIUM` if a node below the filtered child has lost its image.
+    /// The error of the first child that fails; `ENOMEDIUM` if a node below the filtered child has lost its
+    /// image.
     pub fn flush_filter(self) -> Result<(), Errno> {
         // SAFETY: valid by the constructor's contract.
         let ret = unsafe { raw::qbr_host_filter_flush(self.as_raw()) };
@@ -162,8 +166,8 @@ impl Bs {
 
     /// Detaches disks that [`Bs::attach_disks`] attached, and that no request uses any more.
     pub fn detach_disks(self, disks: &[Child]) {
-        // SAFETY: requests use these disks only after a failed failover. Then the disks stay attached until close, when no
-        // request is in flight. The caller doesn't hold the graph lock.
+        // SAFETY: requests use these disks only after a failed failover. Then the disks stay attached until
+        // close, when no request is in flight. The caller doesn't hold the graph lock.
         unsafe { self.close_children(disks) }
     }
 

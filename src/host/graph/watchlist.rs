@@ -3,7 +3,8 @@
 
 //! Lets a timer wake the requests that wait for children, so that they can check which child is late.
 //!
-//! A request neither reads a clock nor takes a lock for that: its latch joins the list once, and stays there while a pool reuses it.
+//! A request neither reads a clock nor takes a lock for that: its latch joins the list once, and stays there
+//! while a pool reuses it.
 
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 use std::sync::Arc;
@@ -48,12 +49,14 @@ impl Watchlist {
         latches.push(Arc::clone(latch));
     }
 
-    /// Wakes every request that sleeps on a listed latch. Returns whether there was one. Any thread, outside of coroutines.
+    /// Wakes every request that sleeps on a listed latch. Returns whether there was one. Any thread, outside
+    /// of coroutines.
     pub fn interrupt_all(&self) -> bool {
         let mut has_woken = false;
         for latch in self.0.lock().iter().filter(|latch| latch.pending.interrupt()) {
             let request = latch.request.load(Ordering::Relaxed);
-            // SAFETY: the request counts the latch as an operation in flight, and does not continue before this call.
+            // SAFETY: the request counts the latch as an operation in flight, and does not continue before
+            // this call.
             unsafe { (*request).complete_operation() }
             has_woken = true;
         }

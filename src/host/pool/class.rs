@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Size classes of buffers. Capacities are powers of two, so requests of similar sizes reuse the same buffers.
+//! Size classes of buffers. Capacities are powers of two, so requests of similar sizes reuse the same
+//! buffers.
 
 use crate::errno::Errno;
 

@@ -3,11 +3,12 @@
 
 //! A pool of bounce buffers that requests reuse.
 //!
-//! New memory costs a page fault per 4 KiB, which would be most of the cost of reading several children. So the pool keeps
-//! buffers, and frees only those that were unused for a second.
+//! New memory costs a page fault per 4 KiB, which would be most of the cost of reading several children. So
+//! the pool keeps buffers, and frees only those that were unused for a second.
 //!
-//! All requests of a node together use at most [`LIMIT_PER_BUFFER`] times the number of buffers per request. Further requests
-//! wait in FIFO order. A request that exceeds the limit by itself runs when no other request uses the pool.
+//! All requests of a node together use at most [`LIMIT_PER_BUFFER`] times the number of buffers per request.
+//! Further requests wait in FIFO order. A request that exceeds the limit by itself runs when no other request
+//! uses the pool.
 
 mod class;
 mod state;
@@ -87,8 +88,8 @@ impl<T: Pooled> Pool<T> {
         self.guard(count, class, need, self.0.pop(class, count))
     }
 
-    /// Wraps `buffers` in a guard, or allocates new ones for `None`. The guard releases the `need` admitted bytes, also if the
-    /// allocation fails.
+    /// Wraps `buffers` in a guard, or allocates new ones for `None`. The guard releases the `need` admitted
+    /// bytes, also if the allocation fails.
     fn guard(
         &self,
         count: usize,
@@ -129,8 +130,8 @@ impl<T: Pooled> Drop for Pool<T> {
 }
 
 impl<T: Pooled> Shared<T> {
-    /// Sets the pool's limit, and admits a request for `need` bytes. Returns `None` if the request has to wait, and `Some(None)`
-    /// if it is admitted but the class has no free buffers.
+    /// Sets the pool's limit, and admits a request for `need` bytes. Returns `None` if the request has to
+    /// wait, and `Some(None)` if it is admitted but the class has no free buffers.
     fn try_admit(&self, class: usize, count: usize, need: usize, limit: usize) -> Option<Option<T>> {
         let mut state = self.state.lock();
         state.limit = limit;
@@ -167,7 +168,8 @@ impl<T: Pooled> Shared<T> {
         drop(admitted);
         if needs_thread {
             let shared = Arc::clone(self);
-            // Without the thread the memory stays allocated until the pool is dropped, or a later release starts the thread.
+            // Without the thread the memory stays allocated until the pool is dropped, or a later release
+            // starts the thread.
             if spawn_thread("qbr-pool", move || shared.reclaim()).is_err() {
                 self.state.lock().has_reclaim_thread = false;
             }

@@ -107,8 +107,9 @@ impl<T: Pooled> State<T> {
         Some(buffers)
     }
 
-    /// Pops an item of `count` buffers, and drops an item with another count. Such items remain after a quorum's children have
-    /// changed. They have too few buffers, or more memory than the request is charged for.
+    /// Pops an item of `count` buffers, and drops an item with another count. Such items remain after a
+    /// quorum's children have changed. They have too few buffers, or more memory than the request is charged
+    /// for.
     pub(super) fn pop_for(&mut self, class: usize, count: usize) -> Option<T> {
         self.pop(class).filter(|buffers| buffers.count() == count)
     }
@@ -131,7 +132,8 @@ impl<T: Pooled> State<T> {
         }
     }
 
-    /// Removes free buffers, the largest first, until used and free memory together are within the limit. The caller drops them.
+    /// Removes free buffers, the largest first, until used and free memory together are within the limit. The
+    /// caller drops them.
     pub(super) fn evict(&mut self) -> Vec<T> {
         let mut dropped = Vec::new();
         for class in (1..CLASSES).rev() {

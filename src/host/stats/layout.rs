@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The bytes that a node shares with `qemu-block-rs top`: 64-bit words in the host's byte order. Times are `CLOCK_MONOTONIC` in nanoseconds.
+//! The bytes that a node shares with `qemu-block-rs top`: 64-bit words in the host's byte order. Times are
+//! `CLOCK_MONOTONIC` in nanoseconds.
 //!
-//! `scripts/build/stats-layout.py` generates the layout for the command and for the C tests from this file. The command has to continue reading
-//! old versions, as VMs run for months. So a new [`VERSION`] only appends fields, for which zeroes mean "unknown".
+//! `scripts/build/stats-layout.py` generates the layout for the command and for the C tests from this file.
+//! The command has to continue reading old versions, as VMs run for months. So a new [`VERSION`] only appends
+//! fields, for which zeroes mean "unknown".
 
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -131,20 +133,24 @@ pub(super) struct Layout {
     pub(super) closed: Word,
     /// How many requests of each kind have begun.
     pub(super) begun: [Word; KINDS],
-    /// Requests in flight: the time of the beginning times 8, plus the current [`Wait`](super::Wait) plus 1 if there is one. 0 is a free slot.
+    /// Requests in flight: the time of the beginning times 8, plus the current [`Wait`](super::Wait) plus 1
+    /// if there is one. 0 is a free slot.
     pub(super) in_flight: [Word; SLOTS],
     pub(super) totals: Counters,
     /// The totals at the beginning of a tick, at the index of the tick modulo [`SNAPSHOTS`]. A tick in
-    /// which no request has ended has none. So one look tells what has happened in the last ten seconds, and no thread is needed for that.
+    /// which no request has ended has none. So one look tells what has happened in the last ten seconds, and
+    /// no thread is needed for that.
     pub(super) snapshots: [Snapshot; SNAPSHOTS],
     pub(super) children: [ChildRow; CHILDREN],
     pub(super) slow: [SlowRow; SLOW_OPERATIONS],
     /// How many events there were. Each is at the index of its number modulo [`EVENTS`].
     pub(super) recorded: Word,
     pub(super) events: [EventRow; EVENTS],
-    /// For each kind of request, the errno of the last one; 0 if it has succeeded. Zero writes count as writes.
+    /// For each kind of request, the errno of the last one; 0 if it has succeeded. Zero writes count as
+    /// writes.
     pub(super) failed: [Word; KINDS],
-    /// For each slot of `in_flight`, since when the request has been ready to continue, and has waited for its event loop; or 0.
+    /// For each slot of `in_flight`, since when the request has been ready to continue, and has waited for
+    /// its event loop; or 0.
     pub(super) woken: [Word; SLOTS],
     /// At the index of the tick modulo [`SNAPSHOTS`].
     pub(super) delays: [Delays; SNAPSHOTS],
@@ -156,7 +162,8 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// The delays of the tick that has the time `now`. Two callers in the first moment of a tick may lose a delay.
+    /// The delays of the tick that has the time `now`. Two callers in the first moment of a tick may lose a
+    /// delay.
     #[cold]
     pub(super) fn delays_at(&self, now: u64) -> Option<&Delays> {
         let tick = now >> TICK_BITS;

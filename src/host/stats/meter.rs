@@ -96,7 +96,8 @@ impl<'a> Meter<'a> {
         Self { layout, kind, bytes, begun, slot, woken, depth: zero(), wait: zero(), since: zero(), waited }
     }
 
-    /// Records that the request can continue as soon as its event loop runs it. Any thread, while the request's coroutine sleeps.
+    /// Records that the request can continue as soon as its event loop runs it. Any thread, while the
+    /// request's coroutine sleeps.
     #[inline]
     pub(in crate::host) fn wake(&self) {
         self.woken.inspect(|woken| woken.set(clock::coarse()));
@@ -114,7 +115,8 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// Counts the request. After `ENOTSUP` it doesn't count, as the block layer sends other requests in its place.
+    /// Counts the request. After `ENOTSUP` it doesn't count, as the block layer sends other requests in its
+    /// place.
     #[inline]
     pub(super) fn end(&self, result: Result<(), Errno>) {
         let (totals, kind, now) = (&self.layout.totals, self.kind as usize, clock::now());

@@ -3,8 +3,9 @@
 
 //! A node's diagnostics: statistics, and a flight recorder of rare events.
 //!
-//! Both are in memory that `qemu-block-rs top` reads through `/proc`. So the command needs no monitor, no socket and no thread, and works while
-//! the main loop hangs. Nothing here has guest data or keys, and no driver reads it back for a decision.
+//! Both are in memory that `qemu-block-rs top` reads through `/proc`. So the command needs no monitor, no
+//! socket and no thread, and works while the main loop hangs. Nothing here has guest data or keys, and no
+//! driver reads it back for a decision.
 
 mod layout;
 mod meter;
@@ -81,7 +82,8 @@ pub struct SlowOperation<'a> {
     pub seen: u64,
     /// In nanoseconds.
     pub latency: u64,
-    /// "read" or "write"; "held-back" for a write that librados has not sent; "inactive" if its placement group has too few OSDs.
+    /// "read" or "write"; "held-back" for a write that librados has not sent; "inactive" if its placement
+    /// group has too few OSDs.
     pub kind: &'a str,
     /// The name of the object.
     pub object: &'a str,
@@ -93,7 +95,8 @@ pub struct SlowOperation<'a> {
     pub suspects: &'a [u32],
 }
 
-/// The statistics and the flight recorder of a node. Clones share them. The default records nothing, but prints messages. Any thread.
+/// The statistics and the flight recorder of a node. Clones share them. The default records nothing, but
+/// prints messages. Any thread.
 #[derive(Debug, Clone, Default)]
 pub struct Stats(Option<Arc<Shared>>);
 
@@ -110,7 +113,8 @@ impl Stats {
         let page = Page::new();
         if !page.as_ref().is_some_and(Page::is_shared) {
             qemu::report_warning(&format!(
-                "{driver} node '{node}' is hidden from 'qemu-block-rs top', as no memfd can be created for its statistics"
+                "{driver} node '{node}' is hidden from 'qemu-block-rs top', as no memfd can be created for \
+                 its statistics"
             ));
         }
         let Some(page) = page else { return Self(None) };
@@ -128,7 +132,8 @@ impl Stats {
         self.0.as_ref().map(|shared| shared.page.layout())
     }
 
-    /// Whether `qemu-block-rs top` or another reader has looked at the node lately. The timer of the metrics does so every 30 s.
+    /// Whether `qemu-block-rs top` or another reader has looked at the node lately. The timer of the metrics
+    /// does so every 30 s.
     #[must_use]
     pub fn is_watched(&self) -> bool {
         self.0.as_ref().and_then(|shared| shared.page.since_read()).is_some_and(|age| age.as_secs() < 45)
@@ -166,7 +171,8 @@ impl Stats {
         }
     }
 
-    /// Runs a request of `bytes` bytes, and counts it. `run` returns 0 or `-errno`, and must not unwind. A failure is an event.
+    /// Runs a request of `bytes` bytes, and counts it. `run` returns 0 or `-errno`, and must not unwind. A
+    /// failure is an event.
     #[inline]
     pub fn measure(&self, kind: RequestKind, bytes: u64, run: impl FnOnce(Option<&Meter<'_>>) -> i32) -> i32 {
         let meter = self.layout().map(|layout| Meter::begin(layout, kind, bytes));
@@ -241,7 +247,8 @@ impl Stats {
         }
     }
 
-    /// Records a rare event; 240 bytes are kept. Does not block for long, so a library's callback may call this.
+    /// Records a rare event; 240 bytes are kept. Does not block for long, so a library's callback may call
+    /// this.
     #[cold]
     pub fn event(&self, text: impl Display) {
         if let Some(shared) = &self.0 {
@@ -250,7 +257,8 @@ impl Stats {
         }
     }
 
-    /// Logs the events that the log lacks, after an error of the driver's own making. Logs nothing if it has done so within the last minute.
+    /// Logs the events that the log lacks, after an error of the driver's own making. Logs nothing if it has
+    /// done so within the last minute.
     pub fn log_events(&self) {
         self.log(false);
     }
@@ -274,8 +282,8 @@ impl Stats {
         qemu::report_error(message);
     }
 
-    /// As [`Stats::error`], for data that is lost or may be lost. The process then does not end with status 0: a close can't fail, and
-    /// `qemu-img` ignores the result of its last flush.
+    /// As [`Stats::error`], for data that is lost or may be lost. The process then does not end with status
+    /// 0: a close can't fail, and `qemu-img` ignores the result of its last flush.
     // DIVERGES: a loss of data changes the exit status.
     pub fn loss(&self, message: &str) {
         self.error(message);

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The memory of a node's statistics: a sealed memfd, which root and the process' own user find in `/proc/PID/fd`.
+//! The memory of a node's statistics: a sealed memfd, which root and the process' own user find in
+//! `/proc/PID/fd`.
 
 use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd};
@@ -70,7 +71,8 @@ impl Page {
 
     #[inline]
     pub(super) fn layout(&self) -> &Layout {
-        // SAFETY: the mapping is page-aligned and large enough (type invariant). Any bytes are a valid layout, which has only atomics.
+        // SAFETY: the mapping is page-aligned and large enough (type invariant). Any bytes are a valid
+        // layout, which has only atomics.
         unsafe { self.layout.as_ref() }
     }
 }

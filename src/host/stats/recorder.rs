@@ -37,7 +37,8 @@ impl Recorder {
         }
     }
 
-    /// The lines for the events that the log lacks, the oldest first. None soon after the last lines, unless the log `is_urgent`.
+    /// The lines for the events that the log lacks, the oldest first. None soon after the last lines, unless
+    /// the log `is_urgent`.
     pub(super) fn take_lines(&mut self, layout: &Layout, is_urgent: bool) -> Vec<String> {
         if !is_urgent && self.logged_at.is_some_and(|at| at.elapsed() < PAUSE) {
             return Vec::new();

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Arguments that the block layer never passes: an error number, an error where there is a place for it, never a crash. */
+/*
+ * Arguments that the block layer never passes: an error number, an error where there is a place for it, never
+ * a crash.
+ */
 
 #include "../request.h"
 
@@ -120,7 +123,8 @@ TEST(reopen_without_state_or_node_fails_or_does_nothing)
 static const struct range {
     int64_t offset;
     int64_t bytes;
-} bad_ranges[] = { { -1, 512 }, { 0, -1 }, { INT64_MIN, 0 }, { INT64_MAX, 1 }, { INT64_MAX, INT64_MAX }, { 1, INT64_MAX } };
+} bad_ranges[] = { { -1, 512 },     { 0, -1 }, { INT64_MIN, 0 }, { INT64_MAX, 1 }, { INT64_MAX, INT64_MAX },
+                   { 1, INT64_MAX } };
 
 #define BAD_RANGES (sizeof(bad_ranges) / sizeof(bad_ranges[0]))
 
@@ -135,7 +139,11 @@ TEST(negative_and_overflowing_ranges_are_einval_and_reach_no_library)
     for (i = 0; i < BAD_RANGES; i++) {
         for (op = OP_READ; op <= OP_STATUS; op++) {
             struct request rq = {
-                .op = op, .bs = &bs, .offset = bad_ranges[i].offset, .bytes = bad_ranges[i].bytes, .qiov = qiov,
+                .op = op,
+                .bs = &bs,
+                .offset = bad_ranges[i].offset,
+                .bytes = bad_ranges[i].bytes,
+                .qiov = qiov,
                 .mode = QBR_WANT_ZERO,
             };
 

@@ -1,11 +1,13 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Random trials of the gluster driver: several nodes of two images, through one connection or two, each with requests in several event
- * loops, while the library answers late, in another order, with less than it was asked for, with errors, or only when another call comes.
+ * Random trials of the gluster driver: several nodes of two images, through one connection or two, each with
+ * requests in several event loops, while the library answers late, in another order, with less than it was
+ * asked for, with errors, or only when another call comes.
  *
- * Every sector that is read is compared with what it may hold. When a flush, a close or a write with FUA has succeeded, what it covers has to be
- * on disk. A node may only fail if its client has lost writes to its image while the node had unflushed changes.
+ * Every sector that is read is compared with what it may hold. When a flush, a close or a write with FUA has
+ * succeeded, what it covers has to be on disk. A node may only fail if its client has lost writes to its
+ * image while the node had unflushed changes.
  */
 
 #include <pthread.h>
@@ -70,7 +72,7 @@ static atomic_bool is_stuck;
 static atomic_bool answers_end;
 static atomic_bool trial_over;
 
-/* --- What goes wrong ------------------------------------------------------------------------------------------------------- */
+/* --- What goes wrong ------------------------------------------------------------------------------------ */
 
 static int any_error(void)
 {
@@ -91,7 +93,8 @@ static bool succeeded(const struct node *node, const char *what, int64_t ret)
         }
     }
     /* The client may have told of a loss before the node was opened, in an answer that came afterwards. */
-    if (ret == -ENOMEDIUM && node->is_at_risk && fake_image_losses(node->image->path, clients[node->connection])) {
+    if (ret == -ENOMEDIUM && node->is_at_risk &&
+        fake_image_losses(node->image->path, clients[node->connection])) {
         return false;
     }
     if (ret) {
@@ -141,7 +144,8 @@ static void calm(void)
 
 static void *trouble(void *rarity)
 {
-    static const enum fake_mode modes[] = { FAKE_ON_THREAD, FAKE_IN_SUBMIT, FAKE_WHEN_RELEASED, FAKE_WHEN_RELEASED };
+    static const enum fake_mode modes[] = { FAKE_ON_THREAD, FAKE_IN_SUBMIT, FAKE_WHEN_RELEASED,
+                                            FAKE_WHEN_RELEASED };
 
     while (!trial_over) {
         usleep(chaos_below(*(unsigned *)rarity));
@@ -187,7 +191,7 @@ static void *answer(void *opaque)
     return NULL;
 }
 
-/* --- Requests -------------------------------------------------------------------------------------------------------------- */
+/* --- Requests ------------------------------------------------------------------------------------------- */
 
 /* The flags of a write that begins. */
 static unsigned write_flags(struct node *node)
@@ -207,7 +211,8 @@ static void check_durable(struct node *node, unsigned sector, unsigned count, ui
 
     fake_image_disk(node->image->path, bytes, ROOM * SECTOR);
     for (i = sector; i < sector + count; i++) {
-        history_check_disk("on disk after a write with FUA", bytes + i * SECTOR, node->image->first + i, begun);
+        history_check_disk("on disk after a write with FUA", bytes + i * SECTOR, node->image->first + i,
+                           begun);
     }
     free(bytes);
 }
@@ -224,7 +229,8 @@ static void write_sectors(struct node *node, unsigned sector, unsigned count)
     history_fill(bytes, there, count, value);
     qiov_copy_in(qiov, bytes);
     begun = history_begin(there, count, value);
-    done = succeeded(node, "a write", gluster.co_pwritev(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, flags));
+    done = succeeded(node, "a write",
+                     gluster.co_pwritev(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, flags));
     history_end(there, count, begun, done);
     if (done && flags) {
         check_durable(node, sector, count, begun);
@@ -242,7 +248,8 @@ static void read_sectors(struct node *node, unsigned sector, unsigned count)
     unsigned char *bytes = malloc(count * SECTOR);
     uint64_t since = history_now();
 
-    if (succeeded(node, "a read", gluster.co_preadv(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0))) {
+    if (succeeded(node, "a read",
+                  gluster.co_preadv(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0))) {
         qiov_copy_out(qiov, bytes);
         history_check("a read", bytes, node->image->first + sector, count, since);
     }
@@ -272,7 +279,8 @@ static void ask_status(struct node *node, unsigned sector, unsigned count)
     BlockDriverState *file = NULL;
     uint64_t since = history_now();
     int64_t pnum = 0, map = 0;
-    int ret = gluster.co_block_status(&node->bs, QBR_WANT_ZERO, (int64_t)sector * SECTOR, count * SECTOR, &pnum, &map, &file);
+    int ret = gluster.co_block_status(&node->bs, QBR_WANT_ZERO, (int64_t)sector * SECTOR, count * SECTOR,
+                                      &pnum, &map, &file);
 
     if (ret < 0) {
         succeeded(node, "block status", ret);
@@ -362,7 +370,7 @@ static void many_requests(void *node)
     }
 }
 
-/* --- Changes, in the thread of the trial ------------------------------------------------------------------------------------- */
+/* --- Changes, in the thread of the trial ---------------------------------------------------------------- */
 
 static int any_flags(void)
 {
@@ -379,7 +387,8 @@ static void open_node(struct node *node)
 
     node->image = &images[chaos_below(4) / 3];
     node->connection = chaos_below(connection_count);
-    snprintf(options, sizeof(options), "filename=gluster://host/vol/%s,debug=#%u", node->image->path, node->connection + 1);
+    snprintf(options, sizeof(options), "filename=gluster://host/vol/%s,debug=#%u", node->image->path,
+             node->connection + 1);
     /* A loss of another node counts for this one as soon as it is open. */
     losses = made ? fake_image_losses(node->image->path, clients[node->connection]) : 0;
     ret = node_open(&node->bs, options, flags, &error);
@@ -479,8 +488,12 @@ static void resize(struct node *node)
     hold_image(image, gate_hold);
     node->is_at_risk = true;
     begun = history_begin(image->first + old - cut, cut, 0);
-    succeeded(node, "a resize", request_run((struct request) { .op = OP_TRUNCATE, .bs = &node->bs, .offset = (int64_t)size * SECTOR,
-                                                               .prealloc = cut ? 0 : ways[chaos_below(3)], .errp = &error }));
+    succeeded(node, "a resize",
+              request_run((struct request){ .op = OP_TRUNCATE,
+                                            .bs = &node->bs,
+                                            .offset = (int64_t)size * SECTOR,
+                                            .prealloc = cut ? 0 : ways[chaos_below(3)],
+                                            .errp = &error }));
     error_free(error);
     /* It may have failed. */
     fake_image_bytes(image->path, &length);
@@ -507,7 +520,8 @@ static void create(struct node *node)
     snprintf(text, sizeof(text), "size=#%u,preallocation=%s,debug=#9", size * SECTOR, ways[chaos_below(3)]);
     options = options_new(text);
     if (succeeded(node, "making an image",
-                  request_run((struct request) { .op = OP_CREATE_OPTS, .filename = uri, .options = options, .errp = &error }))) {
+                  request_run((struct request){
+                      .op = OP_CREATE_OPTS, .filename = uri, .options = options, .errp = &error }))) {
         CHECK(fake_image_bytes(path, &length));
         CHECK_INT(length, size * SECTOR);
     } else {
@@ -530,7 +544,7 @@ static void ask_sizes(struct node *node)
     }
 }
 
-/* --- A trial ----------------------------------------------------------------------------------------------------------------- */
+/* --- A trial -------------------------------------------------------------------------------------------- */
 
 static void make_images(void)
 {
@@ -572,7 +586,8 @@ static void check_all(void)
 
 CHAOS(gluster)
 {
-    static void (*const changes[])(struct node *) = { resize, reopen, reopen, renew, renew, create, ask_sizes, flush_alone };
+    static void (*const changes[])(struct node *) = { resize, reopen, reopen,    renew,
+                                                      renew,  create, ask_sizes, flush_alone };
     struct loop *loops[LOOPS];
     struct co *workers[NODES][WORKERS];
     pthread_t troublemaker, answerers[ANSWERERS];

@@ -98,8 +98,9 @@ TEST(no_connection_stands_in_for_a_writer_of_a_path_that_is_open)
     node_with_image(&first, 512);
     fake_fail(FAKE_INIT, ENOTCONN);
     CHECK_INT(request_run(rq), -ENOTCONN);
-    CHECK_INT(node_open(&bs, "volume=vol,path=/" IMAGE ",server.0.type=unix,server.0.path=/s", QBR_O_RDWR, NULL),
-              -ENOTCONN);
+    CHECK_INT(
+        node_open(&bs, "volume=vol,path=/" IMAGE ",server.0.type=unix,server.0.path=/s", QBR_O_RDWR, NULL),
+        -ENOTCONN);
     CHECK_INT(gluster.getlength(&first), 512);
     gluster.close(&first);
     options_free(opts);
@@ -167,7 +168,10 @@ static void use_volumes(unsigned first, unsigned end)
     }
 }
 
-/* glfs_fini gives memory back that a thread of the library may still need, if that was kept from the processor. */
+/*
+ * glfs_fini gives memory back that a thread of the library may still need, if that was kept from the
+ * processor.
+ */
 TEST(connections_end_behind_the_threads_of_the_library)
 {
     fake_image(IMAGE, 512);
@@ -453,7 +457,9 @@ TEST(opens_that_replace_connections_wait_while_many_are_still_to_be_ended)
     do {
         CHECK(fake_volumes() <= 32);
         gluster.close(&bs);
-        CHECK_INT(request_run((struct request) { .op = OP_TRUNCATE, .bs = &other, .offset = 4096 * fake_count(FAKE_NEW) }), 0);
+        CHECK_INT(request_run((struct request){
+                      .op = OP_TRUNCATE, .bs = &other, .offset = 4096 * fake_count(FAKE_NEW) }),
+                  0);
         begun = test_now();
         node_open_ok(&bs, IMAGE_URI, 0);
     } while (test_now() - begun < 9);

@@ -6,8 +6,8 @@
 
 #include <stdio.h>
 
-#define LOCATION                                                                                                  \
-    "driver=gluster,location.volume=vol,location.path=" IMAGE ",location.server.0.type=inet,"                     \
+#define LOCATION                                                                              \
+    "driver=gluster,location.volume=vol,location.path=" IMAGE ",location.server.0.type=inet," \
     "location.server.0.host=host,location.server.0.port=24007"
 #define URI "gluster://host/vol/" IMAGE
 
@@ -101,10 +101,13 @@ static void check_refused(const char *text, int64_t ret, const char *named)
 
 TEST(create_refuses_vsock_and_fd_servers_with_an_error)
 {
-    check_refused("size=#1,location.volume=v,location.path=p,location.server.0.type=vsock,location.server.0.cid=2,"
-                  "location.server.0.port=1", -EINVAL, "vsock");
-    check_refused("size=#1,location.volume=v,location.path=p,location.server.0.type=fd,location.server.0.str=f", -EINVAL,
-                  "fd");
+    check_refused(
+        "size=#1,location.volume=v,location.path=p,location.server.0.type=vsock,location.server.0.cid=2,"
+        "location.server.0.port=1",
+        -EINVAL, "vsock");
+    check_refused(
+        "size=#1,location.volume=v,location.path=p,location.server.0.type=fd,location.server.0.str=f",
+        -EINVAL, "fd");
 }
 
 TEST(create_refuses_wrong_options_with_an_error)
@@ -235,7 +238,8 @@ TEST(created_images_can_be_opened)
 
 static struct request *start_create(struct options *opts, const char *name)
 {
-    return request_start(loop_default(), (struct request) { .op = OP_CREATE_OPTS, .filename = name, .options = opts });
+    return request_start(loop_default(),
+                         (struct request){ .op = OP_CREATE_OPTS, .filename = name, .options = opts });
 }
 
 /* On a dispersed volume with shards the client cuts off what is written earlier. */

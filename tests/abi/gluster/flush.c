@@ -91,10 +91,12 @@ TEST(after_a_failed_flush_all_other_requests_are_enomedium)
     CHECK_INT(do_write(&bs, 0, qiov), -ENOMEDIUM);
     CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 512 }), -ENOMEDIUM);
     CHECK_INT(request_run((struct request) { .op = OP_DISCARD, .bs = &bs, .bytes = 512 }), -ENOMEDIUM);
-    CHECK_INT(request_run((struct request) { .op = OP_STATUS, .bs = &bs, .bytes = 512, .pnum = &pnum }), -ENOMEDIUM);
+    CHECK_INT(request_run((struct request){ .op = OP_STATUS, .bs = &bs, .bytes = 512, .pnum = &pnum }),
+              -ENOMEDIUM);
     CHECK_INT(pnum, 7);
     CHECK_INT(request_run((struct request) { .op = OP_LENGTH, .bs = &bs }), -ENOMEDIUM);
-    CHECK_INT(request_run((struct request) { .op = OP_TRUNCATE, .bs = &bs, .offset = 512, .errp = &error }), -ENOMEDIUM);
+    CHECK_INT(request_run((struct request){ .op = OP_TRUNCATE, .bs = &bs, .offset = 512, .errp = &error }),
+              -ENOMEDIUM);
     CHECK(error);
     error_free(error);
     CHECK_INT(fake_count(FAKE_PREADV), 0);
@@ -234,7 +236,8 @@ TEST(flush_without_memory_for_another_operation_loses_nothing)
     node_with_image(&bs, 4096);
     fake_mode(FAKE_WHEN_RELEASED);
     for (i = 0; i < COUNT; i++) {
-        writes[i] = request_start(loop_default(), (struct request) { .op = OP_WRITE, .bs = &bs, .bytes = 4096, .qiov = qiov });
+        writes[i] = request_start(loop_default(),
+                                  (struct request){ .op = OP_WRITE, .bs = &bs, .bytes = 4096, .qiov = qiov });
     }
     fake_wait_for_held(COUNT);
     memory_runs_out(true);
@@ -347,7 +350,10 @@ TEST(a_close_that_fails_is_of_no_concern_to_other_images_and_to_what_was_flushed
     qiov_free(qiov);
 }
 
-/* The block layer leaves out the flush itself when nothing was written since the last one, or with cache.no-flush. */
+/*
+ * The block layer leaves out the flush itself when nothing was written since the last one, or with
+ * cache.no-flush.
+ */
 TEST(after_a_reopen_that_has_lost_writes_the_question_before_a_flush_fails_too)
 {
     BlockDriverState bs = { 0 };
@@ -376,7 +382,8 @@ TEST(a_request_without_an_answer_makes_the_client_look_at_its_queue)
     node_with_image(&bs, 4096);
     fake_mode(FAKE_WHEN_RELEASED);
     asked = fake_count(FAKE_FSTAT);
-    write = request_start(loop_default(), (struct request) { .op = OP_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
+    write = request_start(loop_default(),
+                          (struct request){ .op = OP_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
     fake_wait_for(FAKE_FSTAT, asked + 2);
     CHECK_INT(fake_count(FAKE_FSYNC), 0);
     fake_release_all();
@@ -389,7 +396,10 @@ TEST(a_request_without_an_answer_makes_the_client_look_at_its_queue)
     qiov_free(qiov);
 }
 
-/* As on a full volume: writes that were acknowledged fail again and again, and what comes later waits behind them. */
+/*
+ * As on a full volume: writes that were acknowledged fail again and again, and what comes later waits behind
+ * them.
+ */
 TEST(a_request_that_waits_behind_failed_writes_leaves_the_node_usable)
 {
     BlockDriverState bs = { 0 };
@@ -403,7 +413,8 @@ TEST(a_request_that_waits_behind_failed_writes_leaves_the_node_usable)
     write_a_sector(&bs);
     fake_mode(FAKE_WHEN_RELEASED);
     fake_fail(FAKE_FSTAT, ENOTCONN);
-    write = request_start(loop_default(), (struct request) { .op = OP_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
+    write = request_start(loop_default(),
+                          (struct request){ .op = OP_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
     fake_wait_for(FAKE_FSTAT, fake_count(FAKE_FSTAT) + 12);
     /* Either call would make the client drop the writes. */
     CHECK_INT(fake_count(FAKE_FSYNC) + fake_count(FAKE_CLOSE), 0);
@@ -443,7 +454,10 @@ static void wait_for(void *semaphore)
     sem_wait(semaphore);
 }
 
-/* Two nodes of one image, each with a write that is not flushed, and a flush of each that waits for its answer. */
+/*
+ * Two nodes of one image, each with a write that is not flushed, and a flush of each that waits for its
+ * answer.
+ */
 static void flush_both(BlockDriverState bs[2], struct loop *first_loop, struct request *flushes[2])
 {
     QEMUIOVector *qiov = qiov_flat(512);
@@ -456,7 +470,8 @@ static void flush_both(BlockDriverState bs[2], struct loop *first_loop, struct r
     }
     fake_mode(FAKE_WHEN_RELEASED);
     for (i = 0; i < 2; i++) {
-        flushes[i] = request_start(i ? loop_default() : first_loop, (struct request) { .op = OP_FLUSH, .bs = &bs[i] });
+        flushes[i] =
+            request_start(i ? loop_default() : first_loop, (struct request){ .op = OP_FLUSH, .bs = &bs[i] });
         fake_wait_for_held(i + 1);
     }
     qiov_free(qiov);

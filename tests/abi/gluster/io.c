@@ -236,7 +236,7 @@ TEST(write_zeroes_and_discard_leave_zeroes)
 
     node_with_image(&bs, 16384);
     CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .offset = 100, .bytes = 5000 }), 0);
-    CHECK_INT(request_run((struct request) { .op = OP_DISCARD, .bs = &bs, .offset = 8192, .bytes = 4096 }), 0);
+    CHECK_INT(request_run((struct request){ .op = OP_DISCARD, .bs = &bs, .offset = 8192, .bytes = 4096 }), 0);
     image = fake_image_bytes(IMAGE, NULL);
     for (at = 0; at < 16384; at++) {
         bool zero = (at >= 100 && at < 5100) || (at >= 8192 && at < 12288);

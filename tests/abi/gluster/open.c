@@ -73,7 +73,8 @@ TEST(an_option_error_has_a_usage_hint)
 TEST(options_of_others_stay_in_the_dictionary)
 {
     BlockDriverState bs = { .name = "node" };
-    struct options *dict = options_new(IMAGE_URI ",debug=#4,cache.direct=?on,volume=x,server.0.type=inet,foo=!{}");
+    struct options *dict =
+        options_new(IMAGE_URI ",debug=#4,cache.direct=?on,volume=x,server.0.type=inet,foo=!{}");
 
     fake_image(IMAGE, 512);
     CHECK_INT(gluster.open(&bs, as_qdict(dict), 0, NULL), 0);
@@ -143,10 +144,11 @@ TEST(all_servers_are_handed_over_in_their_order)
                  "server.7.host=eight,server.7.port=8,server.8.type=inet,server.8.host=nine,server.8.port=9,"
                  "server.9.type=inet,server.9.host=ten,server.9.port=10",
                  0);
-    CHECK_CONTAINS(fake_volume_log(0),
-                   "new vol\nserver tcp one 1\nserver unix /two 0\nserver tcp three 3\nserver unix /four 0\n"
-                   "server tcp five 5\nserver tcp six 6\nserver tcp seven 7\nserver tcp eight 8\nserver tcp nine 9\n"
-                   "server tcp ten 10\nserver tcp eleven 11\nlogging - 4\n");
+    CHECK_CONTAINS(
+        fake_volume_log(0),
+        "new vol\nserver tcp one 1\nserver unix /two 0\nserver tcp three 3\nserver unix /four 0\n"
+        "server tcp five 5\nserver tcp six 6\nserver tcp seven 7\nserver tcp eight 8\nserver tcp nine 9\n"
+        "server tcp ten 10\nserver tcp eleven 11\nlogging - 4\n");
     gluster.close(&bs);
 }
 
@@ -191,7 +193,8 @@ TEST(a_failed_connect_without_a_reason_is_einval)
 
 TEST(each_step_of_connecting_that_fails_ends_the_client)
 {
-    static const enum fake_call steps[] = { FAKE_NEW, FAKE_SET_SERVER, FAKE_SET_LOGGING, FAKE_SET_XLATOR, FAKE_INIT };
+    static const enum fake_call steps[] = { FAKE_NEW, FAKE_SET_SERVER, FAKE_SET_LOGGING, FAKE_SET_XLATOR,
+                                            FAKE_INIT };
     BlockDriverState bs = { 0 };
     unsigned i;
 

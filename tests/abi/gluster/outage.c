@@ -4,13 +4,18 @@
 
 #include "../request.h"
 
-/* A request for the first sector; a resize makes the image twice as long. The memory of a write lives as long as the test. */
+/*
+ * A request for the first sector; a resize makes the image twice as long. The memory of a write lives as long
+ * as the test.
+ */
 static struct request change(BlockDriverState *bs, enum op op)
 {
     static QEMUIOVector *qiov;
 
     qiov = qiov ? qiov : qiov_flat(512);
-    return (struct request) { .op = op, .bs = bs, .offset = op == OP_TRUNCATE ? 8192 : 0, .bytes = 512, .qiov = qiov };
+    return (struct request){
+        .op = op, .bs = bs, .offset = op == OP_TRUNCATE ? 8192 : 0, .bytes = 512, .qiov = qiov
+    };
 }
 
 static struct request with_fua(BlockDriverState *bs, enum op op)
@@ -109,8 +114,9 @@ TEST(a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed
     static const struct {
         enum op op;
         enum fake_call call;
-    } requests[] = { { OP_READ, FAKE_PREADV }, { OP_WRITE, FAKE_PWRITEV }, { OP_ZERO, FAKE_ZEROFILL_ASYNC }, { OP_DISCARD, FAKE_DISCARD },
-                     { OP_LENGTH, FAKE_FSTAT }, { OP_TRUNCATE, FAKE_FTRUNCATE } };
+    } requests[] = { { OP_READ, FAKE_PREADV },         { OP_WRITE, FAKE_PWRITEV },
+                     { OP_ZERO, FAKE_ZEROFILL_ASYNC }, { OP_DISCARD, FAKE_DISCARD },
+                     { OP_LENGTH, FAKE_FSTAT },        { OP_TRUNCATE, FAKE_FTRUNCATE } };
 
     fake_image(IMAGE, 4096);
     for (unsigned i = 0; i < sizeof(requests) / sizeof(requests[0]); i++) {

@@ -1,6 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* A panic in each export of gluster: the process goes on, the node takes no more requests, and close works. */
+/*
+ * A panic in each export of gluster: the process goes on, the node takes no more requests, and close works.
+ */
 
 #include "../panic.h"
 #include "../request.h"
@@ -15,8 +17,12 @@ struct scene {
 
 static int64_t request(struct scene *scene, enum op op)
 {
-    return request_run((struct request) {
-        .op = op, .bs = &scene->bs, .bytes = 512, .qiov = scene->qiov, .mode = QBR_WANT_ZERO, .errp = &scene->error });
+    return request_run((struct request){ .op = op,
+                                         .bs = &scene->bs,
+                                         .bytes = 512,
+                                         .qiov = scene->qiov,
+                                         .mode = QBR_WANT_ZERO,
+                                         .errp = &scene->error });
 }
 
 static int64_t call_open(struct scene *scene)
@@ -58,7 +64,7 @@ static int64_t call_reopen_abort(struct scene *scene)
 static int64_t call_co_create(struct scene *scene)
 {
     struct options *options = options_new("size=#512");
-    int64_t ret = request_run((struct request) { .op = OP_CREATE, .options = options, .errp = &scene->error });
+    int64_t ret = request_run((struct request){ .op = OP_CREATE, .options = options, .errp = &scene->error });
 
     options_free(options);
     return ret;

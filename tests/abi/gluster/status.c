@@ -12,12 +12,20 @@
 #define DATA (QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID)
 #define ZERO (QBR_BLOCK_ZERO | QBR_BLOCK_OFFSET_VALID)
 
-static void check_status(BlockDriverState *bs, unsigned mode, int64_t offset, int64_t bytes, int kind, int64_t expected)
+static void check_status(BlockDriverState *bs, unsigned mode, int64_t offset, int64_t bytes, int kind,
+                         int64_t expected)
 {
     int64_t pnum = -1, map = -1;
     BlockDriverState *file = NULL;
     struct request rq = {
-        .op = OP_STATUS, .bs = bs, .mode = mode, .offset = offset, .bytes = bytes, .pnum = &pnum, .map = &map, .file = &file,
+        .op = OP_STATUS,
+        .bs = bs,
+        .mode = mode,
+        .offset = offset,
+        .bytes = bytes,
+        .pnum = &pnum,
+        .map = &map,
+        .file = &file,
     };
 
     CHECK_INT(request_run(rq), kind);
@@ -67,10 +75,16 @@ static void check_status_beside(enum op op, int64_t offset, int64_t bytes, int k
     node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
     asked = fake_count(FAKE_LSEEK_ANSWER);
     fake_close_gate(FAKE_LSEEK_ANSWER);
-    rq = request_start(loop_default(), (struct request) {
-        .op = OP_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .offset = offset, .bytes = bytes, .pnum = &pnum, .map = &map,
-        .file = &file,
-    });
+    rq = request_start(loop_default(), (struct request){
+                                           .op = OP_STATUS,
+                                           .bs = &bs,
+                                           .mode = QBR_WANT_ZERO,
+                                           .offset = offset,
+                                           .bytes = bytes,
+                                           .pnum = &pnum,
+                                           .map = &map,
+                                           .file = &file,
+                                       });
     fake_wait_for(FAKE_LSEEK_ANSWER, asked + 1);
     CHECK_INT((op == OP_READ ? do_read : do_write)(&bs, 15 * FAKE_PIECE, qiov), 0);
     fake_open_gate(FAKE_LSEEK_ANSWER);
@@ -157,7 +171,8 @@ TEST(block_status_of_a_write_that_a_flush_has_overtaken_is_data)
 
     open_write_behind(&bs);
     fake_mode(FAKE_WHEN_RELEASED);
-    write = request_start(loop_default(), (struct request) { .op = OP_WRITE, .bs = &bs, .bytes = FAKE_PIECE, .qiov = qiov });
+    write = request_start(loop_default(),
+                          (struct request){ .op = OP_WRITE, .bs = &bs, .bytes = FAKE_PIECE, .qiov = qiov });
     fake_wait_for_held(1);
     flush = request_start(loop_default(), (struct request) { .op = OP_FLUSH, .bs = &bs });
     fake_wait_for_held(2);
@@ -181,7 +196,10 @@ static struct request *start_status(BlockDriverState *bs, int64_t *pnum)
         .op = OP_STATUS, .bs = bs, .mode = QBR_WANT_ZERO, .bytes = 65536, .pnum = pnum });
 }
 
-/* Asks for the status of all nodes of a volume that doesn't answer, and meanwhile for the length of another node. */
+/*
+ * Asks for the status of all nodes of a volume that doesn't answer, and meanwhile for the length of another
+ * node.
+ */
 static void check_length_beside_status(BlockDriverState *bs, unsigned nodes)
 {
     BlockDriverState other = { 0 };
@@ -230,7 +248,10 @@ TEST(questions_for_the_status_of_many_silent_nodes_keep_no_thread_from_others)
     }
 }
 
-/* After a rebalance the client searches the old copy, which is empty, until another call has told it of the move. */
+/*
+ * After a rebalance the client searches the old copy, which is empty, until another call has told it of the
+ * move.
+ */
 TEST(block_status_of_a_file_that_has_moved_finds_its_data)
 {
     BlockDriverState bs = { 0 };
@@ -664,7 +685,7 @@ TEST(allocated_size_is_asked_anew_after_a_time_without_threads)
     fake_wait_for_no_file();
 }
 
-/* --- Activation ----------------------------------------------------------------------------------------------------------- */
+/* --- Activation ----------------------------------------------------------------------------------------- */
 
 TEST(activation_fails_if_the_bricks_cannot_be_asked_but_not_for_a_renamed_image)
 {

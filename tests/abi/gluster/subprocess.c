@@ -168,6 +168,8 @@ TEST(exit_while_no_brick_answers_gives_up_as_glfs_fini_does_and_says_so)
     if (test_is_instrumented()) {
         test_skip("it takes 10 seconds, and its point is not memory");
     }
-    check_exit("exit-early-stuck", "gluster: the client has not finished within 10 s: a brick doesn't answer, or files are being "
-                                   "healed or deleted. The last changes of images that were closed may be missing, or need healing");
+    check_exit(
+        "exit-early-stuck",
+        "gluster: the client has not finished within 10 s: a brick doesn't answer, or files are being "
+        "healed or deleted. The last changes of images that were closed may be missing, or need healing");
 }

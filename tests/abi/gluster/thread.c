@@ -60,6 +60,8 @@ TEST(threads_of_the_archive_take_no_signals)
     node_with_image(&bs, 512);
     CHECK_INT(gluster.getlength(&bs), 512);
     gluster.close(&bs);
-    /* One for blocking calls and one for the end of connections; threads name themselves when they first run. */
+    /*
+     * One for blocking calls and one for the end of connections; threads name themselves when they first run.
+     */
     WAIT_UNTIL(check_threads() >= 2);
 }

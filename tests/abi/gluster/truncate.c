@@ -14,13 +14,16 @@ static int64_t image_length(void)
 
 static int64_t truncate_to(BlockDriverState *bs, int64_t length, unsigned prealloc)
 {
-    return request_run((struct request) { .op = OP_TRUNCATE, .bs = bs, .offset = length, .prealloc = prealloc });
+    return request_run(
+        (struct request){ .op = OP_TRUNCATE, .bs = bs, .offset = length, .prealloc = prealloc });
 }
 
 static void check_fails(BlockDriverState *bs, int64_t length, unsigned prealloc, int64_t ret)
 {
     Error *error = NULL;
-    struct request rq = { .op = OP_TRUNCATE, .bs = bs, .offset = length, .prealloc = prealloc, .errp = &error };
+    struct request rq = {
+        .op = OP_TRUNCATE, .bs = bs, .offset = length, .prealloc = prealloc, .errp = &error
+    };
 
     CHECK_INT(request_run(rq), ret);
     CHECK(error);
@@ -175,7 +178,8 @@ TEST(truncate_to_an_end_within_a_large_sector_is_refused)
     Error *error = NULL;
 
     open_direct(&bs, 8192);
-    CHECK_INT(request_run((struct request) { .op = OP_TRUNCATE, .bs = &bs, .offset = 4608, .errp = &error }), -EINVAL);
+    CHECK_INT(request_run((struct request){ .op = OP_TRUNCATE, .bs = &bs, .offset = 4608, .errp = &error }),
+              -EINVAL);
     CHECK(error);
     CHECK_CONTAINS(error->message, "4608");
     CHECK_CONTAINS(error->message, "4096");

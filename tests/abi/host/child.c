@@ -47,7 +47,7 @@ static struct sleeper sleepers[MAX_SLEEPERS];
 static unsigned sleeping;
 static bool has_thread;
 
-/* --- Disks ---------------------------------------------------------------------------------------------------------------- */
+/* --- Disks ---------------------------------------------------------------------------------------------- */
 
 unsigned char disk_byte(int64_t offset)
 {
@@ -55,8 +55,8 @@ unsigned char disk_byte(int64_t offset)
 }
 
 /*
- * What a new disk has at @offset, and how many of at most @bytes follow there. Byte by byte, a large disk takes seconds
- * under Valgrind.
+ * What a new disk has at @offset, and how many of at most @bytes follow there. Byte by byte, a large disk
+ * takes seconds under Valgrind.
  */
 static const unsigned char *pattern_at(int64_t offset, int64_t bytes, size_t *run)
 {
@@ -80,10 +80,16 @@ struct disk *disk_new(const char *name, int64_t length)
     int64_t at;
     size_t run;
 
-    *disk = (struct disk) {
-        .bs = { .name = name, .disk = disk }, .name = name, .content = malloc(length + !length), .length = length, .capacity = length,
-        .flags = { .write = ~0u, .zero = ~0u, .truncate = ~0u }, .zero_alignment = 1,
-        .status = QBR_BLOCK_DATA, .reach = INT64_MAX,
+    *disk = (struct disk){
+        .bs = { .name = name, .disk = disk },
+        .name = name,
+        .content = malloc(length + !length),
+        .length = length,
+        .capacity = length,
+        .flags = { .write = ~0u, .zero = ~0u, .truncate = ~0u },
+        .zero_alignment = 1,
+        .status = QBR_BLOCK_DATA,
+        .reach = INT64_MAX,
     };
     for (at = 0; at < length; at += run) {
         const unsigned char *pattern = pattern_at(at, length - at, &run);
@@ -197,7 +203,7 @@ unsigned disks_busy(void)
     return value;
 }
 
-/* --- Sleeping operations -------------------------------------------------------------------------------------------------- */
+/* --- Sleeping operations -------------------------------------------------------------------------------- */
 
 /* Takes a sleeper out of the list and wakes it. With the lock held. */
 static void wake(unsigned index)
@@ -366,7 +372,7 @@ static int64_t known_length(const struct disk *disk)
     return (disk->length + 511) / 512 * 512;
 }
 
-/* --- Operations ----------------------------------------------------------------------------------------------------------- */
+/* --- Operations ----------------------------------------------------------------------------------------- */
 
 static void set_length(struct disk *disk, int64_t length)
 {
@@ -546,7 +552,9 @@ static int64_t is_above(const QbrChildIo *io)
     return first;
 }
 
-/* Whether the first sector of a range is zero, and how many behind it are like it; nothing is behind the end. */
+/*
+ * Whether the first sector of a range is zero, and how many behind it are like it; nothing is behind the end.
+ */
 static int find_zeroes(const QbrChildIo *io)
 {
     static const unsigned char zeroes[512];
@@ -557,7 +565,8 @@ static int find_zeroes(const QbrChildIo *io)
     end = end < disk->length ? end : disk->length;
     *io->pnum = 0;
     for (at = io->offset; at < end; at += 512) {
-        int found = memcmp(disk->content + at, zeroes, end - at < 512 ? end - at : 512) ? QBR_BLOCK_DATA : QBR_BLOCK_ZERO;
+        int found = memcmp(disk->content + at, zeroes, end - at < 512 ? end - at : 512) ? QBR_BLOCK_DATA
+                                                                                        : QBR_BLOCK_ZERO;
 
         if (status && found != status) {
             break;
@@ -633,7 +642,8 @@ static int begin(const QbrChildIo *io)
     disk->repairs += io->op == QBR_CHILD_WRITE && !io->qiov;
     disk->began_at[io->op] = ++now;
     busy++;
-    if (io->op == QBR_CHILD_READ && io->offset < disk->bad_offset + disk->bad_bytes && disk->bad_offset < io->offset + io->bytes) {
+    if (io->op == QBR_CHILD_READ && io->offset < disk->bad_offset + disk->bad_bytes &&
+        disk->bad_offset < io->offset + io->bytes) {
         return EIO;
     }
     if (number >= disk->failing[io->op].from && number < disk->failing[io->op].to) {
@@ -708,20 +718,32 @@ int qbr_host_filter_flush(BlockDriverState *bs)
     return ret;
 }
 
-int qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset, uint32_t flags)
+int qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov,
+                        size_t qiov_offset, uint32_t flags)
 {
     QbrChildIo io = {
-        .op = QBR_CHILD_READ, .child = child, .offset = offset, .bytes = bytes, .qiov = qiov, .qiov_offset = qiov_offset,
+        .op = QBR_CHILD_READ,
+        .child = child,
+        .offset = offset,
+        .bytes = bytes,
+        .qiov = qiov,
+        .qiov_offset = qiov_offset,
         .flags = flags,
     };
 
     return (int) qbr_host_child_run(&io);
 }
 
-int qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset, uint32_t flags)
+int qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov,
+                         size_t qiov_offset, uint32_t flags)
 {
     QbrChildIo io = {
-        .op = QBR_CHILD_WRITE, .child = child, .offset = offset, .bytes = bytes, .qiov = qiov, .qiov_offset = qiov_offset,
+        .op = QBR_CHILD_WRITE,
+        .child = child,
+        .offset = offset,
+        .bytes = bytes,
+        .qiov = qiov,
+        .qiov_offset = qiov_offset,
         .flags = flags,
     };
 
@@ -743,7 +765,7 @@ void qbr_host_child_start(QbrChildIo *io)
     co_start_here(run_and_tell, io);
 }
 
-/* --- The graph ------------------------------------------------------------------------------------------------------------ */
+/* --- The graph ------------------------------------------------------------------------------------------ */
 
 const char *child_name(const BdrvChild *child)
 {
@@ -765,7 +787,7 @@ bool qbr_host_child_may_grow(BdrvChild *child)
     return child->disk->may_grow || child->disk->may_resize;
 }
 
-/* --- Requests that are held back ------------------------------------------------------------------------------------------ */
+/* --- Requests that are held back ------------------------------------------------------------------------ */
 
 static unsigned held_back, in_flight;
 
@@ -806,7 +828,7 @@ void requests_go_on(void)
     pthread_mutex_unlock(&lock);
 }
 
-/* --- The graph, again ----------------------------------------------------------------------------------------------------- */
+/* --- The graph, again ----------------------------------------------------------------------------------- */
 
 void qbr_host_child_drained_begin(BdrvChild *child)
 {
@@ -837,7 +859,8 @@ static void refresh_permissions(BlockDriverState *bs)
     }
 }
 
-static BdrvChild *attach(BlockDriverState *bs, struct disk *disk, const char *name, uint32_t role, Error **errp)
+static BdrvChild *attach(BlockDriverState *bs, struct disk *disk, const char *name, uint32_t role,
+                         Error **errp)
 {
     BdrvChild *child;
     unsigned i;
@@ -862,7 +885,8 @@ static BdrvChild *attach(BlockDriverState *bs, struct disk *disk, const char *na
     return child;
 }
 
-BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char *name, uint32_t role, Error **errp)
+BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char *name, uint32_t role,
+                               Error **errp)
 {
     char *node = options_take((struct options *)options, name);
     BdrvChild *child = NULL;
@@ -888,7 +912,8 @@ BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char 
     return NULL;
 }
 
-BdrvChild *qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, const char *name, uint32_t role, Error **errp)
+BdrvChild *qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, const char *name,
+                                 uint32_t role, Error **errp)
 {
     CHECK(node->disk);
     return attach(bs, node->disk, name, role, errp);
@@ -994,7 +1019,7 @@ void qbr_host_children_options(QDict *target, BdrvChild *const *children, size_t
     }
 }
 
-/* --- Events --------------------------------------------------------------------------------------------------------------- */
+/* --- Events --------------------------------------------------------------------------------------------- */
 
 static char events[2][4096];
 static unsigned events_in;

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Coroutines on stacks of their own, each bound to one event loop, with every sleep and every wake-up counted. */
+/*
+ * Coroutines on stacks of their own, each bound to one event loop, with every sleep and every wake-up
+ * counted.
+ */
 
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -30,7 +33,10 @@ struct co {
     void *caller_fiber;
     /* Nobody joins it. */
     bool detached;
-    /* Coroutines of the same loop to enter when this one sleeps or ends; only the loop's thread looks at these two. */
+    /*
+     * Coroutines of the same loop to enter when this one sleeps or ends; only the loop's thread looks at
+     * these two.
+     */
     struct co *woken;
     struct co *next;
     /* Protected by the lock below. */
@@ -83,7 +89,10 @@ static void begin(void)
     leave(co, true);
 }
 
-/* The counts of a coroutine that has ended: exactly one wake-up for each sleep; a poke puts it to sleep once more. */
+/*
+ * The counts of a coroutine that has ended: exactly one wake-up for each sleep; a poke puts it to sleep once
+ * more.
+ */
 static void check_counts(const struct co *co)
 {
     CHECK_INT(co->wakes, co->parks - co->pokes);
@@ -154,7 +163,8 @@ static struct co *co_new(struct loop *loop, void (*entry)(void *), void *opaque)
     struct co *co = calloc(1, sizeof(*co));
 
     *co = (struct co) { .loop = loop, .entry = entry, .opaque = opaque, .fiber = fiber_new() };
-    co->stack = mmap(NULL, STACK_SIZE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_STACK, -1, 0);
+    co->stack =
+        mmap(NULL, STACK_SIZE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_STACK, -1, 0);
     CHECK(co->stack != MAP_FAILED);
     co->stack_id = VALGRIND_STACK_REGISTER(co->stack, (char *)co->stack + STACK_SIZE);
     getcontext(&co->context);
@@ -235,7 +245,7 @@ void co_run(void (*entry)(void *), void *opaque)
     co_join(co_start(loop_default(), entry, opaque));
 }
 
-/* --- Services ------------------------------------------------------------------------------------------------------------- */
+/* --- Services ------------------------------------------------------------------------------------------- */
 
 bool qbr_host_in_coroutine(void)
 {

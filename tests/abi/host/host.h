@@ -1,9 +1,11 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * A small block layer for tests: every service of adapter/qbr-host.h, with coroutines and event loops of its own.
+ * A small block layer for tests: every service of adapter/qbr-host.h, with coroutines and event loops of its
+ * own.
  *
- * It is stricter than QEMU: a wake-up from the wrong loop, a second one, or one that nobody waits for ends the test.
+ * It is stricter than QEMU: a wake-up from the wrong loop, a second one, or one that nobody waits for ends
+ * the test.
  */
 #ifndef QBR_TEST_HOST_H
 #define QBR_TEST_HOST_H
@@ -16,7 +18,7 @@
 #include "qbr-host.h"
 #include "qemu-block-rs.h"
 
-/* --- Event loops and coroutines (loop.c, coroutine.c) --------------------------------------------------------------------- */
+/* --- Event loops and coroutines (loop.c, coroutine.c) --------------------------------------------------- */
 
 struct loop;
 struct co;
@@ -31,7 +33,10 @@ struct loop *loop_default(void);
 struct loop *loop_main(void);
 /* Runs what the main loop has to do now. */
 void loop_main_turn(void);
-/* Runs the main loop until its coroutines have ended, as QEMU does to drain a node. In another thread it does nothing. */
+/*
+ * Runs the main loop until its coroutines have ended, as QEMU does to drain a node. In another thread it does
+ * nothing.
+ */
 void loop_main_finish(void);
 /* Starts a coroutine in a loop. Any thread. */
 struct co *co_start(struct loop *loop, void (*entry)(void *), void *opaque);
@@ -43,14 +48,17 @@ void co_poke(struct co *co);
 void co_wait_parked(struct co *co, unsigned parks);
 /* Runs a function in a coroutine of the default loop and waits for it. */
 void co_run(void (*entry)(void *), void *opaque);
-/* Starts a coroutine in the caller's loop, which runs at once until it first sleeps. Nobody joins it. In a coroutine. */
+/*
+ * Starts a coroutine in the caller's loop, which runs at once until it first sleeps. Nobody joins it. In a
+ * coroutine.
+ */
 void co_start_here(void (*entry)(void *), void *opaque);
 /* The running coroutine; NULL outside of one. */
 struct co *co_self(void);
 /* Sleeps for one turn of the loop. In a coroutine. */
 void co_next_turn(void);
 
-/* --- Nodes (node.c) ------------------------------------------------------------------------------------------------------- */
+/* --- Nodes (node.c) ------------------------------------------------------------------------------------- */
 
 struct BlockDriverState {
     void *state;
@@ -65,7 +73,10 @@ struct BlockDriverState {
     _Atomic bool draining;
     /* Its length, if it isn't that of its first child. */
     int64_t length;
-    /* Keeps other writes away from what the running request touches, as the block layer does; NULL: nobody does. */
+    /*
+     * Keeps other writes away from what the running request touches, as the block layer does; NULL: nobody
+     * does.
+     */
     int (*serialise)(BlockDriverState *bs, uint64_t alignment);
     /* Waits for the requests that do so, or are about to; NULL: there are none. */
     void (*wait_serialising)(BlockDriverState *bs);
@@ -73,9 +84,12 @@ struct BlockDriverState {
     uint32_t alignment;
     QbrFlags flags;
     unsigned flags_set;
-    /* The driver's .bdrv_child_perm, which the block layer calls whenever children come and go; how often it did. */
-    void (*child_perm)(BlockDriverState *bs, BdrvChild *child, unsigned role, BlockReopenQueue *queue, uint64_t perm,
-                       uint64_t shared, uint64_t *nperm, uint64_t *nshared);
+    /*
+     * The driver's .bdrv_child_perm, which the block layer calls whenever children come and go; how often it
+     * did.
+     */
+    void (*child_perm)(BlockDriverState *bs, BdrvChild *child, unsigned role, BlockReopenQueue *queue,
+                       uint64_t perm, uint64_t shared, uint64_t *nperm, uint64_t *nshared);
     unsigned child_perm_asked;
     /* Children in the order in which they were attached. */
     BdrvChild *children[8];
@@ -92,7 +106,10 @@ struct BlockDriverState {
     _Atomic bool has_probe;
     /* How many flushes it has asked for. The test runs them. */
     _Atomic unsigned started_flushes;
-    /* Whether it is open for reading only; whether none of its parents writes, so that it has to ask for that permission. */
+    /*
+     * Whether it is open for reading only; whether none of its parents writes, so that it has to ask for that
+     * permission.
+     */
     bool is_read_only, has_no_writer;
     /* Runs a request of its open or close to the end; NULL: nothing has to be done for that. */
     void (*run)(QbrWorkFn work, void *opaque);
@@ -107,13 +124,14 @@ struct BDRVReopenState {
     QDict *options;
 };
 
-/* --- Options (options.c) -------------------------------------------------------------------------------------------------- */
+/* --- Options (options.c) -------------------------------------------------------------------------------- */
 
 enum option_type { OPTION_TEXT, OPTION_NUMBER, OPTION_BOOL, OPTION_OTHER };
 
 /*
- * QDict, QemuOpts and BlockdevCreateOptions are all lists of typed options here. "key=value,..." makes one: a value that begins
- * with '#' is a number, with '?' a boolean, with '!' something that is no scalar; else it is text.
+ * QDict, QemuOpts and BlockdevCreateOptions are all lists of typed options here. "key=value,..." makes one: a
+ * value that begins with '#' is a number, with '?' a boolean, with '!' something that is no scalar; else it
+ * is text.
  */
 struct options;
 struct options *options_new(const char *text);
@@ -144,7 +162,7 @@ static inline BlockdevCreateOptions *as_create_options(struct options *options)
 /* The value of an option as QEMU spells it, valid as long as it stays; NULL if it isn't there. */
 const char *options_get(const struct options *options, const char *key);
 
-/* --- Images and secrets (image.c) ------------------------------------------------------------------------------------------ */
+/* --- Images and secrets (image.c) ----------------------------------------------------------------------- */
 
 struct BlockDriverInfo {
     uint32_t cluster_size;
@@ -174,7 +192,7 @@ void secrets_forget(void);
 /* How often a secret was looked up since secrets_forget(). */
 unsigned secrets_asked(void);
 
-/* --- Errors and messages (message.c) -------------------------------------------------------------------------------------- */
+/* --- Errors and messages (message.c) -------------------------------------------------------------------- */
 
 struct Error {
     char *message;
@@ -209,7 +227,7 @@ extern bool vm_is_running, vm_is_in_prelaunch, migration_is_ending;
 /* Whether qbr_host_fail_exit_status() was called. */
 extern _Atomic bool exit_status_is_failed;
 
-/* --- Guest memory (qiov.c) ------------------------------------------------------------------------------------------------ */
+/* --- Guest memory (qiov.c) ------------------------------------------------------------------------------ */
 
 struct QEMUIOVector {
     struct iovec *iov;
@@ -217,7 +235,9 @@ struct QEMUIOVector {
     size_t size;
 };
 
-/* A vector with elements of these sizes, the last one 0; each element is memory of its own, filled with 0xa5. */
+/*
+ * A vector with elements of these sizes, the last one 0; each element is memory of its own, filled with 0xa5.
+ */
 QEMUIOVector *qiov_new(const size_t *sizes);
 /* A vector with one element. */
 QEMUIOVector *qiov_flat(size_t bytes);

@@ -1,6 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* What is said about images, and secrets. Secrets are looked up in the main loop only, so they need no lock. */
+/*
+ * What is said about images, and secrets. Secrets are looked up in the main loop only, so they need no lock.
+ */
 
 #include <stdatomic.h>
 #include <stdio.h>
@@ -20,7 +22,7 @@ static struct {
 static size_t secret_count;
 static atomic_uint asked;
 
-/* --- Images --------------------------------------------------------------------------------------------------------------- */
+/* --- Images --------------------------------------------------------------------------------------------- */
 
 void qbr_host_info_set_cluster_size(BlockDriverInfo *info, uint32_t bytes)
 {
@@ -90,7 +92,7 @@ void tables_run_out(bool on)
     no_memory = on;
 }
 
-/* --- Secrets -------------------------------------------------------------------------------------------------------------- */
+/* --- Secrets -------------------------------------------------------------------------------------------- */
 
 void secret_add(const char *id, const char *base64)
 {

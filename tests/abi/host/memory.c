@@ -42,7 +42,8 @@ int archive_munmap(void *address, size_t length);
 static void check_room(size_t size)
 {
     if (most && (size > (size_t)most || used + (long long)size > most)) {
-        test_fail(__FILE__, __LINE__, "the archive has %lld bytes, and asks for %zu more", (long long)used, size);
+        test_fail(__FILE__, __LINE__, "the archive has %lld bytes, and asks for %zu more", (long long)used,
+                  size);
     }
 }
 

@@ -66,7 +66,8 @@ int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
         struct disk *disk = child_disk(bs->children[i]);
         uint64_t wanted, shared;
 
-        bs->child_perm(bs, bs->children[i], QBR_CHILD_DATA, NULL, bs->has_no_writer ? 0 : QBR_PERM_WRITE, ~0ull, &wanted, &shared);
+        bs->child_perm(bs, bs->children[i], QBR_CHILD_DATA, NULL, bs->has_no_writer ? 0 : QBR_PERM_WRITE,
+                       ~0ull, &wanted, &shared);
         if (wanted & QBR_PERM_WRITE && disk->is_read_only) {
             qbr_host_error_set(errp, "Block node is read-only", NULL);
             return -EPERM;
@@ -103,9 +104,11 @@ void qbr_host_quorum_report_scrub(void *answer, const QbrScrubReport *report)
 {
     struct reports *reports = answer;
 
-    snprintf(reports->text, sizeof(reports->text), "%s %jd/%jd differing=%jd repaired=%jd undecided=%jd unchecked=%jd", report->state,
-             (intmax_t)report->offset, (intmax_t)report->length, (intmax_t)report->differing_bytes, (intmax_t)report->repaired_bytes,
-             (intmax_t)report->undecided_bytes, (intmax_t)report->unchecked_bytes);
+    snprintf(reports->text, sizeof(reports->text),
+             "%s %jd/%jd differing=%jd repaired=%jd undecided=%jd unchecked=%jd", report->state,
+             (intmax_t)report->offset, (intmax_t)report->length, (intmax_t)report->differing_bytes,
+             (intmax_t)report->repaired_bytes, (intmax_t)report->undecided_bytes,
+             (intmax_t)report->unchecked_bytes);
 }
 
 bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)

@@ -73,7 +73,8 @@ void qbr_host_disks_examine(BlockDriverState *bs, QbrDisks *disks)
 {
     (void)bs;
     CHECK(!qbr_host_in_coroutine());
-    *disks = (QbrDisks) { .has_hidden = replica.hidden != NULL, .has_secondary = replica.hidden && replica.secondary };
+    *disks = (QbrDisks){ .has_hidden = replica.hidden != NULL,
+                         .has_secondary = replica.hidden && replica.secondary };
     if (disks->has_secondary) {
         disks->secondary_has_user = replica.secondary_has_user;
         disks->can_be_emptied = replica.can_be_emptied;

@@ -1,9 +1,11 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * The services for replication: one node, the disks of its side, a node on top of it, and jobs that end when the test says so.
+ * The services for replication: one node, the disks of its side, a node on top of it, and jobs that end when
+ * the test says so.
  *
- * It is stricter than QEMU: a job, a blocker or a registration that is used after its end, or twice, ends the test.
+ * It is stricter than QEMU: a job, a blocker or a registration that is used after its end, or twice, ends the
+ * test.
  */
 #ifndef QBR_TEST_REPLICA_H
 #define QBR_TEST_REPLICA_H
@@ -44,14 +46,20 @@ struct replica {
     unsigned checkpoints, emptied_active, emptied_hidden, commits, backups, reopened;
     /* How a commit that is cancelled ends. */
     int cancelled_commit;
-    /* Which sectors of the secondary disk were copied to the hidden one since the last checkpoint, one bit each. */
+    /*
+     * Which sectors of the secondary disk were copied to the hidden one since the last checkpoint, one bit
+     * each.
+     */
     uint64_t copied;
 };
 
 /* The one of the process. */
 extern struct replica replica;
 
-/* What the primary does, through the server: whole sectors, of which the backup first copies what was there. False if it could not. */
+/*
+ * What the primary does, through the server: whole sectors, of which the backup first copies what was there.
+ * False if it could not.
+ */
 bool replica_write_secondary(const unsigned char *source, int64_t offset, int64_t bytes);
 /* A job ends by itself. */
 void replica_end_backup(int ret);

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Tells the sanitizers and Valgrind about stacks: they can't see where a coroutine's stack begins and when it is switched to. */
+/*
+ * Tells the sanitizers and Valgrind about stacks: they can't see where a coroutine's stack begins and when it
+ * is switched to.
+ */
 #ifndef QBR_TEST_STACK_SWITCH_H
 #define QBR_TEST_STACK_SWITCH_H
 

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Arguments that the block layer never passes: an error number, an error where there is a place for it, never a crash. */
+/*
+ * Arguments that the block layer never passes: an error number, an error where there is a place for it, never
+ * a crash.
+ */
 
 #include "quorum.h"
 
@@ -24,8 +27,9 @@ static void check_all_refused(BlockDriverState *bs, int64_t expected)
     enum quorum_op op;
 
     for (op = Q_READ; op <= Q_LENGTH; op++) {
-        check_refused((struct quorum_request) { .op = op, .bs = bs, .bytes = 512, .qiov = qiov, .pnum = &reach },
-                      expected);
+        check_refused(
+            (struct quorum_request){ .op = op, .bs = bs, .bytes = 512, .qiov = qiov, .pnum = &reach },
+            expected);
     }
     qiov_free(qiov);
 }
@@ -122,7 +126,8 @@ TEST(quorum_changes_without_a_child_or_a_node_to_add_are_refused)
 static const struct range {
     int64_t offset;
     int64_t bytes;
-} bad_ranges[] = { { -1, 512 }, { 0, -1 }, { INT64_MIN, 0 }, { INT64_MAX, 1 }, { INT64_MAX, INT64_MAX }, { 1, INT64_MAX } };
+} bad_ranges[] = { { -1, 512 },     { 0, -1 }, { INT64_MIN, 0 }, { INT64_MAX, 1 }, { INT64_MAX, INT64_MAX },
+                   { 1, INT64_MAX } };
 
 #define BAD_RANGES (sizeof(bad_ranges) / sizeof(bad_ranges[0]))
 
@@ -155,7 +160,8 @@ TEST(quorum_refuses_to_truncate_to_a_negative_length)
 
     voters_open(&voters, 2, 4096, "vote-threshold=#1");
     check_refused((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = -1 }, -EINVAL);
-    check_refused((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = INT64_MIN }, -EINVAL);
+    check_refused((struct quorum_request){ .op = Q_TRUNCATE, .bs = &voters.bs, .offset = INT64_MIN },
+                  -EINVAL);
     CHECK_INT(voters_calls(&voters, QBR_CHILD_TRUNCATE), 0);
     voters_close(&voters);
 }
@@ -175,10 +181,12 @@ TEST(quorum_refuses_a_missing_vector_and_one_of_another_size_than_the_range)
         for (bytes = 511; bytes <= 513; bytes++) {
             QEMUIOVector *wrong = bytes == 512 ? NULL : qiov;
 
-            check_refused((struct quorum_request) { .op = Q_READ, .bs = &voters.bs, .bytes = bytes, .qiov = wrong },
-                          -EINVAL);
-            check_refused((struct quorum_request) { .op = Q_WRITE, .bs = &voters.bs, .bytes = bytes, .qiov = wrong },
-                          -EINVAL);
+            check_refused(
+                (struct quorum_request){ .op = Q_READ, .bs = &voters.bs, .bytes = bytes, .qiov = wrong },
+                -EINVAL);
+            check_refused(
+                (struct quorum_request){ .op = Q_WRITE, .bs = &voters.bs, .bytes = bytes, .qiov = wrong },
+                -EINVAL);
         }
         CHECK_INT(voters_calls(&voters, QBR_CHILD_READ) + voters_calls(&voters, QBR_CHILD_WRITE), 0);
         voters_close(&voters);

@@ -97,7 +97,8 @@ TEST(changes_succeed_when_as_many_children_as_the_threshold_do)
             open_node(&voters, 3, 2, &kinds[i]);
             disk_fail(voters.disk[bad], kinds[i].child_op, ENOSPC);
             CHECK_INT(run(&voters, &kinds[i]), 0);
-            snprintf(expected, sizeof(expected), "bad(%s,disk%u,ENOSPC,%s) ", kinds[i].name, bad, kinds[i].sectors);
+            snprintf(expected, sizeof(expected), "bad(%s,disk%u,ENOSPC,%s) ", kinds[i].name, bad,
+                     kinds[i].sectors);
             CHECK_TEXT(events_take(), expected);
             voters_close(&voters);
         }
@@ -119,8 +120,8 @@ TEST(changes_that_miss_the_threshold_give_the_error_that_most_have_and_a_failure
         disk_fail(voters.disk[3], kinds[i].child_op, ENOSPC);
         CHECK_INT(run(&voters, &kinds[i]), -ENOSPC);
         snprintf(expected, sizeof(expected),
-                 "bad(%s,disk0,ENOSPC,%s) bad(%s,disk1,EIO,%s) bad(%s,disk3,ENOSPC,%s) failure(q,%s) ", name, sectors, name,
-                 sectors, name, sectors, sectors);
+                 "bad(%s,disk0,ENOSPC,%s) bad(%s,disk1,EIO,%s) bad(%s,disk3,ENOSPC,%s) failure(q,%s) ", name,
+                 sectors, name, sectors, name, sectors, sectors);
         CHECK_TEXT(events_take(), expected);
         /* Of several with as many votes, the last one. */
         disk_fail(voters.disk[3], kinds[i].child_op, 0);
@@ -209,8 +210,10 @@ TEST(write_zeroes_that_no_child_can_do_quickly_is_left_to_the_caller)
     for (i = 0; i < 3; i++) {
         disk_fail(voters.disk[i], QBR_CHILD_WRITE_ZEROES, ENOTSUP);
     }
-    CHECK_INT(quorum_run((struct quorum_request) {
-        .op = Q_ZERO, .bs = &voters.bs, .offset = 512, .bytes = BYTES, .flags = QBR_REQ_NO_FALLBACK }), -ENOTSUP);
+    CHECK_INT(
+        quorum_run((struct quorum_request){
+            .op = Q_ZERO, .bs = &voters.bs, .offset = 512, .bytes = BYTES, .flags = QBR_REQ_NO_FALLBACK }),
+        -ENOTSUP);
     CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE_ZEROES), 3);
     CHECK_TEXT(events_take(), "");
     voters_close(&voters);
@@ -242,8 +245,10 @@ TEST(write_zeroes_that_a_lost_child_and_others_refuse_is_left_to_the_caller)
     disk_lose(voters.disk[0]);
     disk_fail(voters.disk[1], QBR_CHILD_WRITE_ZEROES, ENOTSUP);
     disk_fail(voters.disk[2], QBR_CHILD_WRITE_ZEROES, ENOTSUP);
-    CHECK_INT(quorum_run((struct quorum_request) {
-        .op = Q_ZERO, .bs = &voters.bs, .offset = 512, .bytes = BYTES, .flags = QBR_REQ_NO_FALLBACK }), -ENOTSUP);
+    CHECK_INT(
+        quorum_run((struct quorum_request){
+            .op = Q_ZERO, .bs = &voters.bs, .offset = 512, .bytes = BYTES, .flags = QBR_REQ_NO_FALLBACK }),
+        -ENOTSUP);
     CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE_ZEROES), 3);
     CHECK_TEXT(events_take(), "");
     voters_close(&voters);

@@ -1,11 +1,13 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Random trials of a quorum: requests of several clients at a time, on children that fail, are late, short, wrong, lost, can't be resized,
- * come and go. Each sector holds one number all over, and the test knows which ones a read may give.
+ * Random trials of a quorum: requests of several clients at a time, on children that fail, are late, short,
+ * wrong, lost, can't be resized, come and go. Each sector holds one number all over, and the test knows which
+ * ones a read may give.
  *
- * Two kinds of trials. In a steady one a child does either all operations of a kind or none, until that changes between requests, so it is
- * known which requests must succeed. In a wild one any operation may fail, done or not. In half of both a resync runs beside the requests.
+ * Two kinds of trials. In a steady one a child does either all operations of a kind or none, until that
+ * changes between requests, so it is known which requests must succeed. In a wild one any operation may fail,
+ * done or not. In half of both a resync runs beside the requests.
  */
 
 #include "../chaos.h"
@@ -62,7 +64,7 @@ struct job {
     int64_t ret, reach;
 };
 
-/* --- The model ------------------------------------------------------------------------------------------------------------- */
+/* --- The model ------------------------------------------------------------------------------------------ */
 
 static uint32_t content_of(const struct disk *disk, unsigned sector)
 {
@@ -108,7 +110,9 @@ static bool is_write_kept(unsigned end)
     return false;
 }
 
-/* Whether a read of this sector has to succeed: enough whole children hold the same there, and can be read. */
+/*
+ * Whether a read of this sector has to succeed: enough whole children hold the same there, and can be read.
+ */
 static bool is_sure(unsigned sector)
 {
     unsigned i, count = 0;
@@ -138,7 +142,7 @@ static void set_node_length(unsigned sectors)
     t.bs.length = sectors * SECTOR;
 }
 
-/* --- Requests -------------------------------------------------------------------------------------------------------------- */
+/* --- Requests ------------------------------------------------------------------------------------------- */
 
 static bool is_change(const struct job *job)
 {
@@ -175,7 +179,12 @@ static void choose(struct job *job)
 static void begin(struct job *job)
 {
     struct quorum_request request = {
-        .op = job->op, .bs = &t.bs, .offset = job->begin * SECTOR, .bytes = job->count * SECTOR, .mode = QBR_WANT_ZERO, .pnum = &job->reach,
+        .op = job->op,
+        .bs = &t.bs,
+        .offset = job->begin * SECTOR,
+        .bytes = job->count * SECTOR,
+        .mode = QBR_WANT_ZERO,
+        .pnum = &job->reach,
     };
     unsigned i;
 
@@ -196,7 +205,8 @@ static void check_sector(const struct job *job, unsigned index)
 {
     const unsigned char *content = (unsigned char *)job->qiov->iov[0].iov_base + index * SECTOR;
     unsigned sector = job->begin + index;
-    bool has_witness = whole_and_able(QBR_CHILD_READ) && !t.is_unsettled[sector] && job->allowed[sector].count == 1;
+    bool has_witness =
+        whole_and_able(QBR_CHILD_READ) && !t.is_unsettled[sector] && job->allowed[sector].count == 1;
 
     if (!t.has_lost && (has_witness || sector_version(content) <= CORRUPT)) {
         sector_check(content, &job->allowed[sector], sector);
@@ -240,7 +250,8 @@ static void check_answer(const struct job *job)
         must_succeed = false;
     }
     if (must_succeed ? job->ret != 0 : must_fail && job->ret == 0) {
-        test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d", job->op, job->begin, job->count, (int)job->ret);
+        test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d", job->op, job->begin,
+                  job->count, (int)job->ret);
     }
 }
 
@@ -327,9 +338,12 @@ static void run_requests(void)
 static void compare_status_with_content(void)
 {
     unsigned begin = chaos_below(t.length), i;
-    int64_t reach = 0, ret = quorum_run((struct quorum_request) {
-        .op = Q_STATUS, .bs = &t.bs, .offset = begin * SECTOR, .bytes = (t.length - begin) * SECTOR, .mode = QBR_WANT_ZERO,
-        .pnum = &reach });
+    int64_t reach = 0, ret = quorum_run((struct quorum_request){ .op = Q_STATUS,
+                                                                 .bs = &t.bs,
+                                                                 .offset = begin * SECTOR,
+                                                                 .bytes = (t.length - begin) * SECTOR,
+                                                                 .mode = QBR_WANT_ZERO,
+                                                                 .pnum = &reach });
     QEMUIOVector *qiov = qiov_flat(reach);
 
     if (!t.is_wild && ret & QBR_BLOCK_ZERO && quorum_read(&t.bs, begin * SECTOR, qiov) == 0) {
@@ -340,7 +354,7 @@ static void compare_status_with_content(void)
     qiov_free(qiov);
 }
 
-/* --- Between requests ------------------------------------------------------------------------------------------------------ */
+/* --- Between requests ----------------------------------------------------------------------------------- */
 
 static unsigned chance_to_fail(void)
 {
@@ -373,7 +387,10 @@ static void fall_ill(void)
         QbrChildOp op;
         int error;
     } kinds[] = {
-        { QBR_CHILD_READ, EIO }, { QBR_CHILD_WRITE, ENOSPC }, { QBR_CHILD_FLUSH, EIO }, { QBR_CHILD_BLOCK_STATUS, EIO },
+        { QBR_CHILD_READ, EIO },
+        { QBR_CHILD_WRITE, ENOSPC },
+        { QBR_CHILD_FLUSH, EIO },
+        { QBR_CHILD_BLOCK_STATUS, EIO },
     };
     unsigned i, j;
 
@@ -381,7 +398,10 @@ static void fall_ill(void)
         struct member *member = &t.members[i];
 
         for (j = 0; j < sizeof(kinds) / sizeof(kinds[0]) && !member->is_lost; j++) {
-            /* An added child gets no request until the driver has read its start. Only the wild trials have a model for that. */
+            /*
+             * An added child gets no request until the driver has read its start. Only the wild trials have a
+             * model for that.
+             */
             bool is_first_read = kinds[j].op == QBR_CHILD_READ && !member->disk->calls[QBR_CHILD_READ];
 
             member->fails[kinds[j].op] = chaos_one_in(2 + t.count) && !is_first_read;
@@ -389,7 +409,8 @@ static void fall_ill(void)
         }
         disk_fail(member->disk, QBR_CHILD_WRITE_ZEROES, member->fails[QBR_CHILD_WRITE] ? ENOSPC : 0);
         member->may_lose_cache = member->fails[QBR_CHILD_FLUSH] ||
-            (member->disk->is_remote && (member->fails[QBR_CHILD_READ] || member->fails[QBR_CHILD_BLOCK_STATUS]));
+                                 (member->disk->is_remote &&
+                                  (member->fails[QBR_CHILD_READ] || member->fails[QBR_CHILD_BLOCK_STATUS]));
         member->is_whole &= !member->fails[QBR_CHILD_WRITE] && !member->may_lose_cache;
     }
 }
@@ -403,7 +424,10 @@ static void lose_one(void)
     disk_lose(member->disk);
 }
 
-/* A child is wrong in some sectors; no other one is so in the same way. Votes by one child alone could not tell. */
+/*
+ * A child is wrong in some sectors; no other one is so in the same way. Votes by one child alone could not
+ * tell.
+ */
 static void corrupt_one(void)
 {
     struct member *member = &t.members[chaos_below(t.count)];
@@ -456,7 +480,8 @@ static void remove_one(void)
 
     quorum.del_child(&t.bs, t.bs.children[victim], &error);
     if (error) {
-        CHECK_CONTAINS(error->message, t.count > t.threshold ? "no other child that works" : "vote threshold");
+        CHECK_CONTAINS(error->message,
+                       t.count > t.threshold ? "no other child that works" : "vote threshold");
         error_free(error);
         return;
     }
@@ -488,7 +513,8 @@ static void resize(void)
     }
     if (ret == 0) {
         set_node_length(length);
-        CHECK(t.is_wild || quorum_run((struct quorum_request) { .op = Q_LENGTH, .bs = &t.bs }) == length * SECTOR);
+        CHECK(t.is_wild ||
+              quorum_run((struct quorum_request){ .op = Q_LENGTH, .bs = &t.bs }) == length * SECTOR);
     }
     for (sector = length < old ? length : old; sector < SECTORS; sector++) {
         if (ret == 0) {
@@ -591,8 +617,9 @@ CHAOS(quorum)
     t.length = 1 + chaos_below(SECTORS);
     t.bs = (BlockDriverState) { .name = "q" };
     make_children(options, sizeof(options));
-    snprintf(options + strlen(options), sizeof(options) - strlen(options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s",
-             t.threshold, t.is_fifo ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
+    snprintf(options + strlen(options), sizeof(options) - strlen(options),
+             "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s", t.threshold,
+             t.is_fifo ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
     CHECK_INT(quorum_open(&t.bs, options, NULL), 0);
     set_node_length(t.length);
     for (i = 0; i < t.count; i++) {

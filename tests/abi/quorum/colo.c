@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* A quorum on the primary of COLO: no checkpoint lacks a write, and a secondary that has failed is left alone. */
+/*
+ * A quorum on the primary of COLO: no checkpoint lacks a write, and a secondary that has failed is left
+ * alone.
+ */
 
 #include "quorum.h"
 
@@ -49,7 +52,8 @@ TEST(quorum_refuses_checkpoints_after_the_secondary_has_missed_a_write)
 
     open_primary(&voters);
     voters_miss(&voters, 1, 0, BYTES);
-    CHECK_CONTAINS(checkpoint(&voters), "the secondary has missed writes: children.1 (node 'disk1'): Input/output error");
+    CHECK_CONTAINS(checkpoint(&voters),
+                   "the secondary has missed writes: children.1 (node 'disk1'): Input/output error");
     voters_close(&voters);
 }
 
@@ -204,7 +208,8 @@ TEST(quorum_refuses_to_start_colo_with_a_secondary_that_lacks_a_write)
 
     voters_open(&voters, 2, LENGTH, COLO);
     voters_miss(&voters, 1, 0, BYTES);
-    CHECK_CONTAINS(start(&voters, QBR_REPLICATION_PRIMARY), "can't start as primary: the secondary has missed writes: children.1");
+    CHECK_CONTAINS(start(&voters, QBR_REPLICATION_PRIMARY),
+                   "can't start as primary: the secondary has missed writes: children.1");
     voters_close(&voters);
 }
 

@@ -1,6 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Servers that restart, sectors that can't be read, and several faults at once: no good data is overwritten. */
+/*
+ * Servers that restart, sectors that can't be read, and several faults at once: no good data is overwritten.
+ */
 
 #include "quorum.h"
 
@@ -67,7 +69,8 @@ static int64_t read_old(struct voters *voters, int64_t offset, size_t bytes)
     return ret;
 }
 
-static struct quorum_request *start(struct voters *voters, enum quorum_op op, int64_t offset, QEMUIOVector *qiov)
+static struct quorum_request *start(struct voters *voters, enum quorum_op op, int64_t offset,
+                                    QEMUIOVector *qiov)
 {
     struct quorum_request *rq = quorum_start(loop_main(), (struct quorum_request) {
         .op = op, .bs = &voters->bs, .offset = offset, .bytes = BYTES, .qiov = qiov });
@@ -99,7 +102,7 @@ static void heal_and_end(struct voters *voters)
     end(voters);
 }
 
-/* --- A server restarts ----------------------------------------------------------------------------------------------------- */
+/* --- A server restarts ---------------------------------------------------------------------------------- */
 
 TEST(any_failed_operation_of_a_server_counts_as_the_loss_of_its_unflushed_writes)
 {
@@ -113,8 +116,12 @@ TEST(any_failed_operation_of_a_server_counts_as_the_loss_of_its_unflushed_writes
         open_servers(&voters, 2, LENGTH, FIFO);
         CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
         restart(voters.disk[0]);
-        CHECK(quorum_run((struct quorum_request) {
-            .op = ops[i], .bs = &voters.bs, .offset = 2 * BYTES, .bytes = BYTES, .qiov = qiov, .pnum = &reach }) >= 0);
+        CHECK(quorum_run((struct quorum_request){ .op = ops[i],
+                                                  .bs = &voters.bs,
+                                                  .offset = 2 * BYTES,
+                                                  .bytes = BYTES,
+                                                  .qiov = qiov,
+                                                  .pnum = &reach }) >= 0);
         CHECK_INT(quorum_flush(&voters.bs), 0);
         CHECK_INT(read_news(&voters, 0), 0);
         heal_and_end(&voters);
@@ -397,7 +404,8 @@ TEST(crash_of_a_server_is_noticed_by_a_resize)
     restart(voters.disk[0]);
     voters.disk[0]->has_lost_connection = false;
     disk_fail_some(voters.disk[0], QBR_CHILD_TRUNCATE, 0, 1, EIO);
-    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = 2 * LENGTH }), -EIO);
+    CHECK_INT(quorum_run((struct quorum_request){ .op = Q_TRUNCATE, .bs = &voters.bs, .offset = 2 * LENGTH }),
+              -EIO);
     CHECK_INT(quorum_flush(&voters.bs), 0);
     CHECK_INT(read_news(&voters, 0), 0);
     heal_and_end(&voters);
@@ -440,7 +448,7 @@ TEST(server_that_is_down_while_the_guest_only_reads_shows_as_failed)
     }
 }
 
-/* --- Failed writes --------------------------------------------------------------------------------------------------------- */
+/* --- Failed writes -------------------------------------------------------------------------------------- */
 
 TEST(failed_write_leaves_the_old_or_the_new_data_on_all_children)
 {
@@ -485,7 +493,7 @@ TEST(failed_write_is_not_evened_out_from_a_child_that_has_failed_it)
     }
 }
 
-/* --- Silent members -------------------------------------------------------------------------------------------------------- */
+/* --- Silent members ------------------------------------------------------------------------------------- */
 
 TEST(silent_child_times_out_while_another_one_is_stale)
 {
@@ -502,7 +510,8 @@ TEST(silent_child_times_out_while_another_one_is_stale)
         CHECK_INT(read_news(&voters, 0), 0);
         quorum_rounds(&voters.bs, 1);
         disk_hang(voters.disk[1]);
-        rq = is_resync ? quorum_start_round(loop_main(), &voters.bs) : start(&voters, Q_ZERO, 2 * BYTES, NULL);
+        rq =
+            is_resync ? quorum_start_round(loop_main(), &voters.bs) : start(&voters, Q_ZERO, 2 * BYTES, NULL);
         quorum_tick(&voters.bs, TIMEOUT);
         CHECK_INT(finish(rq), 0);
         CHECK_CONTAINS(states(&voters), "disk1:silent:");
@@ -561,7 +570,8 @@ static void suspend_second(struct voters *voters)
 }
 
 static const struct quorum_request needy[] = {
-    { .op = Q_READ }, { .op = Q_WRITE }, { .op = Q_ZERO }, { .op = Q_ZERO, .flags = QBR_REQ_NO_FALLBACK }, { .op = Q_FLUSH },
+    { .op = Q_READ },  { .op = Q_WRITE }, { .op = Q_ZERO }, { .op = Q_ZERO, .flags = QBR_REQ_NO_FALLBACK },
+    { .op = Q_FLUSH },
 };
 
 static struct quorum_request *start_needy(struct voters *voters, unsigned index, QEMUIOVector *qiov)
@@ -640,7 +650,7 @@ TEST(child_whose_suspension_has_ended_stands_in_for_one_that_a_request_waits_for
     heal_and_end(&voters);
 }
 
-/* --- Replacing a disk ------------------------------------------------------------------------------------------------------ */
+/* --- Replacing a disk ----------------------------------------------------------------------------------- */
 
 TEST(only_source_of_a_child_that_is_being_filled_is_not_removed)
 {
@@ -648,7 +658,8 @@ TEST(only_source_of_a_child_that_is_being_filled_is_not_removed)
 
     open_servers(&voters, 2, LENGTH, FIFO);
     CHECK_TEXT(voters_resync(&voters, "disk1"), "");
-    CHECK_CONTAINS(voters_remove(&voters, 0), "Cannot remove children.0 (node 'disk0'): no other child that works has 65536 bytes");
+    CHECK_CONTAINS(voters_remove(&voters, 0),
+                   "Cannot remove children.0 (node 'disk0'): no other child that works has 65536 bytes");
     /* Beside a busy guest the round ends before the flush of the copies. */
     CHECK_INT(read_old(&voters, 0, BYTES), 0);
     quorum_rounds(&voters.bs, 1);
@@ -701,7 +712,8 @@ TEST(unreadable_sector_of_the_source_keeps_only_itself_from_being_copied)
     /* Each child is degraded once, however often the source has failed. */
     quorum_rounds(&voters.bs, 1);
     CHECK_CONTAINS(warnings_take(3), "can't get 512 bytes at offset 35840");
-    CHECK(disk_is_intact(voters.disk[1], 0, 70 * 512) && disk_is_intact(voters.disk[1], 71 * 512, 2 * MIB - 71 * 512));
+    CHECK(disk_is_intact(voters.disk[1], 0, 70 * 512) &&
+          disk_is_intact(voters.disk[1], 71 * 512, 2 * MIB - 71 * 512));
     /* The retries become rare: these rounds stand for more than three minutes. */
     reads = voters.disk[0]->calls[QBR_CHILD_READ];
     CHECK_INT(quorum_rounds(&voters.bs, ENOUGH), ENOUGH);
@@ -813,7 +825,10 @@ TEST(target_that_loses_its_cache_keeps_most_of_its_progress)
     struct voters voters;
 
     open_servers(&voters, 2, 24 * MIB, FIFO);
-    /* Without a speed, the pauses grow on a slow host, and the resync flushes after a second instead of after 16 MiB. */
+    /*
+     * Without a speed, the pauses grow on a slow host, and the resync flushes after a second instead of after
+     * 16 MiB.
+     */
     qbr_quorum_set_resync_speed(&voters.bs, 32 * MIB, NULL);
     CHECK_TEXT(voters_resync(&voters, "disk1"), "");
     while (quorum_query(&voters.bs)->copied_bytes < 20 * MIB) {
@@ -844,7 +859,7 @@ TEST(resync_keeps_the_speed_that_was_set)
     heal_and_end(&voters);
 }
 
-/* --- The status ------------------------------------------------------------------------------------------------------------ */
+/* --- The status ----------------------------------------------------------------------------------------- */
 
 TEST(removed_child_shows_in_the_status_until_the_operator_gives_it_up)
 {

@@ -190,7 +190,8 @@ TEST(add_child_that_is_longer_equals_the_others_after_a_resize)
     struct voters voters;
 
     open_and_add_longer(&voters, "vote-threshold=#1");
-    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = 3 * LENGTH }), 0);
+    CHECK_INT(quorum_run((struct quorum_request){ .op = Q_TRUNCATE, .bs = &voters.bs, .offset = 3 * LENGTH }),
+              0);
     CHECK(voters_agree(&voters));
     /* The block layer asks before it knows the new length. */
     voters.bs.length = LENGTH;
@@ -268,7 +269,8 @@ TEST(del_child_of_another_node_is_refused)
 
 TEST(permissions_on_children_never_share_writing)
 {
-    static const uint64_t passed = QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE | QBR_PERM_WRITE_UNCHANGED | QBR_PERM_RESIZE;
+    static const uint64_t passed =
+        QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE | QBR_PERM_WRITE_UNCHANGED | QBR_PERM_RESIZE;
     static const struct {
         const char *options;
         uint64_t perm;
@@ -288,10 +290,12 @@ TEST(permissions_on_children_never_share_writing)
         uint64_t wanted, shared;
 
         voters_open(&voters, 1, LENGTH, cases[i].options);
-        quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, cases[i].perm, ~0ull, &wanted, &shared);
+        quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, cases[i].perm, ~0ull,
+                          &wanted, &shared);
         CHECK_INT(wanted, cases[i].expected);
         CHECK_INT(shared, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE_UNCHANGED);
-        quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, 0, QBR_PERM_WRITE, &wanted, &shared);
+        quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, 0, QBR_PERM_WRITE, &wanted,
+                          &shared);
         CHECK_INT(shared, 0);
         voters_close(&voters);
     }
@@ -306,10 +310,12 @@ TEST(permissions_of_an_inactive_node_are_without_writing_for_repairs)
     voters.bs.inactive = true;
     quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, 0, ~0ull, &wanted, &shared);
     CHECK_INT(wanted, 0);
-    quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, QBR_PERM_CONSISTENT_READ, ~0ull, &wanted, &shared);
+    quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, QBR_PERM_CONSISTENT_READ,
+                      ~0ull, &wanted, &shared);
     CHECK_INT(wanted, QBR_PERM_CONSISTENT_READ);
     /* What a parent insists on is its own affair. */
-    quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, QBR_PERM_WRITE, ~0ull, &wanted, &shared);
+    quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, QBR_PERM_WRITE, ~0ull, &wanted,
+                      &shared);
     CHECK_INT(wanted, QBR_PERM_WRITE);
     voters.bs.inactive = false;
     quorum.child_perm(&voters.bs, voters.bs.children[0], QBR_CHILD_DATA, NULL, 0, ~0ull, &wanted, &shared);

@@ -1,22 +1,25 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Random trials of a quorum that heals: children fail, hang, lose their cache, come back and are exchanged, beside a guest that reads and
- * writes. At the end all children come back, and must become equal. A trial of plain children ends
- * early when the quorum warns that writes may be lost.
+ * Random trials of a quorum that heals: children fail, hang, lose their cache, come back and are exchanged,
+ * beside a guest that reads and writes. At the end all children come back, and must become equal. A trial of
+ * plain children ends early when the quorum warns that writes may be lost.
  *
- * Most trials are reckless: any number of children may fail, and so may any request. No read may give old data, and flushed data must stay
- * durable on some disk. The other trials leave as many children as the threshold in sync, so every request must succeed.
+ * Most trials are reckless: any number of children may fail, and so may any request. No read may give old
+ * data, and flushed data must stay durable on some disk. The other trials leave as many children as the
+ * threshold in sync, so every request must succeed.
  *
- * In half of the trials the children have superblocks. Then the node is also closed, or crashes between any two operations, and is opened
- * again. The open must succeed, and show all flushed data. Faults may come before the members were reconciled. The guest changes the
- * buffers of its writes in flight.
+ * In half of the trials the children have superblocks. Then the node is also closed, or crashes between any
+ * two operations, and is opened again. The open must succeed, and show all flushed data. Faults may come
+ * before the members were reconciled. The guest changes the buffers of its writes in flight.
  *
- * The trials `quorum_progress` have members and the default timeout, and check the rule of progress. At a random
- * moment the faults stop for as many members as the threshold, one of which is current. The other members stay as
- * they are for ever. Each request must then end within DEADLINE, and after that all requests must succeed.
+ * The trials `quorum_progress` have members and the default timeout, and check the rule of progress. At a
+ * random moment the faults stop for as many members as the threshold, one of which is current. The other
+ * members stay as they are for ever. Each request must then end within DEADLINE, and after that all requests
+ * must succeed.
  *
- * All runs in one thread, and the trial chooses which operation of a child ends next. So a seed repeats a trial.
+ * All runs in one thread, and the trial chooses which operation of a child ends next. So a seed repeats a
+ * trial.
  */
 
 #include "../chaos.h"
@@ -96,7 +99,10 @@ static struct trial {
     uint32_t last_version;
     struct job jobs[MAX_JOBS];
     struct quorum_request *round;
-    /* Ticks since all operations of working children had ended. Fewer than the timeout, so none of these children seems silent. */
+    /*
+     * Ticks since all operations of working children had ended. Fewer than the timeout, so none of these
+     * children seems silent.
+     */
     unsigned early_ticks;
     int64_t reach;
     unsigned ticks;
@@ -105,7 +111,7 @@ static struct trial {
     unsigned char records[2][RECORD_BYTES];
 } t;
 
-/* --- The guest ------------------------------------------------------------------------------------------------------------- */
+/* --- The guest ------------------------------------------------------------------------------------------ */
 
 static bool is_change(enum quorum_op op)
 {
@@ -126,8 +132,9 @@ static void start_job(enum quorum_op op)
     for (other = t.jobs; other < t.jobs + MAX_JOBS; other++) {
         if (!other->rq) {
             job = other;
-        } else if (op == Q_FLUSH ? other->rq->op == Q_FLUSH : other->rq->op != Q_FLUSH && (is_change(op) || is_change(other->rq->op)) &&
-                   begin < other->begin + other->count && other->begin < begin + count) {
+        } else if (op == Q_FLUSH ? other->rq->op == Q_FLUSH
+                                 : other->rq->op != Q_FLUSH && (is_change(op) || is_change(other->rq->op)) &&
+                                       begin < other->begin + other->count && other->begin < begin + count) {
             return;
         }
     }
@@ -135,8 +142,12 @@ static void start_job(enum quorum_op op)
         return;
     }
     *job = (struct job) { .begin = begin, .count = count, .version = op == Q_WRITE ? ++t.last_version : 0 };
-    job->rq = quorum_start(loop_main(), (struct quorum_request) {
-        .op = op, .bs = &t.bs, .offset = begin * SECTOR, .bytes = count * SECTOR, .qiov = qiov_flat(count * SECTOR), .pnum = &t.reach });
+    job->rq = quorum_start(loop_main(), (struct quorum_request){ .op = op,
+                                                                 .bs = &t.bs,
+                                                                 .offset = begin * SECTOR,
+                                                                 .bytes = count * SECTOR,
+                                                                 .qiov = qiov_flat(count * SECTOR),
+                                                                 .pnum = &t.reach });
     for (i = 0; i < count; i++) {
         sector_fill(memory_of(job, i), op == Q_WRITE ? job->version : ~0u);
     }
@@ -151,7 +162,10 @@ static void start_job(enum quorum_op op)
     }
 }
 
-/* Linux changes the pages of a mapped file while they are written back. Either version may be written, but members have to get the same. */
+/*
+ * Linux changes the pages of a mapped file while they are written back. Either version may be written, but
+ * members have to get the same.
+ */
 static void change_buffer(struct job *job)
 {
     unsigned i;
@@ -168,7 +182,10 @@ static void change_buffer(struct job *job)
     }
 }
 
-/* Whether each sector's flushed data, or newer data, is durable on a disk besides that of @spared. The disk may be removed. */
+/*
+ * Whether each sector's flushed data, or newer data, is durable on a disk besides that of @spared. The disk
+ * may be removed.
+ */
 static bool is_flushed_data_safe(const struct member *spared)
 {
     unsigned sector, i;
@@ -189,7 +206,9 @@ static bool is_flushed_data_safe(const struct member *spared)
     return true;
 }
 
-/* Over a further crash the data stays only if a member is complete, which a reckless trial doesn't promise. */
+/*
+ * Over a further crash the data stays only if a member is complete, which a reckless trial doesn't promise.
+ */
 static void note_first_read(struct sector *sector, uint32_t version, bool is_durable)
 {
     if (sector->is_unseen) {
@@ -209,8 +228,8 @@ static void end_job(struct job *job)
     if (t.is_dead || t.has_lost) {
         job->rq->ret = -EIO;
     } else if (job->rq->ret < 0 && (t.must_succeed || !t.is_reckless)) {
-        test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d; %s", job->rq->op, job->begin, job->count,
-                  (int)job->rq->ret, quorum_query(&t.bs)->text);
+        test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d; %s", job->rq->op, job->begin,
+                  job->count, (int)job->rq->ret, quorum_query(&t.bs)->text);
     }
     for (i = 0; i < job->count; i++) {
         if (is_change(job->rq->op) && job->rq->ret == 0) {
@@ -236,7 +255,7 @@ static void end_job(struct job *job)
     job->rq = NULL;
 }
 
-/* --- Time ------------------------------------------------------------------------------------------------------------------ */
+/* --- Time ----------------------------------------------------------------------------------------------- */
 
 /* Runs the coroutines, and ends the requests that are done. Returns whether the guest has any in flight. */
 static bool turn(void)
@@ -259,7 +278,9 @@ static bool turn(void)
     return is_busy;
 }
 
-/* Ends one operation of a child, or lets time pass if there is none to end. Returns whether time has passed. */
+/*
+ * Ends one operation of a child, or lets time pass if there is none to end. Returns whether time has passed.
+ */
 static bool step(void)
 {
     bool is_idle = !disks_step();
@@ -282,7 +303,7 @@ static void start_round(void)
     }
 }
 
-/* --- Faults ---------------------------------------------------------------------------------------------------------------- */
+/* --- Faults --------------------------------------------------------------------------------------------- */
 
 static bool may_lose(const struct member *member)
 {
@@ -307,12 +328,16 @@ static void break_one(struct member *member, enum fault fault)
     } else if (member->fault == HUNG) {
         member->disk->is_stuck = true;
     } else {
-        /* Nothing shows the loss of a local disk but a failed flush, and the reads in between would give old data. */
+        /*
+         * Nothing shows the loss of a local disk but a failed flush, and the reads in between would give old
+         * data.
+         */
         bool loses_cache = fault != DOWN && (member->disk->is_remote || !t.is_reckless);
         unsigned sector;
 
         for (sector = 0; sector < SECTORS && loses_cache; sector += 1 + chaos_below(8)) {
-            memcpy(member->disk->durable + t.offset + sector * SECTOR, member->disk->content + t.offset + sector * SECTOR, SECTOR);
+            memcpy(member->disk->durable + t.offset + sector * SECTOR,
+                   member->disk->content + t.offset + sector * SECTOR, SECTOR);
         }
         member->has_hidden_loss = loses_cache && !member->disk->is_remote;
         disk_crash(member->disk, loses_cache);
@@ -330,7 +355,10 @@ static void mend(struct member *member)
     }
 }
 
-/* Runs until the guest's requests have ended, and with @all the driver's own too. Children that hold that up come back. */
+/*
+ * Runs until the guest's requests have ended, and with @all the driver's own too. Children that hold that up
+ * come back.
+ */
 static void settle(bool all)
 {
     unsigned i, ticks = 0;
@@ -383,11 +411,12 @@ static void renew_trust(void)
         }
         t.may_be_unreconciled &= !is_in_sync;
         CHECK(is_in_sync || !member->is_trusted);
-        member->is_trusted = is_in_sync && !member->fault && !member->disk->has_lost_connection && !t.is_reckless;
+        member->is_trusted =
+            is_in_sync && !member->fault && !member->disk->has_lost_connection && !t.is_reckless;
     }
 }
 
-/* --- The operator ---------------------------------------------------------------------------------------------------------- */
+/* --- The operator --------------------------------------------------------------------------------------- */
 
 static void note_record(const QbrChildIo *io)
 {
@@ -411,7 +440,8 @@ static void new_disk(struct member *member, bool is_blank)
     disk->is_remote = t.are_all_remote || chaos_one_in(3);
     disk->is_nbd = disk->is_remote && chaos_one_in(2);
     for (sector = 0; sector < SECTORS; sector++) {
-        sector_fill(disk->content + t.offset + sector * SECTOR, is_blank ? ~1u : t.sectors[sector].readable.value[0]);
+        sector_fill(disk->content + t.offset + sector * SECTOR,
+                    is_blank ? ~1u : t.sectors[sector].readable.value[0]);
     }
     disk->on_write = note_record;
     disk_add_cache(disk);
@@ -477,7 +507,10 @@ static void add_child(struct member *member, bool is_blank)
     if (is_blank && t.offset) {
         char name[32];
 
-        /* The operator gives a member up, and takes its disk away, when the superblocks of all others can say so. */
+        /*
+         * The operator gives a member up, and takes its disk away, when the superblocks of all others can say
+         * so.
+         */
         is_blank = count_states(":in-sync:") == t.count - 1 && count_states(":missing:") == 1;
         snprintf(name, sizeof(name), "lost:%s", member->name);
         if (is_blank) {
@@ -571,7 +604,8 @@ static void open_node(const char *action)
     Error *error = NULL;
 
     for (i = 0; i < t.count; i++) {
-        snprintf(options + strlen(options), sizeof(options) - strlen(options), "children.%u=%s,", i, t.members[(first + i) % t.count].name);
+        snprintf(options + strlen(options), sizeof(options) - strlen(options), "children.%u=%s,", i,
+                 t.members[(first + i) % t.count].name);
     }
     strcat(strcat(options, t.options), action);
     if (quorum_open(&t.bs, options, &error) < 0) {
@@ -624,7 +658,8 @@ static void read_all_sectors(void)
     struct quorum_request *read;
     unsigned i;
 
-    read = quorum_start(loop_main(), (struct quorum_request) { .op = Q_READ, .bs = &t.bs, .bytes = qiov->size, .qiov = qiov });
+    read = quorum_start(
+        loop_main(), (struct quorum_request){ .op = Q_READ, .bs = &t.bs, .bytes = qiov->size, .qiov = qiov });
     for (turn(); !read->has_ended; step()) {
     }
     CHECK_INT(quorum_finish(read), 0);
@@ -654,7 +689,8 @@ static void reopen(void)
     for (i = 0; i < t.count; i++) {
         struct member *member = &t.members[i];
 
-        member->is_removed = member->is_trusted = member->has_hidden_loss = member->disk->has_lost_connection = false;
+        member->is_removed = member->is_trusted = member->has_hidden_loss =
+            member->disk->has_lost_connection = false;
         member->was_removed = false;
         reconnect(member);
         mend(member);
@@ -684,11 +720,12 @@ static void reopen(void)
     name_foreign_children();
 }
 
-/* --- The trial ------------------------------------------------------------------------------------------------------------- */
+/* --- The trial ------------------------------------------------------------------------------------------ */
 
 static void do_something(void)
 {
-    static const enum quorum_op ops[] = { Q_READ, Q_READ, Q_READ, Q_WRITE, Q_WRITE, Q_WRITE, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS };
+    static const enum quorum_op ops[] = { Q_READ,  Q_READ,  Q_READ, Q_WRITE, Q_WRITE,
+                                          Q_WRITE, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS };
     unsigned choice = chaos_below(400);
 
     if (choice < 80) {
@@ -763,10 +800,12 @@ static void check_healed(void)
     renew_trust();
     for (unsigned i = 0; i < t.count; i++) {
         CHECK(t.members[i].is_trusted);
-        CHECK(!memcmp(t.members[i].disk->content + t.offset, t.members[0].disk->content + t.offset, SECTORS * SECTOR));
+        CHECK(!memcmp(t.members[i].disk->content + t.offset, t.members[0].disk->content + t.offset,
+                      SECTORS * SECTOR));
     }
     for (unsigned sector = 0; sector < SECTORS; sector++) {
-        sector_check(t.members[0].disk->content + t.offset + sector * SECTOR, &t.sectors[sector].readable, sector);
+        sector_check(t.members[0].disk->content + t.offset + sector * SECTOR, &t.sectors[sector].readable,
+                     sector);
     }
 }
 
@@ -782,8 +821,8 @@ static void begin_trial(void)
     t.are_all_remote = chaos_one_in(2);
     t.bs = (BlockDriverState) { .name = "q", .length = SECTORS * SECTOR, .run = run_work };
     t.offset = t.checks_progress || chaos_one_in(2) ? DATA_OFFSET : 0;
-    snprintf(t.options, sizeof(t.options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s", t.threshold,
-             chaos_one_in(3) ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
+    snprintf(t.options, sizeof(t.options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s",
+             t.threshold, chaos_one_in(3) ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
     for (sector = 0; sector < SECTORS; sector++) {
         versions_set(&t.sectors[sector].readable, ++t.last_version);
         t.sectors[sector].durable = t.sectors[sector].readable;
@@ -791,7 +830,8 @@ static void begin_trial(void)
     for (i = 0; i < t.count; i++) {
         new_disk(&t.members[i], false);
     }
-    snprintf(action, sizeof(action), ",superblock=create,superblock-size=%u,superblock-chunk-size=%u", SECTORS * SECTOR, CHUNK);
+    snprintf(action, sizeof(action), ",superblock=create,superblock-size=%u,superblock-chunk-size=%u",
+             SECTORS * SECTOR, CHUNK);
     open_node(t.offset ? action : "");
     renew_trust();
 }
@@ -877,7 +917,8 @@ static void await_requests(void)
 {
     for (unsigned end = t.ticks + DEADLINE; turn(); live()) {
         if (t.ticks > end) {
-            test_fail(__FILE__, __LINE__, "the guest stands, threshold %u: %s", t.threshold, quorum_query(&t.bs)->text);
+            test_fail(__FILE__, __LINE__, "the guest stands, threshold %u: %s", t.threshold,
+                      quorum_query(&t.bs)->text);
         }
     }
 }

@@ -1,8 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * A guest that rewrites its buffers all the time, while the driver reads into them: it may spoil what it gets, and nothing
- * else. No report, no repair of a child that is right, no child with other bytes than before.
+ * A guest that rewrites its buffers all the time, while the driver reads into them: it may spoil what it
+ * gets, and nothing else. No report, no repair of a child that is right, no child with other bytes than
+ * before.
  */
 
 #include "quorum.h"

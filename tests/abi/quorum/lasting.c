@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Faults that last while the guest continues to write: a request takes no more CPU time late in the fault than early. */
+/*
+ * Faults that last while the guest continues to write: a request takes no more CPU time late in the fault
+ * than early.
+ */
 
 #include "quorum.h"
 
@@ -16,7 +19,10 @@
 /* Far above the noise, and below what even a quick pass over all earlier writes adds. */
 #define MAX_GROWTH 5
 
-/* The errno with which a child fails all writes, and all flushes; 0 if it does them. A stale child lacks the whole disk. */
+/*
+ * The errno with which a child fails all writes, and all flushes; 0 if it does them. A stale child lacks the
+ * whole disk.
+ */
 struct fault {
     int write, flush;
     bool is_stale;
@@ -30,7 +36,10 @@ static double cpu_time(void)
     return now.tv_sec + now.tv_nsec / 1e9;
 }
 
-/* The CPU time of the window's fastest batch, which other processes have disturbed least. No two writes are adjacent. */
+/*
+ * The CPU time of the window's fastest batch, which other processes have disturbed least. No two writes are
+ * adjacent.
+ */
 static double run_window(struct voters *voters, unsigned window, bool flushes)
 {
     int64_t offset = (int64_t)window * BATCHES * WRITES * 2 * SECTOR;
@@ -57,8 +66,10 @@ static void make_members(struct voters *voters)
     char options[200];
 
     quorum.close(&voters->bs);
-    snprintf(options, sizeof(options), "children.0=disk0,children.1=disk1,children.2=disk2,vote-threshold=#2,superblock=create,"
-             "superblock-size=%u", LENGTH);
+    snprintf(options, sizeof(options),
+             "children.0=disk0,children.1=disk1,children.2=disk2,vote-threshold=#2,superblock=create,"
+             "superblock-size=%u",
+             LENGTH);
     CHECK_INT(quorum_open(&voters->bs, options, NULL), 0);
     /* The one chunk gets its mark. */
     CHECK_INT(quorum_write_news(&voters->bs, 0, SECTOR), 0);
@@ -85,7 +96,8 @@ static void check_cost_of(bool are_members, const struct fault faults[3], bool f
         double growth = run_window(&voters, window, flushes) / first;
 
         if (growth > MAX_GROWTH) {
-            test_fail(__FILE__, __LINE__, "after %u writes, a request takes %.1f times the CPU time", window * BATCHES * WRITES, growth);
+            test_fail(__FILE__, __LINE__, "after %u writes, a request takes %.1f times the CPU time",
+                      window * BATCHES * WRITES, growth);
         }
     }
     if (are_members) {
@@ -143,7 +155,8 @@ TEST(cost_stays_constant_while_only_one_child_does_writes)
 
 TEST(cost_stays_constant_while_only_a_stale_child_does_writes)
 {
-    check_cost_is_constant((struct fault[]) { { .write = EIO }, { .write = EIO }, { .is_stale = true } }, false);
+    check_cost_is_constant((struct fault[]){ { .write = EIO }, { .write = EIO }, { .is_stale = true } },
+                           false);
 }
 
 TEST(cost_stays_constant_while_one_child_has_no_space_for_flushes)
@@ -158,12 +171,14 @@ TEST(cost_stays_constant_while_two_children_have_no_space_for_flushes)
 
 TEST(cost_stays_constant_while_no_child_has_space_for_flushes)
 {
-    check_cost_is_constant((struct fault[]) { { .flush = ENOSPC }, { .flush = ENOSPC }, { .flush = ENOSPC } }, true);
+    check_cost_is_constant((struct fault[]){ { .flush = ENOSPC }, { .flush = ENOSPC }, { .flush = ENOSPC } },
+                           true);
 }
 
 TEST(cost_stays_constant_while_two_members_have_no_space_for_flushes_and_one_is_stale)
 {
-    check_cost_of(true, (struct fault[]) { { .flush = ENOSPC }, { .flush = ENOSPC }, { .is_stale = true } }, true);
+    check_cost_of(true, (struct fault[]){ { .flush = ENOSPC }, { .flush = ENOSPC }, { .is_stale = true } },
+                  true);
 }
 
 /* Members get all kept writes again before each of these flushes. */

@@ -89,8 +89,8 @@ static void create_of_length(struct voters *voters, unsigned count, const char *
     for (i = 0; i < count; i++) {
         disk_add_cache(voters->disk[i]);
     }
-    snprintf(options, sizeof(options), "%s%s,superblock=create,superblock-size=%u,superblock-chunk-size=%u", count == 2 ? AB : ABC, rules,
-             length, CHUNK);
+    snprintf(options, sizeof(options), "%s%s,superblock=create,superblock-size=%u,superblock-chunk-size=%u",
+             count == 2 ? AB : ABC, rules, length, CHUNK);
     OPEN(voters, options);
 }
 
@@ -160,9 +160,11 @@ static void heal(struct voters *voters)
 
     CHECK(quorum_rounds(&voters->bs, ENOUGH) < ENOUGH);
     for (i = 0; i < voters->bs.child_count; i++) {
-        const struct disk *first = child_disk(voters->bs.children[0]), *disk = child_disk(voters->bs.children[i]);
+        const struct disk *first = child_disk(voters->bs.children[0]),
+                          *disk = child_disk(voters->bs.children[i]);
 
-        CHECK(!memcmp(first->durable + DATA_OFFSET, disk->durable + DATA_OFFSET, quorum.getlength(&voters->bs)));
+        CHECK(!memcmp(first->durable + DATA_OFFSET, disk->durable + DATA_OFFSET,
+                      quorum.getlength(&voters->bs)));
     }
 }
 
@@ -176,13 +178,14 @@ static void miss_a_write(struct voters *voters, unsigned away)
 static int resize(struct voters *voters, int64_t length)
 {
     Error *error = NULL;
-    int ret = quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters->bs, .offset = length, .exact = true, .errp = &error });
+    int ret = quorum_run((struct quorum_request){
+        .op = Q_TRUNCATE, .bs = &voters->bs, .offset = length, .exact = true, .errp = &error });
 
     error_free(error);
     return ret;
 }
 
-/* --- Requests -------------------------------------------------------------------------------------------------------------- */
+/* --- Requests ------------------------------------------------------------------------------------------- */
 
 TEST(member_has_the_disk_behind_its_header)
 {
@@ -191,7 +194,8 @@ TEST(member_has_the_disk_behind_its_header)
     create(&voters, 2, ONE);
     CHECK_INT(quorum.getlength(&voters.bs), LENGTH);
     write_durably(&voters, 0);
-    CHECK(disk_has_news(voters.disk[0], DATA_OFFSET, BYTES) && disk_has_news(voters.disk[1], DATA_OFFSET, BYTES));
+    CHECK(disk_has_news(voters.disk[0], DATA_OFFSET, BYTES) &&
+          disk_has_news(voters.disk[1], DATA_OFFSET, BYTES));
     CHECK(reads_news(&voters, 0));
     CHECK_TEXT(states(&voters), IN_SYNC);
     finish(&voters);
@@ -223,7 +227,8 @@ TEST(write_whose_mark_is_not_stored_reaches_no_member)
     disk_fail(voters.disk[0], QBR_CHILD_WRITE, ENOSPC);
     disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
     CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), -ENOSPC);
-    CHECK(voters.disk[0]->last[QBR_CHILD_WRITE].offset < DATA_OFFSET && voters.disk[1]->last[QBR_CHILD_WRITE].offset < DATA_OFFSET);
+    CHECK(voters.disk[0]->last[QBR_CHILD_WRITE].offset < DATA_OFFSET &&
+          voters.disk[1]->last[QBR_CHILD_WRITE].offset < DATA_OFFSET);
     disk_restart(voters.disk[0]);
     disk_restart(voters.disk[1]);
     write_durably(&voters, 0);
@@ -231,7 +236,10 @@ TEST(write_whose_mark_is_not_stored_reaches_no_member)
     finish(&voters);
 }
 
-/* A set of three files whose first chunk is marked. Its first write of news has reached all members but the last. */
+/*
+ * A set of three files whose first chunk is marked. Its first write of news has reached all members but the
+ * last.
+ */
 static struct quorum_request *start_write_to_files(struct voters *voters, QEMUIOVector *news)
 {
     struct quorum_request *write;
@@ -245,7 +253,8 @@ static struct quorum_request *start_write_to_files(struct voters *voters, QEMUIO
     OPEN(voters, ABC TWO);
     write_durably(voters, BYTES);
     disk_hang(voters->disk[2]);
-    write = quorum_start(loop_main(), (struct quorum_request) { .op = Q_WRITE, .bs = &voters->bs, .bytes = BYTES, .qiov = news });
+    write = quorum_start(loop_main(), (struct quorum_request){
+                                          .op = Q_WRITE, .bs = &voters->bs, .bytes = BYTES, .qiov = news });
     loop_main_turn();
     return write;
 }
@@ -265,7 +274,8 @@ TEST(members_get_the_same_bytes_although_the_guest_changes_its_buffer)
         disk_resume(voters.disk[2]);
         loop_main_turn();
         CHECK_INT(quorum_finish(write), 0);
-        CHECK(disk_has_news(voters.disk[0], DATA_OFFSET, BYTES) && disk_has_news(voters.disk[2], DATA_OFFSET, BYTES));
+        CHECK(disk_has_news(voters.disk[0], DATA_OFFSET, BYTES) &&
+              disk_has_news(voters.disk[2], DATA_OFFSET, BYTES));
         qiov_free(news);
         finish(&voters);
     }
@@ -398,7 +408,7 @@ TEST(children_that_are_declared_plain_may_begin_with_a_label)
     finish(&voters);
 }
 
-/* --- Kept writes ----------------------------------------------------------------------------------------------------------- */
+/* --- Kept writes ---------------------------------------------------------------------------------------- */
 
 #define MIB (1 << 20)
 /* The memory for kept writes, and the part of it after which the node starts a flush. */
@@ -518,7 +528,9 @@ TEST(overlapping_writes_and_zeroes_are_sent_again_with_their_newest_data)
         for (int64_t at = 0; at < bytes; at++) {
             ((unsigned char *)qiov->iov[0].iov_base)[at] = i + at / 512;
         }
-        CHECK_INT(quorum_run((struct quorum_request) { .op = ops[i % 5], .bs = &voters.bs, .offset = offset, .bytes = bytes, .qiov = qiov }), 0);
+        CHECK_INT(quorum_run((struct quorum_request){
+                      .op = ops[i % 5], .bs = &voters.bs, .offset = offset, .bytes = bytes, .qiov = qiov }),
+                  0);
         qiov_free(qiov);
     }
     right.bytes = memcpy(malloc(LENGTH), voters.disk[0]->content + DATA_OFFSET, LENGTH);
@@ -726,7 +738,9 @@ TEST(silent_member_that_has_all_the_memory_in_flight_does_not_stop_the_writes)
     write_much(&voters, LENGTH);
     disk_hang(voters.disk[2]);
     for (unsigned i = 0; i < WRITES; i++) {
-        writes[i] = quorum_start(loop_main(), (struct quorum_request) { .op = Q_WRITE, .bs = &voters.bs, .bytes = LENGTH, .qiov = news });
+        writes[i] = quorum_start(
+            loop_main(),
+            (struct quorum_request){ .op = Q_WRITE, .bs = &voters.bs, .bytes = LENGTH, .qiov = news });
     }
     quorum_tick(&voters.bs, 160);
     for (unsigned i = 0; i < WRITES; i++) {
@@ -982,7 +996,7 @@ TEST(resync_continues_without_a_source_that_is_away)
     }
 }
 
-/* --- Crashes --------------------------------------------------------------------------------------------------------------- */
+/* --- Crashes -------------------------------------------------------------------------------------------- */
 
 TEST(member_that_had_dropped_out_is_stale_after_a_crash)
 {
@@ -1073,7 +1087,8 @@ static void open_with_a_tie(struct voters *voters)
     corrupt_durably(voters->disk[0], DATA_OFFSET + 512);
     OPEN(voters, AB TWO);
     quorum_rounds(&voters->bs, 20);
-    CHECK_CONTAINS(warnings_keep(0), "differ in 512 bytes at offset 512, and the vote is a tie; all versions are kept");
+    CHECK_CONTAINS(warnings_keep(0),
+                   "differ in 512 bytes at offset 512, and the vote is a tie; all versions are kept");
     CHECK_CONTAINS(states(voters), "disk0:resync:512 disk1:resync:512 ");
     CHECK_TEXT(events_take(), "");
 }
@@ -1258,7 +1273,9 @@ TEST(blank_disk_that_was_being_filled_at_a_crash_is_no_source)
     finish(&voters);
 }
 
-/* Refills disk0, which is blank or an older copy. Each disk does only so many more writes before QEMU dies. */
+/*
+ * Refills disk0, which is blank or an older copy. Each disk does only so many more writes before QEMU dies.
+ */
 static void crash_in_a_refill(bool is_blank, unsigned writes0, unsigned writes1)
 {
     struct voters voters;
@@ -1305,7 +1322,7 @@ TEST(set_opens_after_a_crash_anywhere_in_the_resync_of_an_older_copy)
     crash_anywhere_in_a_refill(false);
 }
 
-/* --- Other disks ----------------------------------------------------------------------------------------------------------- */
+/* --- Other disks ---------------------------------------------------------------------------------------- */
 
 TEST(server_that_returns_with_a_blank_disk_is_not_written_until_the_operator_says_so)
 {
@@ -1320,7 +1337,8 @@ TEST(server_that_returns_with_a_blank_disk_is_not_written_until_the_operator_say
     write_durably(&voters, CHUNK);
     quorum_rounds(&voters.bs, 10);
     CHECK_TEXT(states(&voters), "disk0:foreign:524288 disk1:in-sync:0 ");
-    CHECK_CONTAINS(warnings_keep(0), "children.0 (node 'disk0') has no superblock, and is neither read nor written");
+    CHECK_CONTAINS(warnings_keep(0),
+                   "children.0 (node 'disk0') has no superblock, and is neither read nor written");
     CHECK(reads_news(&voters, 0));
     check_unchanged(voters.disk[0], blank);
     CHECK_CONTAINS(voters_resync(&voters, "disk0"), "name it with 'new:'");
@@ -1609,7 +1627,10 @@ TEST(member_beside_a_blank_disk_is_overwritten_if_it_is_added_again_as_new)
     finish(&voters);
 }
 
-/* Two blank plain children, of which the first can't be read at the open; the second has one byte at @data_at, unless that is negative. */
+/*
+ * Two blank plain children, of which the first can't be read at the open; the second has one byte at
+ * @data_at, unless that is negative.
+ */
 static void open_blank_plain_children(struct voters *voters, int64_t data_at)
 {
     voters_open(voters, 2, DATA_OFFSET + LENGTH, ONE);
@@ -1678,7 +1699,8 @@ TEST(member_that_is_added_to_plain_children_is_not_written)
         if (first[i] == Q_WRITE) {
             write_durably(&voters, 0);
         } else if (first[i] == Q_ZERO) {
-            CHECK_INT(quorum_run((struct quorum_request) { .op = Q_ZERO, .bs = &voters.bs, .bytes = BYTES }), 0);
+            CHECK_INT(quorum_run((struct quorum_request){ .op = Q_ZERO, .bs = &voters.bs, .bytes = BYTES }),
+                      0);
         } else if (first[i] == Q_TRUNCATE) {
             resize(&voters, CHUNK);
         } else {
@@ -1904,7 +1926,7 @@ TEST(plain_children_whose_guest_has_written_a_record_open_although_a_read_fails)
     }
 }
 
-/* --- Missing members ------------------------------------------------------------------------------------------------------- */
+/* --- Missing members ------------------------------------------------------------------------------------ */
 
 TEST(two_of_three_start_without_any_one_member_which_rejoins_later)
 {
@@ -2225,7 +2247,7 @@ TEST(only_current_member_is_not_removed)
     finish(&voters);
 }
 
-/* --- Modes of the node ----------------------------------------------------------------------------------------------------- */
+/* --- Modes of the node ---------------------------------------------------------------------------------- */
 
 TEST(read_only_node_reads_the_newest_data_and_writes_no_superblock)
 {
@@ -2249,7 +2271,8 @@ TEST(open_fails_if_a_member_can_not_store_that_the_set_is_in_use)
     create(&voters, 2, ONE);
     quorum.close(&voters.bs);
     disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
-    CHECK_CONTAINS(try_open(&voters, AB ONE), "Cannot write the superblocks of enough members: No space left on device");
+    CHECK_CONTAINS(try_open(&voters, AB ONE),
+                   "Cannot write the superblocks of enough members: No space left on device");
     disk_restart(voters.disk[1]);
     OPEN(&voters, AB ONE);
     CHECK_TEXT(states(&voters), IN_SYNC);
@@ -2264,7 +2287,8 @@ TEST(actions_need_their_mode_and_their_size)
     quorum.close(&voters.bs);
     CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=examine"), "a read-only one");
     CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=create"), "with a superblock-size");
-    CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=create,superblock-size=1048576"), "of 1572864 bytes");
+    CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=create,superblock-size=1048576"),
+                   "of 1572864 bytes");
     voters.bs.is_read_only = true;
     CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=choose"), "need a writable node");
     finish(&voters);
@@ -2350,7 +2374,7 @@ TEST(member_that_has_died_under_an_idle_vm_is_stale_after_the_close)
     finish(&voters);
 }
 
-/* --- The length ------------------------------------------------------------------------------------------------------------ */
+/* --- The length ----------------------------------------------------------------------------------------- */
 
 TEST(write_beyond_the_end_grows_the_members_by_a_chunk)
 {

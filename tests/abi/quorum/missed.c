@@ -143,7 +143,9 @@ TEST(del_child_is_refused_only_if_no_other_child_has_all_writes)
     voters_open(&voters, 2, LENGTH, "vote-threshold=#1");
     voters.bs.length = LENGTH;
     disk_fail_some(voters.disk[0], QBR_CHILD_TRUNCATE, 2, 1, EIO);
-    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = LENGTH / 2, .exact = true }), 0);
+    CHECK_INT(quorum_run((struct quorum_request){
+                  .op = Q_TRUNCATE, .bs = &voters.bs, .offset = LENGTH / 2, .exact = true }),
+              0);
     voters.bs.length = LENGTH / 2;
     CHECK_TEXT(voters_remove(&voters, 1), "");
     end(&voters);
@@ -245,7 +247,9 @@ TEST(zeroes_that_a_child_has_missed_are_read)
     for (i = 0; i < 2; i++) {
         voters_open(&voters, 2, LENGTH, few_votes[i]);
         disk_fail_some(voters.disk[0], QBR_CHILD_WRITE_ZEROES, 0, 1, ENOSPC);
-        CHECK_INT(quorum_run((struct quorum_request) { .op = Q_ZERO, .bs = &voters.bs, .offset = 0, .bytes = BYTES }), 0);
+        CHECK_INT(quorum_run(
+                      (struct quorum_request){ .op = Q_ZERO, .bs = &voters.bs, .offset = 0, .bytes = BYTES }),
+                  0);
         CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
         for (at = 0; at < BYTES; at++) {
             CHECK_INT(qiov_byte(qiov, at), 0);
@@ -255,7 +259,7 @@ TEST(zeroes_that_a_child_has_missed_are_read)
     qiov_free(qiov);
 }
 
-/* --- Long outages --------------------------------------------------------------------------------------------------------- */
+/* --- Long outages --------------------------------------------------------------------------------------- */
 
 #define PLACES 70000
 #define STRIDE 32
@@ -313,7 +317,7 @@ TEST(write_that_one_child_has_missed_is_read_and_flushed_after_a_long_outage_of_
     qiov_free(qiov);
 }
 
-/* --- Flushes -------------------------------------------------------------------------------------------------------------- */
+/* --- Flushes -------------------------------------------------------------------------------------------- */
 
 TEST(flush_fails_if_only_a_child_that_has_missed_a_write_is_flushed)
 {
@@ -533,7 +537,7 @@ TEST(write_in_flight_during_a_failed_flush_counts_as_missed)
     qiov_free(news);
 }
 
-/* --- Votes on each sector ------------------------------------------------------------------------------------------------- */
+/* --- Votes on each sector ------------------------------------------------------------------------------- */
 
 TEST(children_that_are_wrong_in_different_sectors_spoil_no_read)
 {
@@ -552,7 +556,7 @@ TEST(children_that_are_wrong_in_different_sectors_spoil_no_read)
     qiov_free(qiov);
 }
 
-/* --- Children of another length ------------------------------------------------------------------------------------------- */
+/* --- Children of another length ------------------------------------------------------------------------- */
 
 #define THREE "children.0=disk0,children.1=disk1,children.2=disk2,"
 

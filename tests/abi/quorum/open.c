@@ -45,9 +45,11 @@ TEST(quorum_open_refuses_bad_options_and_names_them)
         { "children.0=disk0,vote-threshold=#1,read-pattern=", -EINVAL, "read-pattern" },
         { "children.0=disk0,vote-threshold=#1,blkverify=maybe", -EINVAL, "blkverify" },
         { "children.0=disk0,vote-threshold=#1,rewrite-corrupted=1", -EINVAL, "rewrite-corrupted" },
-        { "children.0=disk0,vote-threshold=#1,blkverify=?on", -EINVAL, "blkverify=on can only be set if there are exactly"
+        { "children.0=disk0,vote-threshold=#1,blkverify=?on", -EINVAL,
+          "blkverify=on can only be set if there are exactly"
           " two files and vote-threshold is 2" },
-        { "children.0=disk0,children.1=disk1,vote-threshold=#1,blkverify=?on", -EINVAL, "blkverify=on can only be set" },
+        { "children.0=disk0,children.1=disk1,vote-threshold=#1,blkverify=?on", -EINVAL,
+          "blkverify=on can only be set" },
         { "children.0=disk0,children.1=disk1,children.2=disk2,vote-threshold=#2,blkverify=?on", -EINVAL,
           "blkverify=on can only be set" },
         { "children.0=disk0,children.1=disk1,vote-threshold=#2,blkverify=?on,rewrite-corrupted=?on", -EINVAL,
@@ -67,9 +69,15 @@ TEST(quorum_open_refuses_bad_options_and_names_them)
 TEST(quorum_open_takes_every_spelling_of_its_options)
 {
     static const char *const good[] = {
-        "vote-threshold=#2", "vote-threshold=2", "vote-threshold=0x2", "vote-threshold=#2,read-pattern=quorum",
-        "vote-threshold=#2,read-pattern=fifo", "vote-threshold=#2,blkverify=?on", "vote-threshold=#2,blkverify=off",
-        "vote-threshold=#2,rewrite-corrupted=on", "vote-threshold=#2,rewrite-corrupted=?off",
+        "vote-threshold=#2",
+        "vote-threshold=2",
+        "vote-threshold=0x2",
+        "vote-threshold=#2,read-pattern=quorum",
+        "vote-threshold=#2,read-pattern=fifo",
+        "vote-threshold=#2,blkverify=?on",
+        "vote-threshold=#2,blkverify=off",
+        "vote-threshold=#2,rewrite-corrupted=on",
+        "vote-threshold=#2,rewrite-corrupted=?off",
         "vote-threshold=#1,read-pattern=fifo,blkverify=?on,rewrite-corrupted=?on",
     };
     struct voters voters;
@@ -101,8 +109,12 @@ TEST(quorum_open_attaches_inline_children_and_names_in_their_order)
     struct disk *disks[] = { disk_new("disk0", 512), disk_new("disk1", 512), disk_new("disk2", 512) };
     unsigned i;
 
-    CHECK_INT(quorum_open(&bs, "children.2=disk2,children.0=disk0,children.1.driver=null,children.1.node-name=disk1,"
-                               "vote-threshold=#2", NULL), 0);
+    CHECK_INT(
+        quorum_open(&bs,
+                    "children.2=disk2,children.0=disk0,children.1.driver=null,children.1.node-name=disk1,"
+                    "vote-threshold=#2",
+                    NULL),
+        0);
     CHECK_INT(bs.child_count, 3);
     for (i = 0; i < 3; i++) {
         char name[20] = "children.0";
@@ -149,7 +161,8 @@ TEST(quorum_takes_the_flags_that_all_children_take)
     BlockDriverState bs = { .name = "q" };
     struct disk *disks[] = { disk_new("disk0", 512), disk_new("disk1", 512) };
 
-    disks[0]->flags = (QbrFlags) { .write = QBR_REQ_FUA, .zero = quick | QBR_REQ_FUA, .truncate = QBR_REQ_ZERO_WRITE };
+    disks[0]->flags =
+        (QbrFlags){ .write = QBR_REQ_FUA, .zero = quick | QBR_REQ_FUA, .truncate = QBR_REQ_ZERO_WRITE };
     disks[1]->flags = (QbrFlags) { .write = QBR_REQ_FUA, .zero = quick };
     CHECK_INT(quorum_open(&bs, "children.0=disk0,children.1=disk1,vote-threshold=#1", NULL), 0);
     CHECK_INT(bs.flags.write, QBR_REQ_WRITE_UNCHANGED);

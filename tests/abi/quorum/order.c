@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Children that answer in any order, at once, late, or from another thread. The host counts wake-ups and checks their loop. */
+/*
+ * Children that answer in any order, at once, late, or from another thread. The host counts wake-ups and
+ * checks their loop.
+ */
 
 #include "quorum.h"
 
@@ -39,7 +42,8 @@ TEST(children_that_answer_at_once_need_no_sleep)
 
 TEST(children_that_answer_in_any_order_wake_the_reader_once)
 {
-    static const unsigned orders[][3] = { { 0, 1, 2 }, { 0, 2, 1 }, { 1, 0, 2 }, { 1, 2, 0 }, { 2, 0, 1 }, { 2, 1, 0 } };
+    static const unsigned orders[][3] = { { 0, 1, 2 }, { 0, 2, 1 }, { 1, 0, 2 },
+                                          { 1, 2, 0 }, { 2, 0, 1 }, { 2, 1, 0 } };
     unsigned i, j;
 
     for (i = 0; i < 6; i++) {
@@ -113,7 +117,8 @@ TEST(requests_of_three_loops_each_go_on_in_their_own)
     for (round = 0; round < test_rounds(40); round++) {
         for (i = 0; i < REQUESTS; i++) {
             reads[i] = start_read(loops[i % LOOPS], &voters.bs, i * BYTES);
-            flushes[i] = quorum_start(loops[i % LOOPS], (struct quorum_request) { .op = Q_FLUSH, .bs = &voters.bs });
+            flushes[i] =
+                quorum_start(loops[i % LOOPS], (struct quorum_request){ .op = Q_FLUSH, .bs = &voters.bs });
         }
         for (i = 0; i < REQUESTS; i++) {
             finish_read(reads[i]);

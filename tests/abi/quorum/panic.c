@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* A panic in each export of quorum: the process goes on, the node takes no more requests, and close lets go of the children. */
+/*
+ * A panic in each export of quorum: the process goes on, the node takes no more requests, and close lets go
+ * of the children.
+ */
 
 #include "../panic.h"
 #include "quorum.h"
@@ -68,8 +71,8 @@ static int64_t call_child_perm(struct scene *scene)
 {
     uint64_t wanted = 0, shared = 0;
 
-    quorum.child_perm(&scene->voters.bs, scene->voters.bs.children[0], QBR_CHILD_DATA, NULL, QBR_PERM_CONSISTENT_READ, ~0ull,
-                      &wanted, &shared);
+    quorum.child_perm(&scene->voters.bs, scene->voters.bs.children[0], QBR_CHILD_DATA, NULL,
+                      QBR_PERM_CONSISTENT_READ, ~0ull, &wanted, &shared);
     /* Even then, there is an answer that is safe. */
     CHECK_INT(wanted, QBR_PERM_CONSISTENT_READ);
     CHECK_INT(shared, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE_UNCHANGED);

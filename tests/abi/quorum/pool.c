@@ -10,8 +10,8 @@
 #define LIMIT_PER_CHILD (64 * MIB)
 
 /*
- * Reads that are in flight at the same time, as many of them as the limit allows. They share their guest memory, as all of them
- * read the same. The resident memory of the process at that time.
+ * Reads that are in flight at the same time, as many of them as the limit allows. They share their guest
+ * memory, as all of them read the same. The resident memory of the process at that time.
  */
 static unsigned read_at_once(struct voters *voters, unsigned count, size_t bytes)
 {

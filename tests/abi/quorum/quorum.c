@@ -134,7 +134,9 @@ struct quorum_request *quorum_start_round(struct loop *loop, BlockDriverState *b
         return NULL;
     }
     bs->has_round = false;
-    return qbr_quorum_co_prepare_resync(bs) ? quorum_start(loop, (struct quorum_request) { .op = Q_RESYNC, .bs = bs }) : NULL;
+    return qbr_quorum_co_prepare_resync(bs)
+               ? quorum_start(loop, (struct quorum_request){ .op = Q_RESYNC, .bs = bs })
+               : NULL;
 }
 
 /* A probe yields when it has run for a millisecond, and may then outlast the round that has started it. */
@@ -189,7 +191,8 @@ int quorum_open(BlockDriverState *bs, const char *options, Error **errp)
     return ret;
 }
 
-static void open_disks(struct voters *voters, unsigned count, int64_t length, bool is_nbd, const char *options)
+static void open_disks(struct voters *voters, unsigned count, int64_t length, bool is_nbd,
+                       const char *options)
 {
     static const char *const names[MAX_VOTERS] = { "disk0", "disk1", "disk2", "disk3", "disk4" };
     Error *error = NULL;

@@ -46,13 +46,19 @@ int64_t quorum_flush(BlockDriverState *bs);
 /* Writes qiov_of_news(); the result. */
 int64_t quorum_write_news(BlockDriverState *bs, int64_t offset, size_t bytes);
 
-/* Lets @ticks tenths of a second pass for the node's watch, and runs what the main loop has to do before and after each. */
+/*
+ * Lets @ticks tenths of a second pass for the node's watch, and runs what the main loop has to do before and
+ * after each.
+ */
 void quorum_tick(BlockDriverState *bs, unsigned ticks);
 
 /* Begins the periodic probe that is scheduled, in the main loop. It has a hold of the node until it ends. */
 void quorum_probe(BlockDriverState *bs);
 
-/* Begins the round of the resync that is scheduled. The rest of it runs in @loop; NULL if there is no round, or no rest. */
+/*
+ * Begins the round of the resync that is scheduled. The rest of it runs in @loop; NULL if there is no round,
+ * or no rest.
+ */
 struct quorum_request *quorum_start_round(struct loop *loop, BlockDriverState *bs);
 /* Runs up to that many rounds; how many there were. */
 unsigned quorum_rounds(BlockDriverState *bs, unsigned rounds);

@@ -50,9 +50,23 @@ TEST(quorum_read_of_children_that_agree_delivers_their_data)
 TEST(quorum_read_fills_vectors_of_any_shape)
 {
     static const size_t shapes[][8] = {
-        { 1, 0 }, { 511, 0 }, { 2047, 0 }, { 2049, 0 }, { 2047, 2, 2047, 0 }, { 1, 511, 3, 4096 + 7, 0 }, { 4095, 1, 0 },
-        { 4096, 1, 0 }, { 4097, 0 }, { 4095, 4097, 1, 0 }, { 8191, 0 }, { 8192, 0 }, { 8193, 0 }, { 1, 4096, 4096, 4096, 0 },
-        { 12288, 0 }, { 3, 3, 3, 16384, 5, 0 }, { 65536, 0 },
+        { 1, 0 },
+        { 511, 0 },
+        { 2047, 0 },
+        { 2049, 0 },
+        { 2047, 2, 2047, 0 },
+        { 1, 511, 3, 4096 + 7, 0 },
+        { 4095, 1, 0 },
+        { 4096, 1, 0 },
+        { 4097, 0 },
+        { 4095, 4097, 1, 0 },
+        { 8191, 0 },
+        { 8192, 0 },
+        { 8193, 0 },
+        { 1, 4096, 4096, 4096, 0 },
+        { 12288, 0 },
+        { 3, 3, 3, 16384, 5, 0 },
+        { 65536, 0 },
     };
     struct voters voters;
     unsigned i, wrong;
@@ -212,8 +226,9 @@ TEST(quorum_read_of_failed_children_gives_the_error_that_most_have)
     open_with_bad(&voters, 3, 7, ENOSPC, "vote-threshold=#1");
     disk_fail(voters.disk[2], QBR_CHILD_READ, EIO);
     CHECK_INT(quorum_read(&voters.bs, 0, qiov), -ENOSPC);
-    CHECK_TEXT(events_take(),
-               "bad(read,disk0,ENOSPC,0+8) bad(read,disk1,ENOSPC,0+8) bad(read,disk2,EIO,0+8) failure(q,0+8) ");
+    CHECK_TEXT(
+        events_take(),
+        "bad(read,disk0,ENOSPC,0+8) bad(read,disk1,ENOSPC,0+8) bad(read,disk2,EIO,0+8) failure(q,0+8) ");
     /* Of several with as many votes, the last one. */
     disk_fail(voters.disk[1], QBR_CHILD_READ, EROFS);
     CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
@@ -234,8 +249,9 @@ TEST(quorum_read_needs_no_failed_child_above_the_threshold)
         options[16] += threshold;
         open_with_bad(&voters, 3, 1 << 0 | 1 << 2, EIO, options);
         CHECK_INT(quorum_read(&voters.bs, 0, qiov), threshold > 1 ? -EIO : 0);
-        CHECK_TEXT(events_take(), threshold > 1 ? "bad(read,disk0,EIO,0+8) bad(read,disk2,EIO,0+8) failure(q,0+8) "
-                                                : "bad(read,disk0,EIO,0+8) bad(read,disk2,EIO,0+8) ");
+        CHECK_TEXT(events_take(), threshold > 1
+                                      ? "bad(read,disk0,EIO,0+8) bad(read,disk2,EIO,0+8) failure(q,0+8) "
+                                      : "bad(read,disk0,EIO,0+8) bad(read,disk2,EIO,0+8) ");
         voters_close(&voters);
     }
     qiov_free(qiov);
@@ -270,7 +286,7 @@ TEST(quorum_read_without_memory_fails_and_the_next_one_works)
     qiov_free(qiov);
 }
 
-/* --- Beside a write ------------------------------------------------------------------------------------------------------- */
+/* --- Beside a write ------------------------------------------------------------------------------------- */
 
 /* A write that the last child has not done yet. */
 static struct quorum_request *late_write;
@@ -390,7 +406,7 @@ TEST(read_lets_another_one_go_first_that_waits_for_other_requests)
     check_read_goes_first(Q_READ);
 }
 
-/* --- The first child that can answer -------------------------------------------------------------------------------------- */
+/* --- The first child that can answer -------------------------------------------------------------------- */
 
 TEST(fifo_read_asks_the_first_child_only)
 {

@@ -98,7 +98,9 @@ TEST(child_that_is_added_again_gets_what_a_resize_has_cut_off)
     open_degraded(&voters);
     remove_child(&voters, 0);
     for (step = 1; step <= 2; step++) {
-        CHECK_INT(quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = step * LENGTH / 2 }), 0);
+        CHECK_INT(quorum_run((struct quorum_request){
+                      .op = Q_TRUNCATE, .bs = &voters.bs, .offset = step * LENGTH / 2 }),
+                  0);
     }
     add_child(&voters, 0);
     heal_and_close(&voters);
@@ -110,7 +112,8 @@ TEST(close_warns_of_a_stale_child_and_the_next_open_claims_nothing)
 
     open_degraded(&voters);
     reopen(&voters, BOTH);
-    CHECK_CONTAINS(warning_take(), "children.0 (node 'disk0') lacks 4096 bytes at the close; it has no superblock");
+    CHECK_CONTAINS(warning_take(),
+                   "children.0 (node 'disk0') lacks 4096 bytes at the close; it has no superblock");
     CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 disk1:assumed-equal:0 ");
     voters_close(&voters);
 }

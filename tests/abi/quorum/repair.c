@@ -9,7 +9,8 @@
 
 static const char OPTIONS[] = "vote-threshold=#2,rewrite-corrupted=?on";
 
-static struct quorum_request *start(struct voters *voters, enum quorum_op op, int64_t offset, QEMUIOVector *qiov)
+static struct quorum_request *start(struct voters *voters, enum quorum_op op, int64_t offset,
+                                    QEMUIOVector *qiov)
 {
     return quorum_start(loop_default(), (struct quorum_request) {
         .op = op, .bs = &voters->bs, .offset = offset, .bytes = qiov->size, .qiov = qiov });
@@ -110,7 +111,10 @@ TEST(read_without_permission_to_write_starts_no_repair)
     qiov_free(qiov);
 }
 
-/* The first child has missed a write, so nobody is surprised that it differs, and the block layer keeps no other write away. */
+/*
+ * The first child has missed a write, so nobody is surprised that it differs, and the block layer keeps no
+ * other write away.
+ */
 TEST(repair_is_left_out_when_a_write_overtook_the_read)
 {
     QEMUIOVector *old = qiov_flat(BYTES), *missed = qiov_of_news(BYTES), *news = qiov_of_news(512);
@@ -159,7 +163,10 @@ TEST(repair_is_left_out_when_a_write_was_in_flight_before_the_read)
     qiov_free(news);
 }
 
-/* The block layer has the read wait for writes. A resize that makes the disk shorter may still come beside it. */
+/*
+ * The block layer has the read wait for writes. A resize that makes the disk shorter may still come beside
+ * it.
+ */
 static int hold_second_read(BlockDriverState *bs, uint64_t alignment)
 {
     (void)alignment;
@@ -178,7 +185,8 @@ TEST(repair_is_left_out_when_the_disk_became_shorter_meanwhile)
     voters.bs.serialise = hold_second_read;
     read = start(&voters, Q_READ, LENGTH - BYTES, old);
     disk_wait_held(voters.disk[0], QBR_CHILD_READ, 1);
-    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = LENGTH - 512 }), 0);
+    CHECK_INT(
+        quorum_run((struct quorum_request){ .op = Q_TRUNCATE, .bs = &voters.bs, .offset = LENGTH - 512 }), 0);
     disk_release(voters.disk[0], QBR_CHILD_READ);
     CHECK_INT(quorum_finish(read), 0);
     CHECK_TEXT(events_take(), "bad(read,disk0,-,120+8) ");

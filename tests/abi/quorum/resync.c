@@ -1,6 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The resync: a child gets what it has missed, and the guest comes first. Rounds run when the test says so. */
+/*
+ * The resync: a child gets what it has missed, and the guest comes first. Rounds run when the test says so.
+ */
 
 #include "quorum.h"
 
@@ -22,7 +24,8 @@ static void heal(struct voters *voters)
 
 static struct quorum_request *start_zeroes(struct voters *voters)
 {
-    struct quorum_request *rq = quorum_start(loop_main(), (struct quorum_request) { .op = Q_ZERO, .bs = &voters->bs, .bytes = 512 });
+    struct quorum_request *rq =
+        quorum_start(loop_main(), (struct quorum_request){ .op = Q_ZERO, .bs = &voters->bs, .bytes = 512 });
 
     loop_main_turn();
     return rq;
@@ -80,18 +83,23 @@ TEST(quorum_says_when_it_is_degraded_and_when_it_is_whole_again)
     struct voters voters;
 
     voters_open(&voters, 3, LENGTH, MAJORITY);
-    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:assumed-equal:0 disk2:assumed-equal:0 ");
+    CHECK_TEXT(quorum_query(&voters.bs)->text,
+               "disk0:assumed-equal:0 disk1:assumed-equal:0 disk2:assumed-equal:0 ");
     voters_miss(&voters, 1, 0, BYTES);
     disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
     quorum_rounds(&voters.bs, 5);
-    CHECK_CONTAINS(warning_take(), "'q' is degraded: children.1 (node 'disk1') has failed (Input/output error), and lacks 4096 bytes");
-    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:failed:4096 disk2:assumed-equal:0 ");
+    CHECK_CONTAINS(
+        warning_take(),
+        "'q' is degraded: children.1 (node 'disk1') has failed (Input/output error), and lacks 4096 bytes");
+    CHECK_TEXT(quorum_query(&voters.bs)->text,
+               "disk0:assumed-equal:0 disk1:failed:4096 disk2:assumed-equal:0 ");
     CHECK_INT(infos_reported(), 0);
     disk_fail(voters.disk[1], QBR_CHILD_WRITE, 0);
     heal(&voters);
     CHECK_CONTAINS(info_wait(0), "children.1 (node 'disk1') has all writes since the open again");
     CHECK_CONTAINS(info_wait(1), "'q' is whole again");
-    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:assumed-equal:0 disk2:assumed-equal:0 ");
+    CHECK_TEXT(quorum_query(&voters.bs)->text,
+               "disk0:assumed-equal:0 disk1:assumed-equal:0 disk2:assumed-equal:0 ");
     voters_close(&voters);
 }
 
@@ -344,7 +352,8 @@ TEST(chunk_on_which_the_children_in_sync_disagree_does_not_hold_up_the_others)
     disk_corrupt(voters.disk[0], 100);
     quorum_rounds(&voters.bs, 10);
     CHECK_CONTAINS(warnings_take(2), "can't get 512 bytes at offset 0");
-    CHECK(disk_is_intact(voters.disk[2], 0, 512) && !memcmp(voters.disk[2]->content + 512, voters.disk[1]->content + 512, BYTES - 512));
+    CHECK(disk_is_intact(voters.disk[2], 0, 512) &&
+          !memcmp(voters.disk[2]->content + 512, voters.disk[1]->content + 512, BYTES - 512));
     CHECK(disk_has_news(voters.disk[2], 2 * BYTES, BYTES));
     voters_close(&voters);
 }
@@ -487,7 +496,9 @@ TEST(child_that_fails_after_a_resync_lacks_none_of_the_copies)
     }
 }
 
-/* Only the first child has the news. The second has missed them in an earlier open, and the third is blank. */
+/*
+ * Only the first child has the news. The second has missed them in an earlier open, and the third is blank.
+ */
 static void open_with_one_good_child(struct voters *voters)
 {
     QEMUIOVector *news = qiov_of_news(BYTES);

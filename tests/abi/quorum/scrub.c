@@ -73,9 +73,12 @@ TEST(scrub_check_counts_all_differences_and_writes_nothing)
     for (i = 0; i < 50; i++) {
         disk_corrupt(voters.disk[2], 2 * MIB + i * BYTES);
     }
-    CHECK_TEXT(run(&voters, "check"), "finished 3145728/3145728 differing=26112 repaired=0 undecided=512 unchecked=0");
-    CHECK_CONTAINS(warning_take(), "26112 bytes differ, 0 were repaired, 512 have no majority, 0 could not be compared on all children; "
-                                   "the first difference is at offset 512");
+    CHECK_TEXT(run(&voters, "check"),
+               "finished 3145728/3145728 differing=26112 repaired=0 undecided=512 unchecked=0");
+    CHECK_CONTAINS(
+        warning_take(),
+        "26112 bytes differ, 0 were repaired, 512 have no majority, 0 could not be compared on all children; "
+        "the first difference is at offset 512");
     CHECK_TEXT(events_take(), "bad(read,disk2,-,4096+1) ");
     CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), 0);
     voters_close(&voters);
@@ -96,7 +99,8 @@ TEST(scrub_repairs_each_minority_while_a_child_stays_complete)
         for (rounds = 0; rounds < ENOUGH && quorum_rounds(&voters.bs, 1); rounds++) {
             CHECK_CONTAINS(quorum_query(&voters.bs)->text, "assumed-equal");
         }
-        CHECK_TEXT(report(&voters), "finished 65536/65536 differing=1536 repaired=1536 undecided=0 unchecked=0");
+        CHECK_TEXT(report(&voters),
+                   "finished 65536/65536 differing=1536 repaired=1536 undecided=0 unchecked=0");
         CHECK(voters_agree(&voters) && disk_is_intact(voters.disk[0], 0, LENGTH));
         end(&voters);
     }
@@ -153,7 +157,8 @@ TEST(scrub_compares_again_what_a_write_has_overlapped)
     voters_open(&voters, 3, LENGTH, MAJORITY ",rewrite-corrupted=?on");
     disk_corrupt(voters.disk[1], 8 * BYTES);
     disk_mode(voters.disk[2], QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
-    write = quorum_start(loop_default(), (struct quorum_request) { .op = Q_WRITE, .bs = &voters.bs, .bytes = BYTES, .qiov = qiov });
+    write = quorum_start(loop_default(), (struct quorum_request){
+                                             .op = Q_WRITE, .bs = &voters.bs, .bytes = BYTES, .qiov = qiov });
     disk_wait_held(voters.disk[2], QBR_CHILD_WRITE, 1);
     CHECK_TEXT(scrub(&voters, "check"), "");
     quorum_rounds(&voters.bs, 1);
@@ -175,9 +180,11 @@ TEST(scrub_ends_although_a_write_never_does)
     voters_open(&voters, 3, LENGTH, MAJORITY ",rewrite-corrupted=?on");
     disk_corrupt(voters.disk[1], BYTES);
     disk_mode(voters.disk[2], QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
-    write = quorum_start(loop_default(), (struct quorum_request) { .op = Q_WRITE, .bs = &voters.bs, .bytes = BYTES, .qiov = qiov });
+    write = quorum_start(loop_default(), (struct quorum_request){
+                                             .op = Q_WRITE, .bs = &voters.bs, .bytes = BYTES, .qiov = qiov });
     disk_wait_held(voters.disk[2], QBR_CHILD_WRITE, 1);
-    CHECK_TEXT(run(&voters, "check"), "finished 65536/65536 differing=512 repaired=0 undecided=0 unchecked=4096");
+    CHECK_TEXT(run(&voters, "check"),
+               "finished 65536/65536 differing=512 repaired=0 undecided=0 unchecked=4096");
     disk_release(voters.disk[2], QBR_CHILD_WRITE);
     CHECK_INT(quorum_finish(write), 0);
     end(&voters);
@@ -206,7 +213,8 @@ TEST(scrub_goes_on_without_a_dead_child_and_repairs_nothing_then)
     disk_crash(voters.disk[0], false);
     CHECK_TEXT(scrub(&voters, "repair"), "");
     quorum_rounds(&voters.bs, ENOUGH);
-    CHECK_TEXT(report(&voters), "finished 65536/65536 differing=512 repaired=0 undecided=512 unchecked=65536");
+    CHECK_TEXT(report(&voters),
+               "finished 65536/65536 differing=512 repaired=0 undecided=512 unchecked=65536");
     end(&voters);
 }
 

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Members and plain children that don't answer. Requests run in the main loop, so that each tick finds them where the test has left them. */
+/*
+ * Members and plain children that don't answer. Requests run in the main loop, so that each tick finds them
+ * where the test has left them.
+ */
 
 #include "quorum.h"
 
@@ -33,7 +36,10 @@ static int64_t finish_after(struct voters *voters, struct quorum_request *rq, un
     return quorum_finish(rq);
 }
 
-/* The child hangs in a write of news, and the request goes on without it. The guest's memory is overwritten and freed then. */
+/*
+ * The child hangs in a write of news, and the request goes on without it. The guest's memory is overwritten
+ * and freed then.
+ */
 static void abandon_write(struct voters *voters, unsigned silent)
 {
     QEMUIOVector *news = qiov_of_news(BYTES);
@@ -69,7 +75,8 @@ TEST(each_kind_of_request_goes_on_without_a_silent_child_after_15_seconds)
         for (silent = 0; silent < 3; silent++) {
             voters_open_set(&voters, 3, LENGTH, MAJORITY);
             disk_hang(voters.disk[silent]);
-            CHECK_INT(finish_after(&voters, start(&voters, ops[i], qiov), TIMEOUT), ops[i] == Q_STATUS ? QBR_BLOCK_DATA : 0);
+            CHECK_INT(finish_after(&voters, start(&voters, ops[i], qiov), TIMEOUT),
+                      ops[i] == Q_STATUS ? QBR_BLOCK_DATA : 0);
             CHECK(ops[i] != Q_READ || qiov_is_intact(qiov, 0));
             CHECK_CONTAINS(events_take(), "ETIMEDOUT");
             resume_and_close(&voters);
@@ -288,7 +295,8 @@ TEST(drain_ends_the_connection_of_a_silent_nbd_child)
     voters.bs.draining = true;
     quorum_tick(&voters.bs, 2);
     CHECK(!voters.bs.holds && voters.disk[1]->is_yanked && !voters.disk[0]->is_yanked);
-    CHECK_CONTAINS(warnings_keep(0), "children.1 (node 'disk1') is silent, and QEMU has to wait for all requests");
+    CHECK_CONTAINS(warnings_keep(0),
+                   "children.1 (node 'disk1') is silent, and QEMU has to wait for all requests");
     resume_and_close(&voters);
 }
 

@@ -19,7 +19,8 @@ TEST(quorum_stats_count_the_operations_of_each_child)
     CHECK_INT(quorum_write_news(&voters.bs, 0, BLOCK), 0);
     CHECK_INT(stats_ended(STATS_WRITE), 2);
     for (i = 0; i < 3; i++) {
-        CHECK(stats_now()->totals.children[i].begun == before + 1 && stats_now()->totals.children[i].ended == before + 1);
+        CHECK(stats_now()->totals.children[i].begun == before + 1 &&
+              stats_now()->totals.children[i].ended == before + 1);
     }
     CHECK_TEXT(stats_now()->children[2].node, "disk2");
     CHECK_TEXT(stats_now()->children[3].state, "");

@@ -67,15 +67,19 @@ TEST(quorum_length_needs_no_child_above_the_threshold)
     }
 }
 
-/* --- Block status --------------------------------------------------------------------------------------------------------- */
+/* --- Block status --------------------------------------------------------------------------------------- */
 
 #define Z QBR_BLOCK_ZERO
 #define D QBR_BLOCK_DATA
 
 static int64_t status(struct voters *voters, int64_t *reach)
 {
-    return quorum_run((struct quorum_request) {
-        .op = Q_STATUS, .bs = &voters->bs, .offset = 512, .bytes = 8192, .mode = QBR_WANT_ZERO, .pnum = reach });
+    return quorum_run((struct quorum_request){ .op = Q_STATUS,
+                                               .bs = &voters->bs,
+                                               .offset = 512,
+                                               .bytes = 8192,
+                                               .mode = QBR_WANT_ZERO,
+                                               .pnum = reach });
 }
 
 TEST(block_status_is_zero_only_where_all_children_say_so)
@@ -135,7 +139,8 @@ static void check_failing(const char *options, unsigned count, int expected)
     }
     CHECK_INT(status(&voters, &reach), expected);
     CHECK_INT(reach, 8192);
-    CHECK_TEXT(events_take(), count == 2 ? "bad(read,disk2,EIO,1+16) " : "bad(read,disk1,EIO,1+16) bad(read,disk2,EIO,1+16) ");
+    CHECK_TEXT(events_take(), count == 2 ? "bad(read,disk2,EIO,1+16) "
+                                         : "bad(read,disk1,EIO,1+16) bad(read,disk2,EIO,1+16) ");
     voters_close(&voters);
 }
 
@@ -158,7 +163,10 @@ TEST(block_status_of_a_range_that_only_a_failed_child_has_got_is_data)
     Error *error = NULL;
     unsigned i;
 
-    /* Two of four have missed a write, for which two votes are enough. One that has it goes, and the other one fails. */
+    /*
+     * Two of four have missed a write, for which two votes are enough. One that has it goes, and the other
+     * one fails.
+     */
     voters_open(&voters, 4, LENGTH, "vote-threshold=#2");
     for (i = 0; i < 2; i++) {
         disk_fail_some(voters.disk[i], QBR_CHILD_WRITE, 0, 1, ENOSPC);
@@ -173,8 +181,13 @@ TEST(block_status_of_a_range_that_only_a_failed_child_has_got_is_data)
     disk_fail(voters.disk[2], QBR_CHILD_BLOCK_STATUS, EIO);
     CHECK_INT(status(&voters, &reach), Z);
     CHECK_INT(reach, 4096);
-    CHECK_INT(quorum_run((struct quorum_request) {
-        .op = Q_STATUS, .bs = &voters.bs, .offset = 512 + 4096, .bytes = 4096, .mode = QBR_WANT_ZERO, .pnum = &reach }), D);
+    CHECK_INT(quorum_run((struct quorum_request){ .op = Q_STATUS,
+                                                  .bs = &voters.bs,
+                                                  .offset = 512 + 4096,
+                                                  .bytes = 4096,
+                                                  .mode = QBR_WANT_ZERO,
+                                                  .pnum = &reach }),
+              D);
     CHECK_INT(reach, 4096);
     events_take();
     qiov_free(news);
@@ -189,7 +202,8 @@ TEST(block_status_is_told_in_whole_blocks)
         int expected;
         int64_t expected_reach;
     } cases[] = {
-        { Z, 4608, Z, 4096 }, { Z, 512, D, 4096 }, { Z, 8192, Z, 8192 }, { D, 512, D, 4096 }, { D, 4608, D, 8192 }, { D, 8000, D, 8192 },
+        { Z, 4608, Z, 4096 }, { Z, 512, D, 4096 },  { Z, 8192, Z, 8192 },
+        { D, 512, D, 4096 },  { D, 4608, D, 8192 }, { D, 8000, D, 8192 },
     };
     struct voters voters;
     unsigned i, j;
@@ -219,7 +233,10 @@ TEST(block_status_waits_for_slow_children_and_needs_no_place_for_its_reach)
     voters_close(&voters);
 }
 
-/* A write and zeroes at the same time may leave either. Copies must not have zeroes where the guest reads the write. */
+/*
+ * A write and zeroes at the same time may leave either. Copies must not have zeroes where the guest reads the
+ * write.
+ */
 TEST(block_status_is_data_where_a_child_that_fails_wins_if_another_cannot_be_read)
 {
     QEMUIOVector *news = qiov_of_news(8192), *qiov = qiov_flat(8192);
@@ -236,7 +253,9 @@ TEST(block_status_is_data_where_a_child_that_fails_wins_if_another_cannot_be_rea
     write = quorum_start(loop_default(), (struct quorum_request) {
         .op = Q_WRITE, .bs = &voters.bs, .offset = 512, .bytes = 8192, .qiov = news });
     disk_wait_held(voters.disk[2], QBR_CHILD_WRITE, 1);
-    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_ZERO, .bs = &voters.bs, .offset = 512, .bytes = 8192 }), 0);
+    CHECK_INT(
+        quorum_run((struct quorum_request){ .op = Q_ZERO, .bs = &voters.bs, .offset = 512, .bytes = 8192 }),
+        0);
     disk_release(voters.disk[2], QBR_CHILD_WRITE);
     CHECK_INT(quorum_finish(write), 0);
     disk_fail(voters.disk[0], QBR_CHILD_READ, EIO);

@@ -6,7 +6,10 @@
 
 #include "quorum.h"
 
-/* Reads everything from two disks, one of which is wrong at an offset unless that is negative; 0 if that works. */
+/*
+ * Reads everything from two disks, one of which is wrong at an offset unless that is negative; 0 if that
+ * works.
+ */
 static int verify(int64_t offset, int64_t bytes, int64_t wrong_at)
 {
     struct voters voters;

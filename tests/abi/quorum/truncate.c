@@ -166,8 +166,12 @@ TEST(truncate_that_a_device_refuses_changes_no_child)
             for (exact = 0; exact < 2; exact++) {
                 Error *error = NULL;
 
-                CHECK_INT(quorum_run((struct quorum_request) {
-                    .op = Q_TRUNCATE, .bs = &voters.bs, .offset = lengths[i], .exact = exact, .errp = &error }), -ENOTSUP);
+                CHECK_INT(quorum_run((struct quorum_request){ .op = Q_TRUNCATE,
+                                                              .bs = &voters.bs,
+                                                              .offset = lengths[i],
+                                                              .exact = exact,
+                                                              .errp = &error }),
+                          -ENOTSUP);
                 CHECK(error);
                 CHECK_CONTAINS(error->message, voters.disk[device]->name);
                 error_free(error);
@@ -217,7 +221,8 @@ TEST(shrink_that_fails_on_one_child_after_all_could_be_resized_succeeds)
         CHECK_INT(truncate_to(&voters, LENGTH, NULL), 0);
         check_lengths(&voters, LENGTH);
         CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
-        CHECK(qiov_byte(qiov, 511) == disk_byte(511) && !qiov_byte(qiov, 512) && !qiov_byte(qiov, LENGTH - 1));
+        CHECK(qiov_byte(qiov, 511) == disk_byte(511) && !qiov_byte(qiov, 512) &&
+              !qiov_byte(qiov, LENGTH - 1));
         CHECK(voters_agree(&voters));
         voters_close(&voters);
     }

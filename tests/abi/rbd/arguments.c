@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Arguments that the block layer never passes: an error number, an error where there is a place for it, never a crash. */
+/*
+ * Arguments that the block layer never passes: an error number, an error where there is a place for it, never
+ * a crash.
+ */
 
 #include "rbd.h"
 
@@ -76,7 +79,7 @@ TEST(rbd_requests_without_their_arguments_are_einval)
     rbd_node(&bs);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512 }), -EINVAL);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = 512 }), -EINVAL);
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .bytes = 512, .mode = QBR_WANT_ZERO }),
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_STATUS, .bs = &bs, .bytes = 512, .mode = QBR_WANT_ZERO }),
               QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
     CHECK_INT(rbd.snapshot_create(&bs, NULL), -EINVAL);
     CHECK_INT(rbd.snapshot_goto(&bs, NULL), -EINVAL);
@@ -143,7 +146,8 @@ TEST(rbd_ranges_that_are_none_are_einval)
     static const struct {
         int64_t offset;
         int64_t bytes;
-    } ranges[] = { { -1, 512 }, { 0, -1 }, { INT64_MAX, 512 }, { INT64_MIN, 0 }, { 1, INT64_MAX }, { INT64_MAX, INT64_MAX } };
+    } ranges[] = { { -1, 512 },      { 0, -1 },        { INT64_MAX, 512 },
+                   { INT64_MIN, 0 }, { 1, INT64_MAX }, { INT64_MAX, INT64_MAX } };
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_flat(512);
     unsigned i, op;
@@ -172,8 +176,10 @@ TEST(rbd_vector_of_another_size_than_the_range_is_einval)
     rbd_node(&bs);
     ceph_log_clear();
     for (bytes = 0; bytes <= 1024; bytes += 511) {
-        CHECK_INT(rbd_run((struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = bytes, .qiov = qiov }), -EINVAL);
-        CHECK_INT(rbd_run((struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = bytes, .qiov = qiov }), -EINVAL);
+        CHECK_INT(rbd_run((struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = bytes, .qiov = qiov }),
+                  -EINVAL);
+        CHECK_INT(rbd_run((struct rbd_request){ .op = R_WRITE, .bs = &bs, .bytes = bytes, .qiov = qiov }),
+                  -EINVAL);
     }
     CHECK_TEXT(ceph_log(), "");
     rbd_close(&bs);

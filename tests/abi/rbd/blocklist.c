@@ -9,7 +9,10 @@
 
 #define BLOCK 4096
 
-/* Acknowledges a small write and one of a whole object, which the cluster refuses. Returns the number of the client. */
+/*
+ * Acknowledges a small write and one of a whole object, which the cluster refuses. Returns the number of the
+ * client.
+ */
 static uint64_t blocklist_with_cached_writes(BlockDriverState *bs)
 {
     ceph_configure("rbd_cache_max_dirty_age", "1000");
@@ -200,7 +203,10 @@ static void reads_again(uint64_t features)
     CHECK_INT(rbd_read(&bs, 0, qiov), -ESHUTDOWN);
     ceph_unblock(ceph_last_client());
     check_image(&bs, 0, OBJECTS * OBJECT, 0);
-    CHECK(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .bytes = OBJECT, .mode = QBR_WANT_ZERO, .pnum = &pnum, .map = &map }) > 0);
+    CHECK(
+        rbd_run((struct rbd_request){
+            .op = R_STATUS, .bs = &bs, .bytes = OBJECT, .mode = QBR_WANT_ZERO, .pnum = &pnum, .map = &map }) >
+        0);
     CHECK_INT(rbd_flush(&bs), 0);
     CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 4), -ESHUTDOWN);
     rbd_close(&bs);

@@ -1,23 +1,26 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Random trials of the rbd driver: up to two clients on one image, each with requests in several event loops, while the cluster chooses
- * the order of what it does, answers late or not at all, the image and the nodes change, and an operator asks for maintenance.
+ * Random trials of the rbd driver: up to two clients on one image, each with requests in several event loops,
+ * while the cluster chooses the order of what it does, answers late or not at all, the image and the nodes
+ * change, and an operator asks for maintenance.
  *
- * Every sector that is read is compared with what it may hold, and every snapshot with what the image was. In the end each client gets
- * the lock again, and none that lives was shut out.
+ * Every sector that is read is compared with what it may hold, and every snapshot with what the image was. In
+ * the end each client gets the lock again, and none that lives was shut out.
  *
- * Some images have a journal, whose mirror has to equal them in the end. Some images, and some parents, are the target of a live migration.
- * Readers stay open on snapshots and on their clones meanwhile; those of clones from before 'prepare' until after 'commit' or 'abort'.
+ * Some images have a journal, whose mirror has to equal them in the end. Some images, and some parents, are
+ * the target of a live migration. Readers stay open on snapshots and on their clones meanwhile; those of
+ * clones from before 'prepare' until after 'commit' or 'abort'.
  *
  * After its open and after a live migration a guest often only reads for a while, which acquires a free lock.
  *
- * Some trials have the map options abort_on_full and exclusive. Some end with a blocklisting, after which the client continues with all
- * acknowledged writes, or, if the other client has taken over, writes nothing.
+ * Some trials have the map options abort_on_full and exclusive. Some end with a blocklisting, after which the
+ * client continues with all acknowledged writes, or, if the other client has taken over, writes nothing.
  *
- * The trials "rbd_scan" are about the read-ahead of the image's own data: a guest owns the lock most of the time, and reads sequentially just
- * behind and ahead of its own changes, while the second client writes there now and then. Between the steps all that the guest reads is
- * compared with the cluster, and in the end an operator removes the lock.
+ * The trials "rbd_scan" are about the read-ahead of the image's own data: a guest owns the lock most of the
+ * time, and reads sequentially just behind and ahead of its own changes, while the second client writes there
+ * now and then. Between the steps all that the guest reads is compared with the cluster, and in the end an
+ * operator removes the lock.
  */
 
 #include <pthread.h>
@@ -110,16 +113,22 @@ static bool is_blocklisted;
 /* The guests scan; the sector that they read next. */
 static bool scans;
 static atomic_uint cursor;
-/* One guest scans, and nothing but the steps of the trial ends its tenure of the lock. So a block that is outdated stays until it is found. */
+/*
+ * One guest scans, and nothing but the steps of the trial ends its tenure of the lock. So a block that is
+ * outdated stays until it is found.
+ */
 static bool is_quiet;
-/* The image needs the source of its migration; the source is still there. Only the thread of the trial changes these. */
+/*
+ * The image needs the source of its migration; the source is still there. Only the thread of the trial
+ * changes these.
+ */
 static bool is_migrating, has_source;
 /* The migration flattens the image. */
 static bool flattens;
 /* The same as the first two, for the parent. */
 static bool is_parent_migrating, has_parent_source;
 
-/* --- What goes wrong ------------------------------------------------------------------------------------------------------- */
+/* --- What goes wrong ------------------------------------------------------------------------------------ */
 
 static struct ceph_fate choose_fate(void)
 {
@@ -170,8 +179,9 @@ static bool succeeded(const char *what, int64_t ret)
 }
 
 /*
- * A step of a trial takes less than a second. The replay of a long journal hardly ever succeeds while every tenth operation fails, so a slow
- * step gets no more failures. If it still doesn't end, it hangs. An overloaded host leaves a trial a few percent of a CPU.
+ * A step of a trial takes less than a second. The replay of a long journal hardly ever succeeds while every
+ * tenth operation fails, so a slow step gets no more failures. If it still doesn't end, it hangs. An
+ * overloaded host leaves a trial a few percent of a CPU.
  */
 static void begin_step(void)
 {
@@ -184,7 +194,7 @@ static const char *image_options(void)
     return data_start ? IMAGE_OPTIONS "," LUKS_OPTIONS : IMAGE_OPTIONS;
 }
 
-/* --- Requests -------------------------------------------------------------------------------------------------------------- */
+/* --- Requests ------------------------------------------------------------------------------------------- */
 
 /* Waits until no other request touches the same sectors of which one has them alone. With the lock. */
 static void wait_for_sectors(struct node *node, struct tracked *self)
@@ -253,7 +263,10 @@ static int serialise(BlockDriverState *bs, uint64_t alignment)
     return 0;
 }
 
-/* Requests are for whole objects, and have one piece of memory. Such writes are acknowledged early, if librados never gives up. */
+/*
+ * Requests are for whole objects, and have one piece of memory. Such writes are acknowledged early, if
+ * librados never gives up.
+ */
 static bool whole_objects;
 
 static void write_sectors(struct node *node, unsigned sector, unsigned count, uint32_t value)
@@ -265,8 +278,9 @@ static void write_sectors(struct node *node, unsigned sector, unsigned count, ui
     history_fill(bytes, sector, count, value);
     qiov_copy_in(qiov, bytes);
     begun = history_begin(sector, count, value);
-    history_end(sector, count, begun,
-                succeeded("a write", rbd.co_pwritev(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0)));
+    history_end(
+        sector, count, begun,
+        succeeded("a write", rbd.co_pwritev(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0)));
     free(bytes);
     qiov_free(qiov);
 }
@@ -294,19 +308,25 @@ static void zero_sectors(struct node *node, unsigned sector, unsigned count)
     bool is_discard = data_start || chaos_one_in(3);
     int64_t offset = (int64_t)sector * SECTOR;
     int64_t ret = is_discard ? rbd.co_pdiscard(&node->bs, offset, count * SECTOR)
-                             : rbd.co_pwrite_zeroes(&node->bs, offset, count * SECTOR, chaos_below(2) ? QBR_REQ_MAY_UNMAP : 0);
+                             : rbd.co_pwrite_zeroes(&node->bs, offset, count * SECTOR,
+                                                    chaos_below(2) ? QBR_REQ_MAY_UNMAP : 0);
 
-    history_end(sector, count, begun, succeeded(is_discard ? "a discard" : "a write of zeroes", ret) && !is_discard);
+    history_end(sector, count, begun,
+                succeeded(is_discard ? "a discard" : "a write of zeroes", ret) && !is_discard);
 }
 
-/* What is told to be zeroes has to have been zeroes. Without the lock that may have been 200 us ago (unlocked_map.rs). */
+/*
+ * What is told to be zeroes has to have been zeroes. Without the lock that may have been 200 us ago
+ * (unlocked_map.rs).
+ */
 static void ask_status(struct node *node, unsigned sector, unsigned count)
 {
     unsigned char *zeroes = calloc(count, SECTOR);
     BlockDriverState *file = NULL;
     uint64_t since = history_now() - 200000;
     int64_t pnum = 0, map = 0;
-    int ret = rbd.co_block_status(&node->bs, QBR_WANT_ZERO, (int64_t)sector * SECTOR, count * SECTOR, &pnum, &map, &file);
+    int ret = rbd.co_block_status(&node->bs, QBR_WANT_ZERO, (int64_t)sector * SECTOR, count * SECTOR, &pnum,
+                                  &map, &file);
 
     if (ret < 0) {
         succeeded("block status", ret);
@@ -391,7 +411,8 @@ static void write_all_over(void *opaque)
 /* One request of a scan: the next read, or a read or a change near it. In a coroutine. */
 static void scan(struct node *node)
 {
-    unsigned kind = is_booting(node) ? 0 : chaos_below(16), count = 1 + chaos_below(8), reach = chaos_one_in(2) ? 16 : 4 * object_sectors;
+    unsigned kind = is_booting(node) ? 0 : chaos_below(16), count = 1 + chaos_below(8),
+             reach = chaos_one_in(2) ? 16 : 4 * object_sectors;
     bool is_framed = chaos_one_in(2);
     struct tracked tracked;
     unsigned sector;
@@ -451,7 +472,7 @@ static void many_requests(void *opaque)
     }
 }
 
-/* --- Readers of snapshots and of their clones, which the thread of the trial opens and closes ------------------------------------ */
+/* --- Readers of snapshots and of their clones, which the thread of the trial opens and closes ----------- */
 
 static void close_reader(struct seat *seat)
 {
@@ -467,7 +488,10 @@ static void close_reader(struct seat *seat)
     }
 }
 
-/* A reader of a snapshot of @image, or of a new clone of one. Only while no other client registers a watch may it go without one. */
+/*
+ * A reader of a snapshot of @image, or of a new clone of one. Only while no other client registers a watch
+ * may it go without one.
+ */
 static void open_reader(struct seat *seat, const char *image, bool is_clone, bool is_watched)
 {
     struct snapshot *snapshot = &snapshots[chaos_below(snapshot_count)];
@@ -478,7 +502,8 @@ static void open_reader(struct seat *seat, const char *image, bool is_clone, boo
     seat->survives_abort = is_clone && snapshot->is_in_source;
     seat->reader.picture = snapshot->picture;
     seat->reader.succeeded = succeeded;
-    snprintf(seat->reader.name, sizeof(seat->reader.name), "%s%.15s", is_clone ? "a clone of " : "the snapshot ", snapshot->name);
+    snprintf(seat->reader.name, sizeof(seat->reader.name), "%s%.15s",
+             is_clone ? "a clone of " : "the snapshot ", snapshot->name);
     calm();
     if (is_clone) {
         snprintf(clone, sizeof(clone), "clone%u", number++);
@@ -518,7 +543,7 @@ static void replace_reader(void)
     }
 }
 
-/* --- Changes of the image, in the thread of the trial ------------------------------------------------------------------------ */
+/* --- Changes of the image, in the thread of the trial --------------------------------------------------- */
 
 static struct node *any_node(void)
 {
@@ -714,8 +739,9 @@ static unsigned char *read_all(BlockDriverState *bs, unsigned piece)
 }
 
 /*
- * While nothing changes, a guest reads exactly what a node without the lock reads. The history is less strict: it allows the old and the new
- * bytes of a change that has failed. With a journal a replay could make that change at any time.
+ * While nothing changes, a guest reads exactly what a node without the lock reads. The history is less
+ * strict: it allows the old and the new bytes of a change that has failed. With a journal a replay could make
+ * that change at any time.
  */
 static void compare_with_cluster(void)
 {
@@ -728,7 +754,8 @@ static void compare_with_cluster(void)
     begin_step();
     hold_all();
     calm();
-    if (clients > 1 || succeeded("a flush", rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &nodes[0].bs }))) {
+    if (clients > 1 ||
+        succeeded("a flush", rbd_run((struct rbd_request){ .op = R_FLUSH, .bs = &nodes[0].bs }))) {
         if (rarity) {
             /* The guest could read ahead just before a change arrives that has timed out. */
             free(read_all(&nodes[0].bs, 8));
@@ -740,7 +767,8 @@ static void compare_with_cluster(void)
         rbd.close(&bs);
         for (unsigned sector = 0; sector < sectors; sector++) {
             if (memcmp(read + sector * SECTOR, stored + sector * SECTOR, SECTOR)) {
-                test_fail(__FILE__, __LINE__, "the guest reads other bytes in sector %u than the cluster has", sector);
+                test_fail(__FILE__, __LINE__, "the guest reads other bytes in sector %u than the cluster has",
+                          sector);
             }
         }
         free(read);
@@ -750,9 +778,12 @@ static void compare_with_cluster(void)
     let_all_go();
 }
 
-/* --- An operator's requests -------------------------------------------------------------------------------------------------- */
+/* --- An operator's requests ----------------------------------------------------------------------------- */
 
-/* Whether the owner has done it. It may have lost the lock, or the request may not fit the image, or be a repetition. */
+/*
+ * Whether the owner has done it. It may have lost the lock, or the request may not fit the image, or be a
+ * repetition.
+ */
 static bool served(const char *what, struct order order)
 {
     int ret = order_run(order);
@@ -760,7 +791,8 @@ static bool served(const char *what, struct order order)
     if (data_start && ret == -ECANCELED) {
         return false;
     }
-    return ret != NO_OWNER && ret != -ERESTART && ret != -ENOTSUP && ret != -EINVAL && ret != -EEXIST && succeeded(what, ret);
+    return ret != NO_OWNER && ret != -ERESTART && ret != -ENOTSUP && ret != -EINVAL && ret != -EEXIST &&
+           succeeded(what, ret);
 }
 
 static void operator_snapshot(void)
@@ -844,7 +876,10 @@ static void migrate_parent(void)
     }
 }
 
-/* 'rbd migration abort', when the writers are closed. The target must have no watchers, and its later snapshots no clones. */
+/*
+ * 'rbd migration abort', when the writers are closed. The target must have no watchers, and its later
+ * snapshots no clones.
+ */
 static void operator_abort(void)
 {
     unsigned i;
@@ -890,7 +925,7 @@ static void *maintain(void *opaque)
     return opaque;
 }
 
-/* --- Changes of a node ------------------------------------------------------------------------------------------------------- */
+/* --- Changes of a node ---------------------------------------------------------------------------------- */
 
 /* Reopens it with that access; the reopen may be aborted. */
 static void reopen_with(struct node *node, int flags, bool keep)
@@ -954,17 +989,20 @@ static void migrate(void)
     gate_let_go(&node->gate);
 }
 
-/* --- What others do meanwhile -------------------------------------------------------------------------------------------------- */
+/* --- What others do meanwhile --------------------------------------------------------------------------- */
 
 /* Another client says something about the lock that is not so, or something that nobody understands. */
 static void talk(void)
 {
-    unsigned char message[] = { 7, 1, 20, 0, 0, 0, chaos_below(2), 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0 };
+    unsigned char message[] = {
+        7, 1, 20, 0, 0, 0, chaos_below(2), 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0
+    };
 
     if (chaos_one_in(2)) {
         ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
     } else {
-        ceph_tell(ceph_header(IMAGE), message, chaos_one_in(4) ? chaos_below(sizeof(message)) : sizeof(message));
+        ceph_tell(ceph_header(IMAGE), message,
+                  chaos_one_in(4) ? chaos_below(sizeof(message)) : sizeof(message));
     }
 }
 
@@ -1039,7 +1077,7 @@ static void *trouble(void *opaque)
     return NULL;
 }
 
-/* --- A trial ------------------------------------------------------------------------------------------------------------------- */
+/* --- A trial -------------------------------------------------------------------------------------------- */
 
 /* Makes the image a clone of another one, with objects of another size, some of which have data. */
 static void make_parent(void)
@@ -1071,7 +1109,10 @@ static void make_parent(void)
     free(bytes);
 }
 
-/* Whether none of the bytes are those of history_fill(): there each word is larger than the one before by the same number, or by one more. */
+/*
+ * Whether none of the bytes are those of history_fill(): there each word is larger than the one before by the
+ * same number, or by one more.
+ */
 static bool is_encrypted(const unsigned char *bytes, size_t length)
 {
     uint32_t words[4];
@@ -1079,7 +1120,8 @@ static bool is_encrypted(const unsigned char *bytes, size_t length)
 
     for (i = 0; i + sizeof(words) <= length; i++) {
         memcpy(words, bytes + i, sizeof(words));
-        if (words[1] - words[0] - 0x9e3779b9 <= 1 && words[2] - words[1] - 0x9e3779b9 <= 1 && words[3] - words[2] - 0x9e3779b9 <= 1) {
+        if (words[1] - words[0] - 0x9e3779b9 <= 1 && words[2] - words[1] - 0x9e3779b9 <= 1 &&
+            words[3] - words[2] - 0x9e3779b9 <= 1) {
             return false;
         }
     }
@@ -1088,19 +1130,23 @@ static bool is_encrypted(const unsigned char *bytes, size_t length)
 
 static void make_image(bool migrates)
 {
-    static const uint64_t kinds[] = { CEPH_LAYERING, CEPH_EXCLUSIVE_LOCK, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP,
+    static const uint64_t kinds[] = { CEPH_LAYERING, CEPH_EXCLUSIVE_LOCK,
+                                      CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP,
                                       CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP | CEPH_FAST_DIFF };
     unsigned order = 12 + chaos_below(3);
     bool is_clone;
 
-    features = CEPH_LAYERING | kinds[scans ? 1 + chaos_below(3) : chaos_below(4)] | (chaos_one_in(2) ? CEPH_DEEP_FLATTEN : 0);
+    features = CEPH_LAYERING | kinds[scans ? 1 + chaos_below(3) : chaos_below(4)] |
+               (chaos_one_in(2) ? CEPH_DEEP_FLATTEN : 0);
     stripe_count = chaos_one_in(3) ? 2 + chaos_below(2) : 1;
     object_sectors = (1 << order) / SECTOR;
     /* Some have more objects than one request has in flight. */
-    sectors = object_sectors * stripe_count * (order == 12 && chaos_one_in(2) ? 40 + chaos_below(10) : 1 + chaos_below(8));
+    sectors = object_sectors * stripe_count *
+              (order == 12 && chaos_one_in(2) ? 40 + chaos_below(10) : 1 + chaos_below(8));
     history_start(MAX_SECTORS);
     if (stripe_count > 1) {
-        ceph_striped_image_with(IMAGE, sectors * SECTOR, order, SECTOR << chaos_below(3), stripe_count, features);
+        ceph_striped_image_with(IMAGE, sectors * SECTOR, order, SECTOR << chaos_below(3), stripe_count,
+                                features);
     } else {
         ceph_image(IMAGE, sectors * SECTOR, order, features);
     }
@@ -1110,7 +1156,8 @@ static void make_image(bool migrates)
         unsigned version = stripe_count == 1 ? 1 + chaos_below(2) : 1;
 
         cipher_sectors = version == 1 ? 1 : 8;
-        data_start = luks_format(IMAGE, version, (int64_t)object_sectors * stripe_count * SECTOR, is_clone, sectors * SECTOR);
+        data_start = luks_format(IMAGE, version, (int64_t)object_sectors * stripe_count * SECTOR, is_clone,
+                                 sectors * SECTOR);
     }
     if (is_clone) {
         make_parent();
@@ -1151,7 +1198,10 @@ static void make_history(void)
     clients = all;
 }
 
-/* Writes to the first objects, and leaves some of their deep copies half done, as a client that is killed does. In a coroutine. */
+/*
+ * Writes to the first objects, and leaves some of their deep copies half done, as a client that is killed
+ * does. In a coroutine.
+ */
 static void begin_deep_copies(void *opaque)
 {
     struct node *node = opaque;
@@ -1241,7 +1291,10 @@ static void check_all(void)
     qiov_free(qiov);
 }
 
-/* The monitors change the size of the read-ahead's blocks, which a client notices within a second. The lock stays where it is. */
+/*
+ * The monitors change the size of the read-ahead's blocks, which a client notices within a second. The lock
+ * stays where it is.
+ */
 static void change_blocks(void)
 {
     begin_step();
@@ -1283,8 +1336,8 @@ static void write_first_sector(void *opaque)
 }
 
 /*
- * An operator removes the lock of a client that reads, and another client writes. If the first client is notified, it reads no old bytes.
- * If not, it reads none after the longest lease.
+ * An operator removes the lock of a client that reads, and another client writes. If the first client is
+ * notified, it reads no old bytes. If not, it reads none after the longest lease.
  */
 static void break_lock(void)
 {
@@ -1322,7 +1375,10 @@ static void break_lock(void)
     co_run(read_first_sector, nodes);
 }
 
-/* The cluster blocklists the first client while it owns the lock and is busy. QEMU stops the VM; the entry is removed; the VM continues. */
+/*
+ * The cluster blocklists the first client while it owns the lock and is busy. QEMU stops the VM; the entry is
+ * removed; the VM continues.
+ */
 static void blocklist(struct loop *loop, bool is_taken_over)
 {
     struct co *workers[WORKERS];
@@ -1340,7 +1396,8 @@ static void blocklist(struct loop *loop, bool is_taken_over)
     usleep(chaos_below(3000));
     ceph_block(client);
     ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
-    WAIT_UNTIL(rbd_run((struct rbd_request) { .op = R_TRUNCATE, .bs = &nodes->bs, .offset = (int64_t)sectors * SECTOR }) == -ESHUTDOWN);
+    WAIT_UNTIL(rbd_run((struct rbd_request){
+                   .op = R_TRUNCATE, .bs = &nodes->bs, .offset = (int64_t)sectors * SECTOR }) == -ESHUTDOWN);
     hold_all();
     if (is_taken_over) {
         co_run(write_first_sector, &nodes[1]);
@@ -1364,9 +1421,11 @@ static void blocklist(struct loop *loop, bool is_taken_over)
 
 static void trial(void)
 {
-    static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate,
-                                               operator_snapshot, operator_shrink, operator_flatten };
-    static const char *const map_options[] = { "", "", "abort_on_full", "exclusive", "exclusive,abort_on_full" };
+    static void (*const changes[])(
+        void) = { resize, create_snapshot, create_snapshot,   goto_snapshot,   delete_snapshot,
+                  reopen, migrate,         operator_snapshot, operator_shrink, operator_flatten };
+    static const char *const map_options[] = { "", "", "abort_on_full", "exclusive",
+                                               "exclusive,abort_on_full" };
     struct loop *loops[LOOPS];
     struct co *workers[CLIENTS][WORKERS];
     pthread_t troublemaker, operator;
@@ -1389,7 +1448,10 @@ static void trial(void)
     ceph_configure("rados_osd_op_timeout", next_rarity ? "1" : "0");
     /* With a limit, even one that nobody reaches, another thread submits. */
     ceph_configure("objecter_inflight_ops", chaos_one_in(4) ? "100000" : "0");
-    /* With a small cache writes wait for room. With that, and with a low age, the image's thread writes beside the requests. */
+    /*
+     * With a small cache writes wait for room. With that, and with a low age, the image's thread writes
+     * beside the requests.
+     */
     if (!whole_objects && chaos_one_in(2)) {
         ceph_configure("rbd_cache_max_dirty", chaos_one_in(2) ? "8192" : "65536");
     }
@@ -1402,7 +1464,9 @@ static void trial(void)
     ceph_configure("rbd_atime_update_interval", "60");
     ceph_configure("rbd_mtime_update_interval", "60");
     ceph_configure("rbd_clone_copy_on_read", chaos_one_in(3) ? "true" : "false");
-    ceph_monitor_setting("rbd_readahead_max_bytes", !scans && chaos_one_in(4) ? "0" : chaos_one_in(2) ? "8192" : "524288");
+    ceph_monitor_setting("rbd_readahead_max_bytes", !scans && chaos_one_in(4) ? "0"
+                                                    : chaos_one_in(2)         ? "8192"
+                                                                              : "524288");
     ceph_configure("rbd_default_map_options", map_options[chaos_below(clients == 1 ? 5 : 3)]);
     has_parent_cache = chaos_one_in(2);
     if (has_parent_cache) {
@@ -1427,7 +1491,8 @@ static void trial(void)
     open_first_readers(IMAGE);
     for (i = 0; i < clients; i++) {
         /* A cache would repeat a write that has timed out. */
-        rbd_open_ok(&nodes[i].bs, image_options(), QBR_O_RDWR | (is_quiet && chaos_one_in(2) ? QBR_O_NOCACHE : 0));
+        rbd_open_ok(&nodes[i].bs, image_options(),
+                    QBR_O_RDWR | (is_quiet && chaos_one_in(2) ? QBR_O_NOCACHE : 0));
         begin_boot(&nodes[i]);
         nodes[i].sectors = sectors;
         nodes[i].bs.serialise = serialise;

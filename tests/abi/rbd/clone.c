@@ -257,7 +257,10 @@ TEST(rbd_discard_never_brings_the_parents_bytes_back)
     rbd_close(&bs);
 }
 
-/* In a full pool an object to hide the parent can't be made, and must not keep a discard from giving space back. */
+/*
+ * In a full pool an object to hide the parent can't be made, and must not keep a discard from giving space
+ * back.
+ */
 TEST(rbd_discard_in_a_full_pool_makes_no_object)
 {
     BlockDriverState bs = { 0 };
@@ -291,10 +294,14 @@ TEST(rbd_map_calls_no_object_existing_that_a_full_pool_has_refused)
 
 static struct rbd_request *start_discard(BlockDriverState *bs, int64_t offset, int64_t bytes)
 {
-    return rbd_start(loop_default(), (struct rbd_request){ .op = R_DISCARD, .bs = bs, .offset = offset, .bytes = bytes });
+    return rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_DISCARD, .bs = bs, .offset = offset, .bytes = bytes });
 }
 
-/* Starts a discard in object 2 that a full pool refuses. When this returns its first step to correct the map is held. */
+/*
+ * Starts a discard in object 2 that a full pool refuses. When this returns its first step to correct the map
+ * is held.
+ */
 static struct rbd_request *start_correcting(BlockDriverState *bs)
 {
     struct rbd_request *discard;
@@ -532,11 +539,23 @@ TEST(rbd_status_of_a_clone_tells_what_exists_somewhere)
     make_clone(FEATURES | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP, OBJECTS * OBJECT);
     ceph_fill(ceph_data(IMAGE, 12), 0, OBJECT, 0);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .bytes = OBJECTS * OBJECT, .mode = QBR_WANT_ZERO,
-                                             .pnum = &pnum, .map = &map }) & (QBR_BLOCK_DATA | QBR_BLOCK_ZERO), QBR_BLOCK_DATA);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                            .bs = &bs,
+                                            .bytes = OBJECTS * OBJECT,
+                                            .mode = QBR_WANT_ZERO,
+                                            .pnum = &pnum,
+                                            .map = &map }) &
+                  (QBR_BLOCK_DATA | QBR_BLOCK_ZERO),
+              QBR_BLOCK_DATA);
     CHECK_INT(pnum, 8 * OBJECT);
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .offset = 8 * OBJECT, .bytes = 8 * OBJECT,
-                                             .mode = QBR_WANT_ZERO, .pnum = &pnum, .map = &map }) & (QBR_BLOCK_DATA | QBR_BLOCK_ZERO),
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                            .bs = &bs,
+                                            .offset = 8 * OBJECT,
+                                            .bytes = 8 * OBJECT,
+                                            .mode = QBR_WANT_ZERO,
+                                            .pnum = &pnum,
+                                            .map = &map }) &
+                  (QBR_BLOCK_DATA | QBR_BLOCK_ZERO),
               QBR_BLOCK_ZERO);
     CHECK_INT(pnum, 4 * OBJECT);
     rbd_close(&bs);
@@ -602,7 +621,10 @@ TEST(rbd_clone_with_maps_asks_for_no_missing_object)
     rbd_close(&bs);
 }
 
-/* The first one finds out that the clone doesn't have the object. From then on both images are asked at the same time. */
+/*
+ * The first one finds out that the clone doesn't have the object. From then on both images are asked at the
+ * same time.
+ */
 TEST(rbd_read_from_the_parent_takes_two_operations)
 {
     BlockDriverState bs = { 0 };
@@ -730,7 +752,10 @@ TEST(rbd_first_write_beside_a_snapshot_keeps_the_data_of_another_client)
     check_race(true);
 }
 
-/* Large objects are read and written in several pieces. Zeroes are left out, and the object is as long as in the parent. */
+/*
+ * Large objects are read and written in several pieces. Zeroes are left out, and the object is as long as in
+ * the parent.
+ */
 TEST(rbd_large_object_is_copied_up_without_its_holes)
 {
     enum { MIB = 1 << 20, END = 3 * MIB + 5000 };
@@ -748,7 +773,10 @@ TEST(rbd_large_object_is_copied_up_without_its_holes)
     ceph_log_clear();
     CHECK_INT(rbd_write_at(&bs, MIB - 1000, 3000, 7), 0);
     CHECK_INT(ceph_log_count("read "), 4);
-    /* The new bytes, which were tried before, those in front of them, two around the end of the second MiB, and the last byte. */
+    /*
+     * The new bytes, which were tried before, those in front of them, two around the end of the second MiB,
+     * and the last byte.
+     */
     CHECK_INT(ceph_log_count("write "), 6);
     CHECK(ceph_bytes(ceph_data(IMAGE, 0), &length));
     CHECK_INT(length, END);
@@ -799,8 +827,13 @@ TEST(rbd_status_of_a_snapshot_knows_what_a_flatten_gave_it)
     CHECK_INT(rbd_snapshot(&bs, "old"), 0);
     rbd_open_ok(&old, IMAGE_OPTIONS ",snapshot=old", 0);
     for (round = 0; round < 2; round++) {
-        int status = rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &old, .bytes = 8 * OBJECT, .mode = QBR_WANT_ZERO,
-                                                    .pnum = &pnum, .map = &map, .file = &file });
+        int status = rbd_run((struct rbd_request){ .op = R_STATUS,
+                                                   .bs = &old,
+                                                   .bytes = 8 * OBJECT,
+                                                   .mode = QBR_WANT_ZERO,
+                                                   .pnum = &pnum,
+                                                   .map = &map,
+                                                   .file = &file });
 
         CHECK_INT(status & (QBR_BLOCK_DATA | QBR_BLOCK_ZERO), QBR_BLOCK_DATA);
         for (i = 0; i < 8; i++) {
@@ -981,14 +1014,16 @@ static void make_striped(const char *image, struct stripes stripes)
     ceph_striped_image(image, OBJECTS * OBJECT, ORDER, stripes.unit, stripes.count);
     for (unsigned object = 0; object < stripes.count; object++) {
         for (uint64_t at = 0; at < OBJECT; at++) {
-            bytes[at] = ceph_byte((at / stripes.unit * stripes.count + object) * stripes.unit + at % stripes.unit);
+            bytes[at] =
+                ceph_byte((at / stripes.unit * stripes.count + object) * stripes.unit + at % stripes.unit);
         }
         ceph_put(ceph_data(image, object), bytes, OBJECT);
     }
 }
 
 /* A read of a striped clone takes @reads operations of its parent, and a copy-up of one object @copy_up. */
-static void check_reads_of_parent(struct stripes clone, struct stripes parent, unsigned reads, unsigned copy_up)
+static void check_reads_of_parent(struct stripes clone, struct stripes parent, unsigned reads,
+                                  unsigned copy_up)
 {
     BlockDriverState bs = { 0 };
 

@@ -189,7 +189,7 @@ TEST(rbd_node_that_another_process_reads_is_closed_alone)
     rbd_close(&bs);
 }
 
-/* --- Reopening ------------------------------------------------------------------------------------------------------------ */
+/* --- Reopening ------------------------------------------------------------------------------------------ */
 
 TEST(rbd_reopen_commit_changes_the_access)
 {
@@ -307,7 +307,8 @@ TEST(rbd_node_that_was_shut_out_is_not_reopened_with_another_image_of_that_name)
     rbd_node(&bs);
     ceph_image("b", OBJECTS * OBJECT, ORDER, 0);
     ceph_put("rbd_id." IMAGE, "\1\0\0\0b", 5);
-    check_reopen_after_being_shut_out(&bs, "cannot reopen image 'a': another image or snapshot has its name now");
+    check_reopen_after_being_shut_out(&bs,
+                                      "cannot reopen image 'a': another image or snapshot has its name now");
     CHECK_INT(ceph_watches(ceph_header("b")), 0);
     rbd_close(&bs);
 }

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Callbacks that come at once, from other threads, out of order, twice or late. The host counts wake-ups and checks their loop. */
+/*
+ * Callbacks that come at once, from other threads, out of order, twice or late. The host counts wake-ups and
+ * checks their loop.
+ */
 
 #include <pthread.h>
 

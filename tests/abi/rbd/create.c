@@ -121,7 +121,8 @@ TEST(rbd_create_in_a_namespace)
     CHECK_INT(create("size=#512,location.pool=rbd,location.namespace=ns,location.image=a", NULL), 0);
     check_size("pool=rbd,namespace=ns,image=a", 512, 4 << 20);
     rbd_open_fails("pool=rbd,image=a", 0, ENOENT, "'a'");
-    CHECK_INT(create("size=#512,location.pool=rbd,location.namespace=none,location.image=a", &error), -ENOENT);
+    CHECK_INT(create("size=#512,location.pool=rbd,location.namespace=none,location.image=a", &error),
+              -ENOENT);
     CHECK_CONTAINS(error->message, "'none'");
     error_free(error);
 }
@@ -247,7 +248,9 @@ TEST(rbd_create_of_format1_whose_changes_are_made_late_takes_them_back)
     check_takes_back(CEPH_WRITE_OP, "1", delay, ETIMEDOUT);
 }
 
-/* Another client makes one of that name meanwhile: nobody knows whose object there is, but by what it holds. */
+/*
+ * Another client makes one of that name meanwhile: nobody knows whose object there is, but by what it holds.
+ */
 static void check_leaves_another(const char *format, const char *object, const void *content, size_t size)
 {
     struct options *options = options_new("size=#512,location.pool=rbd,location.image=a");
@@ -296,7 +299,8 @@ TEST(rbd_create_refuses_what_it_cannot_make)
         { "size=#512,location.pool=rbd,location.image=a,cluster-size=#67108864", EINVAL, "cluster-size" },
         { "size=#512,location.pool=none,location.image=a", ENOENT, "'none'" },
         { "size=#9223372036854775808,location.pool=rbd,location.image=a", EFBIG, "9223372036854775808" },
-        { "size=#512,location.pool=rbd,location.image=a,encrypt.format=luks-any,encrypt.key-secret=s", ENOTSUP, "luks-any" },
+        { "size=#512,location.pool=rbd,location.image=a,encrypt.format=luks-any,encrypt.key-secret=s",
+          ENOTSUP, "luks-any" },
     };
     unsigned i;
 

@@ -78,8 +78,8 @@ static void serve_read(int fd, const unsigned char *body)
     memcpy(&snapshot, body + 34, 8);
     memcpy(&name_length, body + 42, 4);
     snprintf(name, sizeof(name), "%.*s", (int)name_length, body + 46);
-    snprintf(path, sizeof(path), "%s/:%llu:%llu:%s%s", folder, (unsigned long long)pool, (unsigned long long)snapshot, name,
-             now == DAEMON_OTHER_FILE ? "0" : "");
+    snprintf(path, sizeof(path), "%s/:%llu:%llu:%s%s", folder, (unsigned long long)pool,
+             (unsigned long long)snapshot, name, now == DAEMON_OTHER_FILE ? "0" : "");
     bytes = ceph_bytes_at(name, snapshot, &length);
     requests++;
     switch (bytes ? now : DAEMON_HOLES) {
@@ -107,7 +107,8 @@ static void serve_read(int fd, const unsigned char *body)
         mkfifo(path, 0600);
         break;
     default:
-        write_file(path, bytes, now == DAEMON_SHORT_FILE ? length / 2 : length, now == DAEMON_OTHER_FILE || now == DAEMON_WRONG_BYTE);
+        write_file(path, bytes, now == DAEMON_SHORT_FILE ? length / 2 : length,
+                   now == DAEMON_OTHER_FILE || now == DAEMON_WRONG_BYTE);
         break;
     }
     reply(fd, READ_REPLY, path);

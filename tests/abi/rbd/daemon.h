@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* A ceph-immutable-object-cache for the cluster in memory, which fails on demand. tests/qemu/test_rbd_parent_cache.py uses the real one. */
+/*
+ * A ceph-immutable-object-cache for the cluster in memory, which fails on demand.
+ * tests/qemu/test_rbd_parent_cache.py uses the real one.
+ */
 #ifndef QBR_TEST_RBD_DAEMON_H
 #define QBR_TEST_RBD_DAEMON_H
 
@@ -8,7 +11,9 @@
 
 /* What the daemon does with the request for an object. */
 enum daemon_mode {
-    /* Names the object's file, which it writes if it is missing; or an empty path if the object is missing. */
+    /*
+     * Names the object's file, which it writes if it is missing; or an empty path if the object is missing.
+     */
     DAEMON_WARM,
     /* Says that the cluster has to be asked. */
     DAEMON_COLD,
@@ -26,7 +31,10 @@ enum daemon_mode {
     DAEMON_NO_FILE,
     /* Names a pipe. */
     DAEMON_PIPE,
-    /* Names a file whose first byte is wrong, as one of another cluster, or of an older state of the template. */
+    /*
+     * Names a file whose first byte is wrong, as one of another cluster, or of an older state of the
+     * template.
+     */
     DAEMON_WRONG_BYTE,
     /* Never answers. */
     DAEMON_SILENT

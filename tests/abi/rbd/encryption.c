@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Encrypted images: whatever is done with them, no byte of the guest's or of a parent reaches the cluster as it is. */
+/*
+ * Encrypted images: whatever is done with them, no byte of the guest's or of a parent reaches the cluster as
+ * it is.
+ */
 
 #include <unistd.h>
 
@@ -53,7 +56,9 @@ static void encrypted_node(BlockDriverState *bs, unsigned version, uint64_t feat
     open_encrypted(bs);
 }
 
-/* The clone has a key of its own; its parent is plain, and all its objects have the bytes of their positions. */
+/*
+ * The clone has a key of its own; its parent is plain, and all its objects have the bytes of their positions.
+ */
 static void encrypted_clone(BlockDriverState *bs, unsigned version, uint64_t features)
 {
     unsigned i;
@@ -188,7 +193,9 @@ TEST(rbd_encrypted_cached_writes_are_encrypted_when_they_are_written)
     close_encrypted(&bs);
 }
 
-/* First writes of objects: at once, with a snapshot that has to keep the parent's data, and out of the cache. */
+/*
+ * First writes of objects: at once, with a snapshot that has to keep the parent's data, and out of the cache.
+ */
 static void check_copy_up(unsigned version)
 {
     BlockDriverState bs = { 0 };
@@ -260,7 +267,9 @@ TEST(rbd_encrypted_clone_has_encrypted_zeroes_where_a_striped_parent_has_a_gap)
     close_encrypted(&bs);
 }
 
-/* What is cut off belongs to a snapshot, which needs the parent's data; going back brings it into the image. */
+/*
+ * What is cut off belongs to a snapshot, which needs the parent's data; going back brings it into the image.
+ */
 TEST(rbd_encrypted_clone_encrypts_its_parents_data_when_it_is_resized)
 {
     BlockDriverState bs = { 0 };
@@ -338,11 +347,14 @@ static int status_of(BlockDriverState *bs, unsigned mode)
     int64_t pnum, map;
     BlockDriverState *file;
 
-    return rbd_run((struct rbd_request) { .op = R_STATUS, .bs = bs, .mode = mode, .bytes = OBJECT, .pnum = &pnum, .map = &map,
-                                          .file = &file });
+    return rbd_run((struct rbd_request){
+        .op = R_STATUS, .bs = bs, .mode = mode, .bytes = OBJECT, .pnum = &pnum, .map = &map, .file = &file });
 }
 
-/* QEMU 10.2 leaves out the zeroes of a copy to a node that says it has only such. librbd would decrypt them to garbage. */
+/*
+ * QEMU 10.2 leaves out the zeroes of a copy to a node that says it has only such. librbd would decrypt them
+ * to garbage.
+ */
 TEST(rbd_encrypted_node_has_all_zeroes_of_a_copy_written)
 {
     BlockDriverState bs = { 0 };
@@ -566,7 +578,8 @@ static struct order start_slow_flatten(BlockDriverState *bs)
 
 TEST(rbd_flatten_with_a_key_gets_a_final_result_before_the_lock_is_released)
 {
-    static const unsigned char request_lock[] = { 7, 1, 21, 0, 0, 0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0, 0 };
+    static const unsigned char request_lock[] = { 7, 1, 21, 0, 0,  0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0,
+                                                  0, 0, 0,  0, 77, 0, 0, 0, 0, 0, 0,    0,    0 };
     BlockDriverState bs = { 0 };
     struct order order = start_slow_flatten(&bs);
 
@@ -608,12 +621,14 @@ TEST(rbd_header_of_a_clone_without_a_parent_is_refused_with_its_cause)
     CHECK_INT(rbd_snapshot(&bs, "old"), 0);
     CHECK_INT(order_run(order_flatten()), 0);
     rbd_close(&bs);
-    rbd_open_fails(IMAGE_OPTIONS ",snapshot=old," LUKS_OPTIONS, 0, EINVAL, "the snapshot is older than the flatten");
+    rbd_open_fails(IMAGE_OPTIONS ",snapshot=old," LUKS_OPTIONS, 0, EINVAL,
+                   "the snapshot is older than the flatten");
     ceph_image("b", SIZE, ORDER, CEPH_LAYERING);
     luks_format("b", 1, OBJECT, true, OBJECTS * OBJECT);
     ceph_snapshot("b", "new");
     rbd_open_fails("pool=rbd,image=b," LUKS_OPTIONS, 0, EINVAL, "flattened without its passphrase");
-    rbd_open_fails("pool=rbd,image=b,snapshot=new," LUKS_OPTIONS, 0, EINVAL, "flattened without its passphrase");
+    rbd_open_fails("pool=rbd,image=b,snapshot=new," LUKS_OPTIONS, 0, EINVAL,
+                   "flattened without its passphrase");
     secrets_forget();
 }
 

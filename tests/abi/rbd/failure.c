@@ -4,7 +4,8 @@
 
 #include "rbd.h"
 
-static const int errors[] = { EIO, ENOSPC, EPERM, EACCES, ETIMEDOUT, ENOTCONN, EDQUOT, EROFS, EOPNOTSUPP, EBUSY };
+static const int errors[] = { EIO,      ENOSPC, EPERM, EACCES,     ETIMEDOUT,
+                              ENOTCONN, EDQUOT, EROFS, EOPNOTSUPP, EBUSY };
 
 #define ERRORS (sizeof(errors) / sizeof(errors[0]))
 #define DATA "rbd_data"
@@ -76,7 +77,8 @@ TEST(rbd_missing_object_is_an_error_for_a_write)
 
 TEST(rbd_submissions_that_fail_fail_the_request)
 {
-    static const enum ceph_call calls[] = { CEPH_READ, CEPH_WRITE, CEPH_REMOVE, CEPH_STAT, CEPH_WRITE_OP, CEPH_COMPLETION };
+    static const enum ceph_call calls[] = { CEPH_READ, CEPH_WRITE,    CEPH_REMOVE,
+                                            CEPH_STAT, CEPH_WRITE_OP, CEPH_COMPLETION };
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_bytes(4096, 0), *two = qiov_bytes_in((const size_t[]) { 5, OBJECT, 0 }, 0);
     unsigned i;

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* What the driver remembers of a snapshot has to be final, although a deep copy changes its objects, and maintenance changes its map. */
+/*
+ * What the driver remembers of a snapshot has to be final, although a deep copy changes its objects, and
+ * maintenance changes its map.
+ */
 
 #include "daemon.h"
 #include "map.h"
@@ -25,7 +28,9 @@ static void write_all(BlockDriverState *bs, uint64_t shift)
     qiov_free(qiov);
 }
 
-/* Each object differs in the snapshots "old" and "new", and in the image, which has @size bytes in the end. */
+/*
+ * Each object differs in the snapshots "old" and "new", and in the image, which has @size bytes in the end.
+ */
 static void prepare(uint64_t features, int64_t size)
 {
     BlockDriverState bs = { 0 };
@@ -49,7 +54,10 @@ static void make_clone(void)
     ceph_set_parent("clone", IMAGE, ceph_snapshot_id(IMAGE, "new"), SIZE);
 }
 
-/* Leaves the deep copy of an object after its first step, so that all snapshots of the target have the bytes of "old" there. */
+/*
+ * Leaves the deep copy of an object after its first step, so that all snapshots of the target have the bytes
+ * of "old" there.
+ */
 static void interrupt_deep_copy(BlockDriverState *writer, unsigned object)
 {
     size_t length;
@@ -74,14 +82,20 @@ static bool is_zero(BlockDriverState *bs, unsigned object)
 {
     BlockDriverState *file = NULL;
     int64_t pnum, map;
-    int status = rbd_run((struct rbd_request) { .op = R_STATUS, .bs = bs, .mode = QBR_WANT_ZERO, .offset = object * OBJECT,
-                                                .bytes = OBJECT, .pnum = &pnum, .map = &map, .file = &file });
+    int status = rbd_run((struct rbd_request){ .op = R_STATUS,
+                                               .bs = bs,
+                                               .mode = QBR_WANT_ZERO,
+                                               .offset = object * OBJECT,
+                                               .bytes = OBJECT,
+                                               .pnum = &pnum,
+                                               .map = &map,
+                                               .file = &file });
 
     CHECK(status >= 0);
     return status & QBR_BLOCK_ZERO;
 }
 
-/* --- Bytes ----------------------------------------------------------------------------------------------------------------- */
+/* --- Bytes ---------------------------------------------------------------------------------------------- */
 
 static void read_beside_a_deep_copy(const char *options, uint64_t features)
 {
@@ -135,7 +149,7 @@ TEST(rbd_incomplete_deep_copy_is_not_read_if_only_snapshots_of_the_source_have_b
     rbd_close(&bs);
 }
 
-/* --- Maps ------------------------------------------------------------------------------------------------------------------ */
+/* --- Maps ----------------------------------------------------------------------------------------------- */
 
 /* The overlap is the same with the source and with the parent. */
 TEST(rbd_status_of_a_snapshot_knows_what_a_migration_gave_it)
@@ -162,8 +176,14 @@ TEST(rbd_status_of_a_snapshot_knows_what_a_migration_gave_it)
     /* After these reads both nodes have read the header again. */
     check_image(&reader, OBJECT, OBJECT, OBJECT);
     check_hole(&unwatched, 0, OBJECT);
-    rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &unwatched, .mode = QBR_WANT_ZERO, .offset = SIZE, .bytes = OBJECT,
-                                   .pnum = &(int64_t) { 0 }, .map = &(int64_t) { 0 }, .file = &(BlockDriverState *) { NULL } });
+    rbd_run((struct rbd_request){ .op = R_STATUS,
+                                  .bs = &unwatched,
+                                  .mode = QBR_WANT_ZERO,
+                                  .offset = SIZE,
+                                  .bytes = OBJECT,
+                                  .pnum = &(int64_t){ 0 },
+                                  .map = &(int64_t){ 0 },
+                                  .file = &(BlockDriverState *){ NULL } });
     CHECK(is_zero(&reader, 0) && !is_zero(&reader, 1));
     CHECK(is_zero(&unwatched, 0) && !is_zero(&unwatched, 1));
     rbd.close(&unwatched);
@@ -211,7 +231,7 @@ TEST(rbd_status_of_a_snapshot_does_not_go_by_a_map_that_was_created_anew)
     rbd_close(&bs);
 }
 
-/* --- Changes during an open -------------------------------------------------------------------------------------------------- */
+/* --- Changes during an open ----------------------------------------------------------------------------- */
 
 struct meanwhile {
     /* A part of the log. */

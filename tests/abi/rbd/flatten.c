@@ -1,7 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * A clone stays open while other clients flatten its parent, and then remove what the parent was a clone of. Nobody tells the clone.
+ * A clone stays open while other clients flatten its parent, and then remove what the parent was a clone of.
+ * Nobody tells the clone.
  *
  * All data comes from the first objects of the grandparent at its snapshot "t".
  */
@@ -96,7 +97,8 @@ TEST(rbd_reads_while_the_parents_are_opened_again_have_their_data)
     flatten_parent();
     remove_grandparent();
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
-    one = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 2 * OBJECT, .qiov = first });
+    one = rbd_start(loop_default(),
+                    (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = 2 * OBJECT, .qiov = first });
     /* The parent's header says that it was flattened, and the clone's is asked next. */
     ceph_wait_for_held(1);
     ceph_release(0);
@@ -179,8 +181,14 @@ static void check_status(BlockDriverState *bs)
 {
     int64_t pnum, map;
 
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = bs, .bytes = OBJECTS * OBJECT, .mode = QBR_WANT_ZERO,
-                                             .pnum = &pnum, .map = &map }) & (QBR_BLOCK_DATA | QBR_BLOCK_ZERO), QBR_BLOCK_DATA);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                            .bs = bs,
+                                            .bytes = OBJECTS * OBJECT,
+                                            .mode = QBR_WANT_ZERO,
+                                            .pnum = &pnum,
+                                            .map = &map }) &
+                  (QBR_BLOCK_DATA | QBR_BLOCK_ZERO),
+              QBR_BLOCK_DATA);
     CHECK_INT(pnum, FILLED * OBJECT);
 }
 
@@ -199,7 +207,8 @@ TEST(rbd_status_of_a_clone_whose_parent_was_flattened_knows_the_parents_data)
 }
 
 /*
- * The snapshot "t" was in the trash, and its last clone is flattened: its data is removed before the parent's header says that it has no parent.
+ * The snapshot "t" was in the trash, and its last clone is flattened: its data is removed before the parent's
+ * header says that it has no parent.
  */
 TEST(rbd_clone_reads_its_parents_data_while_the_last_clone_of_a_snapshot_is_taken_off)
 {
@@ -227,7 +236,10 @@ static void remove_snapshot(const char *image, const char *name)
     rbd.close(&bs);
 }
 
-/* Then the snapshot is removed, and maybe all data of its image, which takes minutes. So long the parent's header names the snapshot. */
+/*
+ * Then the snapshot is removed, and maybe all data of its image, which takes minutes. So long the parent's
+ * header names the snapshot.
+ */
 TEST(rbd_clone_is_used_while_its_parent_names_a_snapshot_that_is_gone)
 {
     BlockDriverState bs = { 0 };
@@ -278,7 +290,10 @@ TEST(rbd_clone_that_is_flattened_is_used_while_it_names_a_snapshot_that_is_gone)
     qiov_free(qiov);
 }
 
-/* The clone's parent is migrated after the clone's header was read, and removed before the parent's header is. */
+/*
+ * The clone's parent is migrated after the clone's header was read, and removed before the parent's header
+ * is.
+ */
 TEST(rbd_clone_whose_parent_is_migrated_while_it_is_opened_again_reads_the_new_one)
 {
     BlockDriverState bs = { 0 };
@@ -293,7 +308,8 @@ TEST(rbd_clone_whose_parent_is_migrated_while_it_is_opened_again_reads_the_new_o
     remove_snapshot(PARENT, "s");
     remove_grandparents_data();
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = OBJECT, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = OBJECT, .qiov = qiov });
     /* The parent's header, which has no such snapshot, and the clone's. */
     for (i = 0; i < 2; i++) {
         ceph_wait_for_held(1);
@@ -365,7 +381,8 @@ TEST(rbd_clone_waits_through_an_outage_while_its_parent_names_an_image_that_is_g
     copy_to_parent();
     remove_grandparents_data();
     ceph_fail_object(ceph_header(GRANDPARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, ENOENT);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
     ceph_wait_for(CEPH_READ_OP, ceph_count(CEPH_READ_OP) + 50);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     outage_ends_after(31);
@@ -389,8 +406,8 @@ static void wait_until_headers_are_asked(BlockDriverState *bs)
 }
 
 /*
- * Without snapshots librbd sends none with its writes. So an object that was not written since the snapshot "t" has its new data for whoever reads
- * at that snapshot, which is gone.
+ * Without snapshots librbd sends none with its writes. So an object that was not written since the snapshot
+ * "t" has its new data for whoever reads at that snapshot, which is gone.
  */
 TEST(rbd_clone_never_reads_what_its_former_grandparent_gets)
 {
@@ -436,7 +453,8 @@ TEST(rbd_read_from_a_parents_parent_checks_all_headers_at_the_same_time)
     wait_until_headers_are_asked(&bs);
     ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
     /* The data, and two headers. */
     CHECK_INT(ceph_wait_for_held(3), 3);
     ceph_mode(CEPH_READ, CEPH_ON_THREAD);
@@ -469,7 +487,8 @@ TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     asked = ceph_count(CEPH_READ_OP);
     for (i = 0; i < READS; i++) {
-        reads[i] = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov[i] });
+        reads[i] = rbd_start(loop_default(),
+                             (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov[i] });
         /* It asks, or waits for who does. */
         co_wait_parked(reads[i]->co, 1);
     }
@@ -500,8 +519,14 @@ static void work_while_header_is_away(const char *image)
     ceph_hold_object(ceph_header(image));
     check_image(&bs, 0, FILLED * OBJECT, 0);
     check_hole(&bs, FILLED * OBJECT, OBJECT);
-    CHECK(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .offset = (FILLED + 1) * OBJECT, .bytes = OBJECT,
-                                         .mode = QBR_WANT_ZERO, .pnum = &pnum, .map = &map }) & QBR_BLOCK_ZERO);
+    CHECK(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                        .bs = &bs,
+                                        .offset = (FILLED + 1) * OBJECT,
+                                        .bytes = OBJECT,
+                                        .mode = QBR_WANT_ZERO,
+                                        .pnum = &pnum,
+                                        .map = &map }) &
+          QBR_BLOCK_ZERO);
     CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 1), 0);
     check_image(&bs, OBJECT + 512, OBJECT - 512, OBJECT + 512);
     /* The header was asked once, and the close does not wait for its answer. */
@@ -557,7 +582,10 @@ static void block(void *opaque)
     pthread_barrier_wait(barrier);
 }
 
-/* The answer that the clone has no such object arrives before another client flattens it, and the reader goes on afterwards. */
+/*
+ * The answer that the clone has no such object arrives before another client flattens it, and the reader goes
+ * on afterwards.
+ */
 TEST(rbd_slow_reader_of_a_clone_that_is_flattened_gets_its_data)
 {
     BlockDriverState bs = { 0 };

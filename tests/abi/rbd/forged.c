@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* What the cluster stores is untrusted: a node answers in bounded time and memory, with an error that names the value. */
+/*
+ * What the cluster stores is untrusted: a node answers in bounded time and memory, with an error that names
+ * the value.
+ */
 
 #include "forger.h"
 #include "map.h"
@@ -14,7 +17,7 @@
 
 enum { DATA = 1, METADATA_SET = 16, UNKNOWN = 99 };
 
-/* --- Headers -------------------------------------------------------------------------------------------------------------- */
+/* --- Headers -------------------------------------------------------------------------------------------- */
 
 TEST(rbd_migration_from_the_image_itself_is_refused_in_little_memory)
 {
@@ -83,7 +86,8 @@ TEST(rbd_parent_that_lists_a_snapshot_that_it_lacks_fails_a_read_in_few_steps)
     ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), SIZE);
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
     forger_start(16, 4000);
-    forge((struct forgery) { .method = "snapshot_get", .object = ".parent", .kind = FORGE_ERROR, .value = ENOENT });
+    forge((struct forgery){
+        .method = "snapshot_get", .object = ".parent", .kind = FORGE_ERROR, .value = ENOENT });
     CHECK_INT(rbd_read(&bs, 0, qiov), -ENOENT);
     forger_forget();
     CHECK_INT(rbd_read(&bs, 0, qiov), 0);
@@ -142,7 +146,8 @@ TEST(rbd_write_without_room_in_the_cache_fails_while_deep_copies_fail)
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
     forger_start(16, 2000);
     /* The first deep copy opens the snapshots of the source. */
-    forge((struct forgery) { .method = "get_object_prefix", .object = ".source", .kind = FORGE_ERROR, .value = EIO });
+    forge((struct forgery){
+        .method = "get_object_prefix", .object = ".source", .kind = FORGE_ERROR, .value = EIO });
     CHECK_INT(rbd_write(&bs, 0, cached), 0);
     CHECK_INT(rbd_write(&bs, 2 * OBJECT - 512, next), -EIO);
     forger_forget();
@@ -170,7 +175,9 @@ TEST(rbd_endless_chain_of_huge_parents_is_refused_in_little_memory)
     rbd_open_fails(IMAGE_OPTIONS, 0, ELOOP, "snapshot 257): the chain has more than 256 parents");
 }
 
-/* Each write needs a refresh, and each refresh needs the parents. One open of this chain takes 3,000 steps. */
+/*
+ * Each write needs a refresh, and each refresh needs the parents. One open of this chain takes 3,000 steps.
+ */
 TEST(rbd_endless_chain_is_not_opened_again_for_each_request)
 {
     BlockDriverState bs = { 0 };
@@ -263,7 +270,8 @@ TEST(rbd_name_of_a_parent_cannot_forge_a_line_of_the_log)
     clone_of_parent();
     forger_start(16, 200);
     forge((struct forgery) { .method = "get_size", .object = "parent", .kind = FORGE_ERROR, .value = EIO });
-    forge((struct forgery) { .method = "dir_get_name", .kind = FORGE_ALL, .bytes = name, .size = sizeof(name) - 1 });
+    forge((struct forgery){
+        .method = "dir_get_name", .kind = FORGE_ALL, .bytes = name, .size = sizeof(name) - 1 });
     rbd_open_fails(IMAGE_OPTIONS, 0, EIO, "the parent image 'x\\nqemu: \\u{1b}[2J'");
 }
 
@@ -277,7 +285,8 @@ TEST(rbd_endless_lists_are_refused_with_their_size)
     for (unsigned i = 0; i < COUNT; i++) {
         context[3 + 2 * i] = COUNT - i;
     }
-    forge((struct forgery) { .method = "get_snapcontext", .kind = FORGE_ALL, .bytes = context, .size = sizeof(context) });
+    forge((struct forgery){
+        .method = "get_snapcontext", .kind = FORGE_ALL, .bytes = context, .size = sizeof(context) });
     rbd_open_fails(IMAGE_OPTIONS, 0, EFBIG, "at least 70000 snapshots of the image");
     forger_forget();
     forge_migration(IMAGE, "source", SIZE, COUNT);
@@ -297,7 +306,8 @@ TEST(rbd_layout_with_tiny_pieces_is_refused)
     ceph_striped_image(IMAGE, SIZE, 25, 256, 2);
     rbd_open_fails(IMAGE_OPTIONS, 0, EINVAL, "a stripe unit of 256");
     ceph_striped_image(IMAGE, SIZE, 12, 32, 9);
-    rbd_open_fails(IMAGE_OPTIONS, 0, EINVAL, "a stripe unit of 32, which is too small for a stripe count of 9");
+    rbd_open_fails(IMAGE_OPTIONS, 0, EINVAL,
+                   "a stripe unit of 32, which is too small for a stripe count of 9");
 }
 
 /* Ceph 15 could make these images. */
@@ -327,8 +337,14 @@ TEST(rbd_block_status_of_a_huge_object_set_asks_for_a_part_of_it)
     ceph_set_parent("clone", IMAGE, ceph_snapshot(IMAGE, "s"), 1024 * OBJECT);
     forger_start(16, 200);
     rbd_open_ok(&bs, "pool=rbd,image=clone", 0);
-    CHECK(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = 1024 * OBJECT, .pnum = &bytes, .map = &map,
-                                         .file = &file }) & QBR_BLOCK_ZERO);
+    CHECK(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                        .bs = &bs,
+                                        .mode = QBR_WANT_ZERO,
+                                        .bytes = 1024 * OBJECT,
+                                        .pnum = &bytes,
+                                        .map = &map,
+                                        .file = &file }) &
+          QBR_BLOCK_ZERO);
     CHECK(bytes > 0 && bytes <= 100 * 512);
     rbd_close(&bs);
 }
@@ -340,11 +356,12 @@ TEST(rbd_image_cannot_give_its_node_a_huge_cache)
     ceph_image(IMAGE, SIZE, ORDER, 0);
     ceph_image_setting(IMAGE, "rbd_cache_max_dirty", "1T");
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_CONTAINS(warning_take(), "rbd_cache_max_dirty=1T is not followed: only the client's configuration can raise it above 1073741824");
+    CHECK_CONTAINS(warning_take(), "rbd_cache_max_dirty=1T is not followed: only the client's configuration "
+                                   "can raise it above 1073741824");
     rbd_close(&bs);
 }
 
-/* --- Journals ------------------------------------------------------------------------------------------------------------- */
+/* --- Journals ------------------------------------------------------------------------------------------- */
 
 static void journaled_image(unsigned order, unsigned splay_width)
 {
@@ -443,7 +460,9 @@ static void check_was_replayed(BlockDriverState *bs, unsigned object, int byte)
     qiov_free(qiov);
 }
 
-/* A lane loads 16.5 MiB at a time here. One entry crosses the end of a piece, and one is longer than a piece. */
+/*
+ * A lane loads 16.5 MiB at a time here. One entry crosses the end of a piece, and one is longer than a piece.
+ */
 TEST(rbd_wide_journal_with_large_objects_is_replayed_in_pieces)
 {
     static const size_t fillers[] = { 10 << 20, 10 << 20, 17 << 20 };
@@ -473,12 +492,20 @@ TEST(rbd_wide_journal_with_large_objects_is_replayed_in_pieces)
 /* As an interrupted trim leaves a journal, but with more missing sets than anybody can visit. */
 TEST(rbd_journal_is_replayed_and_trimmed_behind_any_number_of_missing_sets)
 {
-    /* One client, the image, whose position is the first entry of the tag 0, in the first object of the active set. */
+    /*
+     * One client, the image, whose position is the first entry of the tag 0, in the first object of the
+     * active set.
+     */
     static const struct __attribute__((packed)) {
         unsigned char client[4 + 6 + 4 + 4 + 19], position[6 + 4 + 6];
         uint64_t object, tag, number;
         uint8_t state;
-    } list = { { 1, 0, 0, 0, 1, 1, 68, [14] = 19, [18] = 2, 1, 13 }, { 1, 1, 34, [6] = 1, [10] = 1, 1, 24 }, 2 * FAR, 0, 0, 0 };
+    } list = { { 1, 0, 0, 0, 1, 1, 68, [14] = 19, [18] = 2, 1, 13 },
+               { 1, 1, 34, [6] = 1, [10] = 1, 1, 24 },
+               2 * FAR,
+               0,
+               0,
+               0 };
     BlockDriverState bs = { 0 };
     const unsigned char *bytes;
     size_t length;
@@ -492,7 +519,8 @@ TEST(rbd_journal_is_replayed_and_trimmed_behind_any_number_of_missing_sets)
     ceph_remove("journal_data.2.a.1");
     forger_start(16, 4000);
     forge_number(NULL, "get_active_set", FAR);
-    forge((struct forgery) { .method = "client_list", .kind = FORGE_ALL, .bytes = &list, .size = sizeof(list) });
+    forge(
+        (struct forgery){ .method = "client_list", .kind = FORGE_ALL, .bytes = &list, .size = sizeof(list) });
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
     check_was_replayed(&bs, 1, 2);
     ceph_wait_for_log("set_minimum_set", 1);
@@ -501,7 +529,7 @@ TEST(rbd_journal_is_replayed_and_trimmed_behind_any_number_of_missing_sets)
     rbd_close(&bs);
 }
 
-/* --- Notifications -------------------------------------------------------------------------------------------------------- */
+/* --- Notifications -------------------------------------------------------------------------------------- */
 
 TEST(rbd_huge_request_is_left_to_its_sender)
 {

@@ -39,7 +39,8 @@ static void apply(const struct forgery *forgery, struct ceph_step *step)
     case FORGE_NUMBER:
     case FORGE_BITS:
         for (size_t i = 0; i < forgery->size && i < left; i++) {
-            step->bytes[at + i] = (forgery->kind == FORGE_BITS ? step->bytes[at + i] : 0) | forgery->value >> 8 * i;
+            step->bytes[at + i] =
+                (forgery->kind == FORGE_BITS ? step->bytes[at + i] : 0) | forgery->value >> 8 * i;
         }
         break;
     case FORGE_CUT:
@@ -55,7 +56,10 @@ static void apply(const struct forgery *forgery, struct ceph_step *step)
     }
 }
 
-/* The header with the endless parents has each snapshot that is asked for, and names the next one as its parent. */
+/*
+ * The header with the endless parents has each snapshot that is asked for, and names the next one as its
+ * parent.
+ */
 static void continue_chain(struct ceph_step *step)
 {
     uint64_t id = take_u64(&(struct input) { .at = step->input, .left = step->input_length });
@@ -98,17 +102,20 @@ static void on_step(struct ceph_step *step)
 {
     pthread_mutex_lock(&lock);
     if (++steps > most_steps) {
-        test_fail(__FILE__, __LINE__, "more than %u steps; the last is '%s' of %s", most_steps, step->method, step->object);
+        test_fail(__FILE__, __LINE__, "more than %u steps; the last is '%s' of %s", most_steps, step->method,
+                  step->object);
     }
     /* The fake library would take longer for such a map than the archive for all the rest. */
-    if (!strcmp(step->method, "object_map_resize") && take_u64(&(struct input) { .at = step->input, .left = 8 }) >> 16) {
+    if (!strcmp(step->method, "object_map_resize") &&
+        take_u64(&(struct input){ .at = step->input, .left = 8 }) >> 16) {
         step->error = EINVAL;
     }
     if (!strcmp(step->object, chain.header)) {
         continue_chain(step);
     }
     for (struct forgery *forgery = forgeries; forgery < forgeries + count; forgery++) {
-        if (!strcmp(forgery->method, step->method) && (!forgery->object || strstr(step->object, forgery->object))) {
+        if (!strcmp(forgery->method, step->method) &&
+            (!forgery->object || strstr(step->object, forgery->object))) {
             apply(forgery, step);
             if (forgery->times && !--forgery->times) {
                 forgery->method = "";
@@ -149,7 +156,8 @@ void forger_forget(void)
 
 void forge_number(const char *object, const char *method, uint64_t value)
 {
-    forge((struct forgery) { .method = method, .object = object, .kind = FORGE_NUMBER, .size = sizeof(value), .value = value });
+    forge((struct forgery){
+        .method = method, .object = object, .kind = FORGE_NUMBER, .size = sizeof(value), .value = value });
 }
 
 /* Keeps @bytes until the test ends. */
@@ -185,8 +193,13 @@ void forge_migration(const char *image, const char *source, uint64_t size, unsig
     bytes_put(&out, (uint8_t[]) { false, false, CEPH_PREPARED }, 3);
     bytes_text(&out, "");
     end(&out, start);
-    forge((struct forgery) { .method = "migration_get", .object = header, .kind = FORGE_ALL, .bytes = keep(out), .size = out.length });
-    forge((struct forgery) { .method = "get_features", .object = header, .kind = FORGE_BITS, .size = 8, .value = CEPH_MIGRATING });
+    forge((struct forgery){ .method = "migration_get",
+                            .object = header,
+                            .kind = FORGE_ALL,
+                            .bytes = keep(out),
+                            .size = out.length });
+    forge((struct forgery){
+        .method = "get_features", .object = header, .kind = FORGE_BITS, .size = 8, .value = CEPH_MIGRATING });
 }
 
 void forge_endless_parents(const char *image, uint64_t size)

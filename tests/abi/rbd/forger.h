@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Another client of the pool that stores whatever it likes, and the limits of time and memory within which a node has to cope with that. */
+/*
+ * Another client of the pool that stores whatever it likes, and the limits of time and memory within which a
+ * node has to cope with that.
+ */
 #ifndef QBR_TEST_RBD_FORGER_H
 #define QBR_TEST_RBD_FORGER_H
 
@@ -31,7 +34,10 @@ struct forgery {
     unsigned times;
 };
 
-/* From now on the test fails if the archive has more than @mebibytes, or takes more than @steps between two calls of forger_renew(). */
+/*
+ * From now on the test fails if the archive has more than @mebibytes, or takes more than @steps between two
+ * calls of forger_renew().
+ */
 void forger_start(size_t mebibytes, unsigned steps);
 void forger_renew(void);
 /* Adds a forgery. Nobody is notified. */
@@ -40,11 +46,20 @@ void forge(struct forgery forgery);
 void forger_forget(void);
 void forge_number(const char *object, const char *method, uint64_t value);
 
-/* Makes @image the target of a migration whose record names the image @source, with @size bytes, and with @snapshots that don't exist. */
+/*
+ * Makes @image the target of a migration whose record names the image @source, with @size bytes, and with
+ * @snapshots that don't exist.
+ */
 void forge_migration(const char *image, const char *source, uint64_t size, unsigned snapshots);
-/* Makes each snapshot of @image a clone of another one, for ever. The first has the id 1, and all have @size bytes. */
+/*
+ * Makes each snapshot of @image a clone of another one, for ever. The first has the id 1, and all have @size
+ * bytes.
+ */
 void forge_endless_parents(const char *image, uint64_t size);
-/* Makes each page of "tag_list", "client_list", "namespace_list" or "metadata_list" a full one, whose entries have @padding more bytes. */
+/*
+ * Makes each page of "tag_list", "client_list", "namespace_list" or "metadata_list" a full one, whose entries
+ * have @padding more bytes.
+ */
 void forge_endless_list(const char *method, size_t padding);
 
 #endif

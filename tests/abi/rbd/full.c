@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The map option "abort_on_full": a write to a full pool fails with ENOSPC, and succeeds when it is repeated with space. */
+/*
+ * The map option "abort_on_full": a write to a full pool fails with ENOSPC, and succeeds when it is repeated
+ * with space.
+ */
 
 #include "map.h"
 

@@ -1,11 +1,13 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * The fuzz target for whole images: opens, reads and writes an image whose header, parents, migration record, object maps, journal and lock
- * are arbitrary, and sends it arbitrary notifications. Any error is fine. A crash, a panic, a hang, a control character in a message,
- * and more memory or steps than forger_start() allows are findings.
+ * The fuzz target for whole images: opens, reads and writes an image whose header, parents, migration record,
+ * object maps, journal and lock are arbitrary, and sends it arbitrary notifications. Any error is fine. A
+ * crash, a panic, a hang, a control character in a message, and more memory or steps than forger_start()
+ * allows are findings.
  *
- * Random bytes would never pass the first decoder. So a trial makes a valid image, and then forges some of the cluster's answers.
+ * Random bytes would never pass the first decoder. So a trial makes a valid image, and then forges some of
+ * the cluster's answers.
  */
 
 #include <sys/mman.h>
@@ -24,8 +26,8 @@ static const char *const images[] = { IMAGE, "p", "q", "source" };
 static int64_t size;
 static bool has_journal, has_parent, has_migration, has_map, is_format1;
 /*
- * A flatten, a shrink and the like take a step for each object of the image, as they must. So a trial has either such work, in journal
- * entries and in requests, or images of any size.
+ * A flatten, a shrink and the like take a step for each object of the image, as they must. So a trial has
+ * either such work, in journal entries and in requests, or images of any size.
  */
 static bool has_work;
 
@@ -48,10 +50,12 @@ static uint64_t number(void)
 
 static uint64_t any_size(void)
 {
-    return has_work ? chaos_below(2 * size) : chaos_one_in(2) ? number() : (uint64_t)1 << (36 + chaos_below(16));
+    return has_work          ? chaos_below(2 * size)
+           : chaos_one_in(2) ? number()
+                             : (uint64_t)1 << (36 + chaos_below(16));
 }
 
-/* --- A valid image -------------------------------------------------------------------------------------------------------- */
+/* --- A valid image -------------------------------------------------------------------------------------- */
 
 static void fill_some(const char *image, unsigned order)
 {
@@ -67,7 +71,8 @@ static void make_image(const char *image, bool may_stripe)
     unsigned order = 12 + chaos_below(3);
     uint64_t features = CEPH_LAYERING | (chaos_one_in(2) ? CEPH_DEEP_FLATTEN : 0);
 
-    features |= chaos_one_in(4) ? 0 : CEPH_EXCLUSIVE_LOCK | (chaos_one_in(3) ? 0 : CEPH_OBJECT_MAP | CEPH_FAST_DIFF);
+    features |=
+        chaos_one_in(4) ? 0 : CEPH_EXCLUSIVE_LOCK | (chaos_one_in(3) ? 0 : CEPH_OBJECT_MAP | CEPH_FAST_DIFF);
     has_map |= features & CEPH_OBJECT_MAP;
     if (may_stripe && chaos_one_in(4)) {
         /* Ceph 15 could make a stripe unit below 512 bytes. */
@@ -83,7 +88,8 @@ static void make_image(const char *image, bool may_stripe)
 /* An event whose checksum is right, and whose members are likely to be decoded. */
 static void append_event(void)
 {
-    static const uint32_t cheap[] = { 1, 1, 1, 2, 3, 4, 5, 6, 7, 8, 10, 13, 14, 16, 17, 19, 99 }, work[] = { 0, 9, 11, 12, 15, 18 };
+    static const uint32_t cheap[] = { 1, 1, 1, 2, 3, 4, 5, 6, 7, 8, 10, 13, 14, 16, 17, 19, 99 },
+                          work[] = { 0, 9, 11, 12, 15, 18 };
     uint32_t type = has_work && chaos_one_in(2) ? PICK(work) : PICK(cheap), length = 1 << chaos_below(10);
     unsigned char members[24 + 2 * 512] = { 0 };
     uint64_t first = chaos_below(4), second = type == 11 ? any_size() : number();
@@ -104,18 +110,34 @@ static void append_event(void)
     if (chaos_one_in(10) && type != 11) {
         members[chaos_below(32)] = number();
     }
-    ceph_journal_append(type, chaos_one_in(30) ? NULL : members, chaos_one_in(30) ? chaos_below(32) : sizeof(members));
+    ceph_journal_append(type, chaos_one_in(30) ? NULL : members,
+                        chaos_one_in(30) ? chaos_below(32) : sizeof(members));
 }
 
 static void make_scene(void)
 {
     static const char *const settings[] = {
-        "rbd_cache_max_dirty", "rbd_cache_size", "rbd_cache_max_dirty_age", "rbd_readahead_max_bytes", "rbd_journal_commit_age",
-        "rbd_journal_max_payload_bytes", "rbd_journal_max_concurrent_object_sets", "rbd_concurrent_management_ops", "rbd_clone_copy_on_read",
-        "rbd_atime_update_interval", "rbd_mtime_update_interval", "rbd_sparse_read_threshold_bytes", "rbd_discard_granularity_bytes",
-        "rbd_quiesce_notification_attempts", "rbd_qos_bps_burst", "rbd_qos_bps_burst_seconds", "rbd_qos_exclude_ops", "x\n\033",
+        "rbd_cache_max_dirty",
+        "rbd_cache_size",
+        "rbd_cache_max_dirty_age",
+        "rbd_readahead_max_bytes",
+        "rbd_journal_commit_age",
+        "rbd_journal_max_payload_bytes",
+        "rbd_journal_max_concurrent_object_sets",
+        "rbd_concurrent_management_ops",
+        "rbd_clone_copy_on_read",
+        "rbd_atime_update_interval",
+        "rbd_mtime_update_interval",
+        "rbd_sparse_read_threshold_bytes",
+        "rbd_discard_granularity_bytes",
+        "rbd_quiesce_notification_attempts",
+        "rbd_qos_bps_burst",
+        "rbd_qos_bps_burst_seconds",
+        "rbd_qos_exclude_ops",
+        "x\n\033",
     };
-    static const char *const values[] = { "0", "1", "4096", "8E", "9223372036854775807", "1e19", "1e-9", "-1", "nan", "true", "\r\xff" };
+    static const char *const values[] = { "0",  "1",   "4096", "8E",    "9223372036854775807", "1e19", "1e-9",
+                                          "-1", "nan", "true", "\r\xff" };
     unsigned parents = chaos_below(3), snapshots = chaos_below(4);
 
     size = COUNT << 14;
@@ -129,7 +151,8 @@ static void make_scene(void)
     for (int i = parents; i >= 0; i--) {
         make_image(images[i], true);
         if (i < (int)parents) {
-            ceph_set_parent(images[i], images[i + 1], ceph_snapshot(images[i + 1], "gold"), size - 512 * chaos_below(64));
+            ceph_set_parent(images[i], images[i + 1], ceph_snapshot(images[i + 1], "gold"),
+                            size - 512 * chaos_below(64));
         }
     }
     has_parent = parents;
@@ -159,16 +182,29 @@ static void make_scene(void)
     }
 }
 
-/* --- Forgeries ------------------------------------------------------------------------------------------------------------ */
+/* --- Forgeries ------------------------------------------------------------------------------------------ */
 
 /* A method whose answers the image needs. */
 static const char *any_method(void)
 {
-    static const char *const header[] = { "get_features", "get_features", "get_flags", "get_snapcontext", "get_object_prefix",
-                                          "get_stripe_unit_count", "get_protection_status", "parent_overlap_get", "metadata_list", "get_info",
-                                          "get_id", "dir_get_name", "snapshot_get_limit", "get_modify_timestamp" };
-    static const char *const journal[] = { "get_order", "get_splay_width", "get_pool_id", "get_minimum_set", "get_active_set",
-                                           "get_next_tag_tid", "client_list", "client_list", "tag_list", "read" };
+    static const char *const header[] = { "get_features",
+                                          "get_features",
+                                          "get_flags",
+                                          "get_snapcontext",
+                                          "get_object_prefix",
+                                          "get_stripe_unit_count",
+                                          "get_protection_status",
+                                          "parent_overlap_get",
+                                          "metadata_list",
+                                          "get_info",
+                                          "get_id",
+                                          "dir_get_name",
+                                          "snapshot_get_limit",
+                                          "get_modify_timestamp" };
+    static const char *const journal[] = {
+        "get_order",        "get_splay_width", "get_pool_id", "get_minimum_set", "get_active_set",
+        "get_next_tag_tid", "client_list",     "client_list", "tag_list",        "read"
+    };
     static const char *const sizes[] = { "get_size", "snapshot_get", "migration_get" };
 
     switch (is_format1 ? 5 : chaos_below(5)) {
@@ -190,8 +226,12 @@ static void forge_answer(void)
     static const char *const objects[] = { NULL, NULL, "." IMAGE, "." IMAGE, ".p", ".source" };
     static const int errors[] = { ENOENT, EINVAL, EIO, EOPNOTSUPP, EPERM };
     static unsigned char noise[64];
-    struct forgery forgery = { .method = any_method(), .object = is_format1 ? NULL : PICK(objects), .kind = FORGE_NUMBER,
-                               .offset = chaos_one_in(3) ? 0 : chaos_below(256), .size = 1 << chaos_below(4), .value = number() };
+    struct forgery forgery = { .method = any_method(),
+                               .object = is_format1 ? NULL : PICK(objects),
+                               .kind = FORGE_NUMBER,
+                               .offset = chaos_one_in(3) ? 0 : chaos_below(256),
+                               .size = 1 << chaos_below(4),
+                               .value = number() };
 
     switch (chaos_below(12)) {
     case 0:
@@ -239,7 +279,8 @@ static void forge_something(void)
         forge_migration(any_image(), any_image(), any_size(), chaos_below(4));
         break;
     case 3:
-        ceph_set_parent(any_image(), any_image(), chaos_one_in(2) ? 1 + chaos_below(4) : UINT64_MAX, any_size());
+        ceph_set_parent(any_image(), any_image(), chaos_one_in(2) ? 1 + chaos_below(4) : UINT64_MAX,
+                        any_size());
         break;
     case 4:
         if (chaos_one_in(8)) {
@@ -255,11 +296,20 @@ static void forge_something(void)
 
 static void notify(void)
 {
-    static const uint64_t features[] = { CEPH_OBJECT_MAP, CEPH_JOURNALING, CEPH_EXCLUSIVE_LOCK, CEPH_DEEP_FLATTEN };
-    const struct order cheap[] = { order_snap_create("s\n", chaos_below(4), chaos_below(8)), order_snap_remove("s0", 0), order_rename("\033b"),
-                                   order_snap_rename(1 + chaos_below(4), "\r"), order_snap_protect("s0", chaos_one_in(2)),
-                                   order_metadata("conf_\n", "1"), { .bytes = { 7, 1, 28, [6] = chaos_below(6) }, .length = 34 } };
-    const struct order work[] = { order_flatten(), order_migrate(), order_rebuild(), order_sparsify(4096), order_resize(any_size(), true),
+    static const uint64_t features[] = { CEPH_OBJECT_MAP, CEPH_JOURNALING, CEPH_EXCLUSIVE_LOCK,
+                                         CEPH_DEEP_FLATTEN };
+    const struct order cheap[] = { order_snap_create("s\n", chaos_below(4), chaos_below(8)),
+                                   order_snap_remove("s0", 0),
+                                   order_rename("\033b"),
+                                   order_snap_rename(1 + chaos_below(4), "\r"),
+                                   order_snap_protect("s0", chaos_one_in(2)),
+                                   order_metadata("conf_\n", "1"),
+                                   { .bytes = { 7, 1, 28, [6] = chaos_below(6) }, .length = 34 } };
+    const struct order work[] = { order_flatten(),
+                                  order_migrate(),
+                                  order_rebuild(),
+                                  order_sparsify(4096),
+                                  order_resize(any_size(), true),
                                   order_features(PICK(features), chaos_one_in(2)) };
     struct order order = has_work && chaos_one_in(2) ? PICK(work) : PICK(cheap);
     enum { OPERATION = 6, RESIZE = 7 };
@@ -272,11 +322,12 @@ static void notify(void)
     order_send(&order);
 }
 
-/* --- The guest ------------------------------------------------------------------------------------------------------------ */
+/* --- The guest ------------------------------------------------------------------------------------------ */
 
 static void act(BlockDriverState *bs)
 {
-    int64_t length = rbd.getlength(bs), offset = chaos_below(chaos_one_in(4) && length > 0 ? length : size) & ~511;
+    int64_t length = rbd.getlength(bs),
+            offset = chaos_below(chaos_one_in(4) && length > 0 ? length : size) & ~511;
     int64_t bytes = 512 << chaos_below(8), pnum = 0, map;
     QEMUIOVector *qiov = chaos_memory(bytes);
     QEMUSnapshotInfo *table = NULL;
@@ -301,8 +352,14 @@ static void act(BlockDriverState *bs)
     case 6:
         /* One call may ask for 1024 windows of objects, each of them in each image of the chain. */
         bytes = length - offset > bytes && chaos_one_in(2) ? length - offset : bytes;
-        if (rbd_run((struct rbd_request) { .op = R_STATUS, .bs = bs, .mode = bytes > 2 * size ? 0 : QBR_WANT_ZERO, .offset = offset,
-                                           .bytes = bytes, .pnum = &pnum, .map = &map, .file = &file }) >= 0) {
+        if (rbd_run((struct rbd_request){ .op = R_STATUS,
+                                          .bs = bs,
+                                          .mode = bytes > 2 * size ? 0 : QBR_WANT_ZERO,
+                                          .offset = offset,
+                                          .bytes = bytes,
+                                          .pnum = &pnum,
+                                          .map = &map,
+                                          .file = &file }) >= 0) {
             CHECK(pnum > 0 && pnum <= bytes);
         }
         break;
@@ -352,7 +409,8 @@ CHAOS(rbd_fuzz)
     for (unsigned i = chaos_below(4); i; i--) {
         forge_something();
     }
-    if (rbd_open(&bs, !mode && chaos_one_in(2) ? IMAGE_OPTIONS ",snapshot=s0" : IMAGE_OPTIONS, mode, &error) >= 0) {
+    if (rbd_open(&bs, !mode && chaos_one_in(2) ? IMAGE_OPTIONS ",snapshot=s0" : IMAGE_OPTIONS, mode,
+                 &error) >= 0) {
         for (unsigned i = 0; i < 12; i++) {
             forger_renew();
             act(&bs);

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Images with a journal. The fake library has a mirror of each, and takes a change without its entry for a violation (ceph_journal). */
+/*
+ * Images with a journal. The fake library has a mirror of each, and takes a change without its entry for a
+ * violation (ceph_journal).
+ */
 
 #include "map.h"
 #include "operator.h"
@@ -11,10 +14,28 @@
 #define SIZE (OBJECTS * OBJECT)
 
 enum { BLOCK = 4096 };
-enum type { DISCARD, DATA, OP_FINISH = 3, SNAP_CREATE, SNAP_REMOVE, SNAP_RENAME, PROTECT, UNPROTECT, ROLLBACK, RENAME, RESIZE, FLATTEN, LIMIT = 14,
-            FEATURES, METADATA_SET, METADATA_REMOVE, WRITE_SAME, COMPARE_AND_WRITE };
+enum type {
+    DISCARD,
+    DATA,
+    OP_FINISH = 3,
+    SNAP_CREATE,
+    SNAP_REMOVE,
+    SNAP_RENAME,
+    PROTECT,
+    UNPROTECT,
+    ROLLBACK,
+    RENAME,
+    RESIZE,
+    FLATTEN,
+    LIMIT = 14,
+    FEATURES,
+    METADATA_SET,
+    METADATA_REMOVE,
+    WRITE_SAME,
+    COMPARE_AND_WRITE
+};
 
-/* --- What librbd has appended ------------------------------------------------------------------------------------------------ */
+/* --- What librbd has appended --------------------------------------------------------------------------- */
 
 /* The members of the next event. */
 static unsigned char members[3 * BLOCK];
@@ -93,7 +114,7 @@ static void append_result(int32_t result)
     append(OP_FINISH);
 }
 
-/* --- Nodes ---------------------------------------------------------------------------------------------------------------- */
+/* --- Nodes ---------------------------------------------------------------------------------------------- */
 
 /* An image whose first two objects have the bytes of their positions. */
 static void filled_image(void)
@@ -142,7 +163,7 @@ static void close_and_compare(BlockDriverState *bs)
     CHECK_TEXT(ceph_mirror_difference(), "");
 }
 
-/* --- Appending ------------------------------------------------------------------------------------------------------------ */
+/* --- Appending ------------------------------------------------------------------------------------------ */
 
 TEST(rbd_journal_has_every_change_of_the_data)
 {
@@ -322,7 +343,7 @@ TEST(rbd_journal_that_another_client_switches_on_gets_the_next_write)
     close_and_compare(&bs);
 }
 
-/* --- Failures ------------------------------------------------------------------------------------------------------------- */
+/* --- Failures ------------------------------------------------------------------------------------------- */
 
 TEST(rbd_journal_append_that_lands_late_is_replayed_before_the_next_write)
 {
@@ -391,7 +412,9 @@ TEST(rbd_journal_read_in_flight_during_a_replay_starts_again)
     CHECK_INT(rbd_write_at(&bs, BLOCK, BLOCK, 9), 0);
     CHECK_INT(rbd_zero(&bs, BLOCK, BLOCK, 0), 0);
     ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .offset = BLOCK, .bytes = BLOCK, .qiov = qiov });
+    read = rbd_start(
+        loop_default(),
+        (struct rbd_request){ .op = R_READ, .bs = &bs, .offset = BLOCK, .bytes = BLOCK, .qiov = qiov });
     ceph_wait_for_held(1);
     ceph_mode(CEPH_READ, CEPH_ON_THREAD);
     ceph_fail_object("rbd_data.", CEPH_WRITE_OP, 0, 1, EIO);
@@ -467,7 +490,8 @@ TEST(rbd_journal_read_in_flight_does_not_take_the_lock_of_a_node_that_has_become
     journaled_image();
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
     ceph_wait_for_held(1);
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     CHECK_INT(rbd.inactivate(&bs), 0);
@@ -488,7 +512,8 @@ TEST(rbd_journal_that_changes_after_the_lock_has_gone_is_not_taken_for_damaged)
     journaled_node(&bs);
     fail_after_the_append(&bs);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
     ceph_wait_for_held(1);
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     CHECK_INT(rbd.inactivate(&bs), 0);
@@ -668,7 +693,7 @@ TEST(rbd_journal_gets_no_entry_after_an_operation_has_lost_the_lock)
     close_and_compare(&bs);
 }
 
-/* --- Replaying what librbd has left ------------------------------------------------------------------------------------------- */
+/* --- Replaying what librbd has left --------------------------------------------------------------------- */
 
 TEST(rbd_journal_replay_applies_writes_and_discards_in_their_order)
 {
@@ -928,7 +953,7 @@ TEST(rbd_journal_replay_does_not_bring_back_what_a_shrink_has_cut_off)
     close_and_compare(&bs);
 }
 
-/* --- Journals that are refused ------------------------------------------------------------------------------------------------ */
+/* --- Journals that are refused -------------------------------------------------------------------------- */
 
 TEST(rbd_journal_with_a_damaged_entry_is_not_applied_and_stops_only_writes)
 {
@@ -1011,7 +1036,7 @@ TEST(rbd_journal_of_an_image_that_is_demoted_while_it_is_open_stops_only_writes)
     CHECK_INT(ceph_log_count(" lock ["), 0);
 }
 
-/* --- Trimming ------------------------------------------------------------------------------------------------------------- */
+/* --- Trimming ------------------------------------------------------------------------------------------- */
 
 /* Fills several sets, and waits until the worker has committed the position and trimmed. */
 static void fill_sets_and_trim(BlockDriverState *bs, bool mirror_follows)

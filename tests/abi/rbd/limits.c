@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Limits of requests and bytes per second. A request that has to wait for a limit of one byte per second never ends by itself. */
+/*
+ * Limits of requests and bytes per second. A request that has to wait for a limit of one byte per second
+ * never ends by itself.
+ */
 
 #include "rbd.h"
 
@@ -16,7 +19,8 @@ static void open_limited(BlockDriverState *bs, const char *key, const char *valu
 
 static struct rbd_request *start(BlockDriverState *bs, enum rbd_op op, QEMUIOVector *qiov)
 {
-    return rbd_start(loop_default(), (struct rbd_request) { .op = op, .bs = bs, .bytes = BLOCK, .qiov = qiov });
+    return rbd_start(loop_default(),
+                     (struct rbd_request){ .op = op, .bs = bs, .bytes = BLOCK, .qiov = qiov });
 }
 
 /* Starts a request, and returns when it has looked twice whether it may go on. */
@@ -54,7 +58,10 @@ static double seconds_of(BlockDriverState *bs, enum rbd_op op)
     return test_now() - begin;
 }
 
-/* A busy machine makes requests late, so the upper bound is left to the unit tests of the bucket, and to tests/qemu. */
+/*
+ * A busy machine makes requests late, so the upper bound is left to the unit tests of the bucket, and to
+ * tests/qemu.
+ */
 static void check_rate(const char *key, const char *hundred_requests, enum rbd_op op)
 {
     BlockDriverState bs = { 0 };

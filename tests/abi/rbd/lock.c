@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The exclusive lock. The fake library knows who holds it, and takes every write by somebody else for a violation. */
+/*
+ * The exclusive lock. The fake library knows who holds it, and takes every write by somebody else for a
+ * violation.
+ */
 
 #include "map.h"
 
@@ -24,11 +27,13 @@ enum message { ACQUIRED, RELEASED, REQUEST };
 /* The other client says something about the lock; how many have heard it. */
 static unsigned tell_as(uint64_t client, enum message kind)
 {
-    unsigned char message[] = { 7, 1, 21, 0, 0, 0, kind, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, HANDLE, 0, 0, 0, 0, 0, 0, 0, 0 };
+    unsigned char message[] = { 7, 1, 21, 0, 0,      0, kind, 0, 0, 0, 0, 0, 0, 0,
+                                0, 0, 0,  0, HANDLE, 0, 0,    0, 0, 0, 0, 0, 0 };
 
     memcpy(message + 10, &client, sizeof(client));
     message[2] = kind == REQUEST ? 21 : 20;
-    return ceph_tell_as(client, ceph_header(IMAGE), message, kind == REQUEST ? sizeof(message) : sizeof(message) - 1);
+    return ceph_tell_as(client, ceph_header(IMAGE), message,
+                        kind == REQUEST ? sizeof(message) : sizeof(message) - 1);
 }
 
 static unsigned tell(enum message kind)
@@ -296,7 +301,10 @@ TEST(rbd_discards_make_space_for_a_write_that_keeps_the_lock)
     qiov_free(qiov);
 }
 
-/* An announcement may come late: whoever has made it has given the lock back meanwhile, and it went on to this client. */
+/*
+ * An announcement may come late: whoever has made it has given the lock back meanwhile, and it went on to
+ * this client.
+ */
 TEST(rbd_lock_is_given_back_when_another_client_says_that_it_has_it)
 {
     BlockDriverState bs = { 0 };
@@ -350,7 +358,10 @@ static void lend_lock(BlockDriverState *bs)
     CHECK_INT(tell(ACQUIRED), 1);
 }
 
-/* That client, which is not said to have taken the lock meanwhile, says that it has given it back, and the node is closed. */
+/*
+ * That client, which is not said to have taken the lock meanwhile, says that it has given it back, and the
+ * node is closed.
+ */
 static void check_is_not_taken_again(BlockDriverState *bs)
 {
     unsigned before = ceph_log_count(" lock [");
@@ -504,7 +515,10 @@ TEST(rbd_owner_that_refuses_for_a_moment_makes_no_write_fail)
     check_is_patient(no, sizeof(no), 1);
 }
 
-/* As "rbd group snap create" does until all images of the group have their snapshot, which may take longer than a refusal counts. */
+/*
+ * As "rbd group snap create" does until all images of the group have their snapshot, which may take longer
+ * than a refusal counts.
+ */
 TEST(rbd_owner_that_is_busy_is_waited_for)
 {
     check_is_patient(busy, sizeof(busy), 7);
@@ -749,7 +763,10 @@ TEST(rbd_lock_that_was_lost_with_the_watch_is_taken_again_before_the_next_write)
     rbd_close(&bs);
 }
 
-/* Starts a write that takes the lock. When this returns the lock is taken, and the cluster doesn't say what the last owner has left. */
+/*
+ * Starts a write that takes the lock. When this returns the lock is taken, and the cluster doesn't say what
+ * the last owner has left.
+ */
 static struct rbd_request *start_taking(BlockDriverState *bs, QEMUIOVector *qiov)
 {
     struct rbd_request *write;
@@ -798,7 +815,10 @@ TEST(rbd_lock_is_given_back_if_the_image_has_none_any_more)
     qiov_free(qiov);
 }
 
-/* The watch breaks after the lock was taken and before anybody relies on it, and an administrator breaks the lock. */
+/*
+ * The watch breaks after the lock was taken and before anybody relies on it, and an administrator breaks the
+ * lock.
+ */
 TEST(rbd_lock_that_was_lost_while_it_was_being_taken_is_taken_again)
 {
     BlockDriverState bs = { 0 };
@@ -926,7 +946,10 @@ TEST(rbd_lock_whose_renewal_was_not_answered_is_given_back_to_who_asks_for_it)
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
 }
 
-/* The same, but the renewal has never arrived, as when the object moves to another OSD: the lock is under the old watch. */
+/*
+ * The same, but the renewal has never arrived, as when the object moves to another OSD: the lock is under the
+ * old watch.
+ */
 TEST(rbd_lock_whose_renewal_never_arrived_is_given_back_by_a_client_that_lives)
 {
     BlockDriverState one = { 0 }, two = { 0 };
@@ -1093,7 +1116,8 @@ TEST(rbd_disk_that_was_closed_with_a_write_without_answer_keeps_its_lock_and_har
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(ceph_clients(), 2);
     ceph_log_clear();
-    write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
+    write = rbd_start(loop_default(),
+                      (struct rbd_request){ .op = R_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
     WAIT_UNTIL(ceph_log_count("stat ") >= 2);
     ceph_do_delayed();
     ceph_pass_objects();
@@ -1346,12 +1370,14 @@ TEST(rbd_lock_with_the_cookie_of_a_lost_watch_is_never_free_in_between)
     rbd_close(&bs);
 }
 
-/* --- Operations beside another owner ----------------------------------------------------------------------------------------- */
+/* --- Operations beside another owner -------------------------------------------------------------------- */
 
 /* A node has asked the other client, who has begun, to create a snapshot. Sends that client's result. */
 static void *complete_snapshot(void *result)
 {
-    static const unsigned char start[] = { 8, 0, 0, 0, 3, 0, 0, 0, 'o', 'n', 'e', 1, 1, 4, 0, 0, 0, 0, 0, 0, 0 };
+    static const unsigned char start[] = {
+        8, 0, 0, 0, 3, 0, 0, 0, 'o', 'n', 'e', 1, 1, 4, 0, 0, 0, 0, 0, 0, 0
+    };
     unsigned char message[38] = { 7, 1, 32, 0, 0, 0, 5, 0, 0, 0 };
 
     CHECK(ceph_sent(start, sizeof(start), message + 10, 24, 1, 60000));

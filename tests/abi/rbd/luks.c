@@ -63,7 +63,8 @@ static int64_t make_header(int fd, unsigned version, int64_t alignment)
         CHECK_INT(CRYPT(set_metadata_size)(device, HEADER_SIZE, SLOTS_SIZE), 0);
         CHECK_INT(CRYPT(format)(device, CRYPT_LUKS2, "aes", "xts-plain64", NULL, NULL, 64, &two), 0);
     }
-    CHECK(CRYPT(keyslot_add_by_volume_key)(device, CRYPT_ANY_SLOT, NULL, 0, PASSPHRASE, strlen(PASSPHRASE)) >= 0);
+    CHECK(CRYPT(keyslot_add_by_volume_key)(device, CRYPT_ANY_SLOT, NULL, 0, PASSPHRASE, strlen(PASSPHRASE)) >=
+          0);
     start = CRYPT(get_data_offset)(device) * 512;
     CRYPT(free)(device);
     return start;

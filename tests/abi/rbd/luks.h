@@ -10,8 +10,9 @@
 #define LUKS_OPTIONS "encrypt.format=luks-any,encrypt.key-secret=luks"
 
 /*
- * Makes the image an encrypted one of LUKS @version with a disk of @size bytes, over whatever it has, with the header of a clone's own key if it
- * @is_layer. @set is the size of a set of objects. Returns where the data begins. Skips the test if libcryptsetup is not there.
+ * Makes the image an encrypted one of LUKS @version with a disk of @size bytes, over whatever it has, with
+ * the header of a clone's own key if it @is_layer. @set is the size of a set of objects. Returns where the
+ * data begins. Skips the test if libcryptsetup is not there.
  */
 int64_t luks_format(const char *image, unsigned version, int64_t set, bool is_layer, int64_t size);
 

@@ -16,7 +16,8 @@
 /* As many objects as an operation works on at a time. */
 enum { LANES = 10, BLOCK = 4096 };
 
-static const unsigned char request_lock[] = { 7, 1, 21, 0, 0, 0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0, 0 };
+static const unsigned char request_lock[] = { 7, 1, 21, 0, 0,  0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0,
+                                              0, 0, 0,  0, 77, 0, 0, 0, 0, 0, 0,    0,    0 };
 
 /* A node that has written to object 0, and so owns the lock. */
 static void owner_of(BlockDriverState *bs, uint64_t features)
@@ -85,7 +86,7 @@ static void check_flattened(BlockDriverState *bs)
     CHECK(!exists(OBJECTS - 1));
 }
 
-/* --- The protocol ----------------------------------------------------------------------------------------------------------- */
+/* --- The protocol --------------------------------------------------------------------------------------- */
 
 TEST(rbd_client_without_the_lock_does_not_answer_a_request)
 {
@@ -124,8 +125,14 @@ TEST(rbd_request_that_has_failed_gets_its_error_again)
 
 TEST(rbd_malformed_request_gets_an_error_and_changes_nothing)
 {
-    struct order orders[] = { order_flatten(), order_resize(0, true), order_snap_create("a", 0, 0), order_snap_remove("a", 3),
-                              order_rebuild(), order_sparsify(BLOCK), order_rename("b"), order_features(MAPS, false),
+    struct order orders[] = { order_flatten(),
+                              order_resize(0, true),
+                              order_snap_create("a", 0, 0),
+                              order_snap_remove("a", 3),
+                              order_rebuild(),
+                              order_sparsify(BLOCK),
+                              order_rename("b"),
+                              order_features(MAPS, false),
                               order_metadata("key", "value") };
     BlockDriverState bs = { 0 };
     unsigned i;
@@ -209,7 +216,7 @@ TEST(rbd_long_operation_notifies_its_progress)
     close_owner(&bs);
 }
 
-/* --- Flatten ---------------------------------------------------------------------------------------------------------------- */
+/* --- Flatten -------------------------------------------------------------------------------------------- */
 
 TEST(rbd_flatten_copies_all_but_zeroes_and_keeps_the_lock)
 {
@@ -375,7 +382,7 @@ TEST(rbd_flatten_continues_when_the_node_becomes_read_only)
     rbd_close(&bs);
 }
 
-/* --- Resize ----------------------------------------------------------------------------------------------------------------- */
+/* --- Resize --------------------------------------------------------------------------------------------- */
 
 TEST(rbd_resize_of_another_client_changes_the_length)
 {
@@ -422,7 +429,7 @@ TEST(rbd_shrink_that_fails_leaves_the_size)
     close_owner(&bs);
 }
 
-/* --- Snapshots -------------------------------------------------------------------------------------------------------------- */
+/* --- Snapshots ------------------------------------------------------------------------------------------ */
 
 TEST(rbd_snapshot_of_another_client_has_the_cached_writes)
 {
@@ -509,7 +516,7 @@ TEST(rbd_zeroes_heed_a_mirror_snapshot_that_was_made_before_the_node_had_the_loc
     close_owner(&bs);
 }
 
-/* --- The object map, and features ------------------------------------------------------------------------------------------- */
+/* --- The object map, and features ----------------------------------------------------------------------- */
 
 TEST(rbd_new_object_map_is_invalid_until_it_is_rebuilt)
 {
@@ -568,7 +575,9 @@ TEST(rbd_rebuild_keeps_an_object_that_is_written_after_it_was_missing)
     close_owner(&bs);
 }
 
-/* The rebuild may find an object that the guest then discards. Its next write does not update the stored map. */
+/*
+ * The rebuild may find an object that the guest then discards. Its next write does not update the stored map.
+ */
 TEST(rbd_valid_map_is_invalid_while_it_is_rebuilt)
 {
     BlockDriverState bs = { 0 };
@@ -626,7 +635,7 @@ TEST(rbd_lock_is_released_with_its_feature)
     rbd_close(&bs);
 }
 
-/* --- Sparsify --------------------------------------------------------------------------------------------------------------- */
+/* --- Sparsify ------------------------------------------------------------------------------------------- */
 
 static void check_sparsify(void)
 {
@@ -690,7 +699,7 @@ TEST(rbd_sparsify_keeps_an_empty_object_that_hides_the_parent)
     close_owner(&bs);
 }
 
-/* --- Name and metadata ------------------------------------------------------------------------------------------------------ */
+/* --- Name and metadata ---------------------------------------------------------------------------------- */
 
 TEST(rbd_image_is_renamed_under_its_guest)
 {

@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * The object map. The fake library takes it for a violation if an object is there that a valid map doesn't know, or if one is
- * written or removed that the map wasn't told of before.
+ * The object map. The fake library takes it for a violation if an object is there that a valid map doesn't
+ * know, or if one is written or removed that the map wasn't told of before.
  */
 
 #include "map.h"
@@ -65,7 +65,7 @@ void check_map_is_invalid(BlockDriverState *bs)
     check_hole(bs, 14 * OBJECT, OBJECT);
 }
 
-/* --- Writes ---------------------------------------------------------------------------------------------------------------- */
+/* --- Writes --------------------------------------------------------------------------------------------- */
 
 TEST(rbd_map_knows_an_object_before_it_is_written)
 {
@@ -195,7 +195,7 @@ TEST(rbd_first_writes_of_an_object_at_once_tell_the_map_once)
     qiov_free(qiov);
 }
 
-/* --- The lock -------------------------------------------------------------------------------------------------------------- */
+/* --- The lock ------------------------------------------------------------------------------------------- */
 
 static void wait_until_free(void)
 {
@@ -273,7 +273,7 @@ TEST(rbd_two_nodes_that_take_turns_know_what_the_other_has_written)
     take_warnings_of_turns();
 }
 
-/* --- A new image ----------------------------------------------------------------------------------------------------------- */
+/* --- A new image ---------------------------------------------------------------------------------------- */
 
 TEST(rbd_new_image_has_a_map_in_which_nothing_is_there)
 {
@@ -300,7 +300,7 @@ TEST(rbd_new_image_has_a_map_in_which_nothing_is_there)
     rbd_close(&bs);
 }
 
-/* --- Memory ---------------------------------------------------------------------------------------------------------------- */
+/* --- Memory --------------------------------------------------------------------------------------------- */
 
 /* Does the same again and again with the lock and a map; the others are told of the lock by a thread. */
 static void check_allocates_nothing(struct rbd_request rq)
@@ -338,7 +338,8 @@ TEST(rbd_steady_writes_over_objects_with_a_map_allocate_nothing)
 {
     QEMUIOVector *qiov = qiov_flat(3 * OBJECT);
 
-    check_allocates_nothing((struct rbd_request) { .op = R_WRITE, .offset = 1000, .bytes = 3 * OBJECT, .qiov = qiov });
+    check_allocates_nothing(
+        (struct rbd_request){ .op = R_WRITE, .offset = 1000, .bytes = 3 * OBJECT, .qiov = qiov });
     qiov_free(qiov);
 }
 

@@ -11,7 +11,10 @@
 
 /* Makes the image, with a map that also says what has changed since the newest snapshot. */
 void mapped_image(void);
-/* Opens a node over the image as it is and writes to object 0, so that the lock is its own, and the map known. */
+/*
+ * Opens a node over the image as it is and writes to object 0, so that the lock is its own, and the map
+ * known.
+ */
 void mapped_open(BlockDriverState *bs);
 /* Both. */
 void mapped_node(BlockDriverState *bs);

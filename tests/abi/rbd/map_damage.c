@@ -4,7 +4,7 @@
 
 #include "map.h"
 
-/* --- Maps that are damaged, or not there ----------------------------------------------------------------------------------- */
+/* --- Maps that are damaged, or not there ---------------------------------------------------------------- */
 
 TEST(rbd_map_that_is_damaged_is_made_anew)
 {
@@ -166,7 +166,7 @@ TEST(rbd_map_with_a_wrong_checksum_is_damaged)
     check_answer("\16\0\0\0\1\1\10\0\0\0\20\0\0\0\0\0\0\0\0\0\0\0\14\0\0\0\1\2\3\4\1\0\0\0\0\0\0\0", 38);
 }
 
-/* --- The map can't be told ------------------------------------------------------------------------------------------------- */
+/* --- The map can't be told ------------------------------------------------------------------------------ */
 
 static const int errors[] = { EIO, EINVAL, ERANGE, ENOENT, EPERM, ETIMEDOUT, EAGAIN };
 
@@ -265,7 +265,7 @@ TEST(rbd_map_that_could_not_be_marked_is_not_relied_on)
     rbd_close(&bs);
 }
 
-/* --- The map's lock is another client's: that could take our lock, but not shut us out ------------------------------------- */
+/* --- The map's lock is another client's: that could take our lock, but not shut us out ------------------ */
 
 static void check_has_lost(BlockDriverState *bs)
 {
@@ -377,7 +377,7 @@ TEST(rbd_shrink_whose_map_was_not_cut_can_be_tried_again)
     rbd_close(&bs);
 }
 
-/* --- The client is shut out ------------------------------------------------------------------------------------------------ */
+/* --- The client is shut out ----------------------------------------------------------------------------- */
 
 TEST(rbd_client_that_was_shut_out_neither_tells_nor_marks_the_map)
 {

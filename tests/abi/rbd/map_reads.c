@@ -7,7 +7,7 @@
 
 #include <sched.h>
 
-/* --- Reads ----------------------------------------------------------------------------------------------------------------- */
+/* --- Reads ---------------------------------------------------------------------------------------------- */
 
 TEST(rbd_reads_of_absent_objects_ask_nobody)
 {
@@ -132,15 +132,21 @@ TEST(rbd_reads_without_a_watch_do_not_rely_on_the_map)
     rbd_close(&bs);
 }
 
-/* --- Block status ---------------------------------------------------------------------------------------------------------- */
+/* --- Block status --------------------------------------------------------------------------------------- */
 
 static void check_status(BlockDriverState *bs, int64_t offset, int64_t bytes, int kind, int64_t expected)
 {
     int64_t pnum = -1, map = -1;
     BlockDriverState *file = NULL;
 
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = bs, .mode = QBR_WANT_ZERO, .offset = offset,
-                                             .bytes = bytes, .pnum = &pnum, .map = &map, .file = &file }),
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                            .bs = bs,
+                                            .mode = QBR_WANT_ZERO,
+                                            .offset = offset,
+                                            .bytes = bytes,
+                                            .pnum = &pnum,
+                                            .map = &map,
+                                            .file = &file }),
               kind | QBR_BLOCK_OFFSET_VALID);
     CHECK_INT(pnum, expected);
 }

@@ -137,7 +137,10 @@ TEST(rbd_map_knows_a_write_after_a_removal_that_failed)
     rbd_close(&bs);
 }
 
-/* The other way round nothing has to be waited for: the cluster does both in the order in which they were sent. */
+/*
+ * The other way round nothing has to be waited for: the cluster does both in the order in which they were
+ * sent.
+ */
 TEST(rbd_write_waits_for_a_removal_of_its_object)
 {
     BlockDriverState bs = { 0 };
@@ -201,8 +204,9 @@ TEST(rbd_write_over_objects_waits_for_the_one_that_is_removed)
     fill_image();
     mapped_open(&bs);
     ceph_mode(CEPH_REMOVE, CEPH_WHEN_RELEASED);
-    removal = rbd_start(loop_default(),
-                        (struct rbd_request) { .op = R_DISCARD, .bs = &bs, .offset = OBJECT, .bytes = OBJECT });
+    removal =
+        rbd_start(loop_default(),
+                  (struct rbd_request){ .op = R_DISCARD, .bs = &bs, .offset = OBJECT, .bytes = OBJECT });
     ceph_wait_for_held(1);
     write = rbd_start_write(&bs, 0, qiov);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
@@ -226,7 +230,8 @@ TEST(rbd_removals_of_an_object_at_once_remove_it_once)
     mapped_node(&bs);
     ceph_mode(CEPH_REMOVE, CEPH_WHEN_RELEASED);
     for (i = 0; i < 2; i++) {
-        removals[i] = rbd_start(loop_default(), (struct rbd_request) { .op = R_DISCARD, .bs = &bs, .bytes = OBJECT });
+        removals[i] =
+            rbd_start(loop_default(), (struct rbd_request){ .op = R_DISCARD, .bs = &bs, .bytes = OBJECT });
     }
     ceph_wait_for_held(1);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
@@ -354,8 +359,11 @@ TEST(rbd_map_counts_nothing_in_flight_after_zeroes_beside_a_first_write)
     mapped_node(&bs);
     CHECK_INT(write_object(&bs, 5), 0);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
-    zeroes = rbd_start(loop_default(), (struct rbd_request) {
-        .op = R_ZERO, .bs = &bs, .offset = 5 * OBJECT + OBJECT / 2, .bytes = OBJECT, .flags = QBR_REQ_MAY_UNMAP });
+    zeroes = rbd_start(loop_default(), (struct rbd_request){ .op = R_ZERO,
+                                                             .bs = &bs,
+                                                             .offset = 5 * OBJECT + OBJECT / 2,
+                                                             .bytes = OBJECT,
+                                                             .flags = QBR_REQ_MAY_UNMAP });
     ceph_wait_for_held(1);
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     CHECK_INT(write_object(&bs, 6), 0);

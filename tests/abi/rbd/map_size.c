@@ -61,7 +61,9 @@ TEST(rbd_image_with_a_map_does_not_get_more_objects_than_a_map_can_have)
 
     ceph_image(IMAGE, OBJECTS << 12, 12, MAPPED);
     mapped_open(&bs);
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_TRUNCATE, .bs = &bs, .offset = most + 1, .errp = &error }), -EFBIG);
+    CHECK_INT(
+        rbd_run((struct rbd_request){ .op = R_TRUNCATE, .bs = &bs, .offset = most + 1, .errp = &error }),
+        -EFBIG);
     CHECK_CONTAINS(error->message, "1048576000001");
     error_free(error);
     check_is_not_too_large(&bs, qiov);

@@ -4,7 +4,7 @@
 
 #include "map.h"
 
-/* --- Snapshots ------------------------------------------------------------------------------------------------------------- */
+/* --- Snapshots ------------------------------------------------------------------------------------------ */
 
 static int delete(BlockDriverState *bs, const char *name)
 {
@@ -314,7 +314,7 @@ TEST(rbd_delete_that_failed_behind_the_map_can_be_tried_again)
     rbd_close(&bs);
 }
 
-/* --- Rolling back ---------------------------------------------------------------------------------------------------------- */
+/* --- Rolling back --------------------------------------------------------------------------------------- */
 
 /* Object 0 was there then and isn't now, 1 was there and is, 2 was not there and is; and nothing else. */
 static void node_to_roll_back(BlockDriverState *bs)

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* What requests ask the allocator for: nothing, once the node is warm. What the library allocates is not counted. */
+/*
+ * What requests ask the allocator for: nothing, once the node is warm. What the library allocates is not
+ * counted.
+ */
 
 #include "rbd.h"
 
@@ -46,7 +49,8 @@ TEST(rbd_steady_reads_that_end_at_once_allocate_nothing)
 {
     QEMUIOVector *qiov = qiov_flat(4096);
 
-    check_allocates_nothing((struct rbd_request) { .op = R_READ, .bytes = 4096, .qiov = qiov }, CEPH_IN_SUBMIT);
+    check_allocates_nothing((struct rbd_request){ .op = R_READ, .bytes = 4096, .qiov = qiov },
+                            CEPH_IN_SUBMIT);
     qiov_free(qiov);
 }
 

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The target of a live migration. Its client is killed behind each change in turn; then new clients read all versions, and complete it. */
+/*
+ * The target of a live migration. Its client is killed behind each change in turn; then new clients read all
+ * versions, and complete it.
+ */
 
 #include "map.h"
 #include "operator.h"
@@ -12,7 +15,10 @@
 
 enum { BLOCK = 4096, SNAPSHOTS = 3 };
 
-/* What each snapshot has, and the image. A change that was interrupted leaves each byte as in @before or as in @after. */
+/*
+ * What each snapshot has, and the image. A change that was interrupted leaves each byte as in @before or as
+ * in @after.
+ */
 static unsigned char snapshots[SNAPSHOTS][SIZE], before[SIZE], after[SIZE];
 
 static int write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
@@ -131,7 +137,7 @@ static void execute_and_commit(BlockDriverState *bs)
     memcpy(before, after, SIZE);
 }
 
-/* --- Changes that take several operations -------------------------------------------------------------------------------------- */
+/* --- Changes that take several operations --------------------------------------------------------------- */
 
 static int first_write(BlockDriverState *bs)
 {
@@ -215,7 +221,8 @@ static void run_trial(void *opaque)
 static void kill_at_every_point(struct trial first)
 {
     /* Each trial is a process of its own. */
-    struct trial *trial = mmap(NULL, sizeof(*trial), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    struct trial *trial =
+        mmap(NULL, sizeof(*trial), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     char name[40];
 
     for (*trial = first; !trial->is_last;) {
@@ -228,20 +235,22 @@ static void kill_at_every_point(struct trial first)
 #define FAST (MAPPED | CEPH_FAST_DIFF)
 #define LOCKED (CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK)
 
-#define KILLED(what)                                                                                                    \
-    TEST(rbd_migration_is_right_at_every_point_of_##what)                                                               \
-    {                                                                                                                   \
-        kill_at_every_point((struct trial) { .change = what, .features = FAST });                                       \
-    }                                                                                                                   \
-    TEST(rbd_migration_of_a_clone_to_larger_objects_is_right_at_every_point_of_##what)                                  \
-    {                                                                                                                   \
-        kill_at_every_point((struct trial) {                                                                            \
-            .change = what, .features = LOCKED, .is_clone = true, .target = { ORDER + 1, 2 * OBJECT, 1, false } });     \
-    }                                                                                                                   \
-    TEST(rbd_migration_that_flattens_into_stripes_is_right_at_every_point_of_##what)                                    \
-    {                                                                                                                   \
-        kill_at_every_point((struct trial) {                                                                            \
-            .change = what, .features = LOCKED, .is_clone = true, .target = { ORDER, BLOCK, 2, true } });               \
+#define KILLED(what)                                                                                      \
+    TEST(rbd_migration_is_right_at_every_point_of_##what)                                                 \
+    {                                                                                                     \
+        kill_at_every_point((struct trial){ .change = what, .features = FAST });                          \
+    }                                                                                                     \
+    TEST(rbd_migration_of_a_clone_to_larger_objects_is_right_at_every_point_of_##what)                    \
+    {                                                                                                     \
+        kill_at_every_point((struct trial){ .change = what,                                               \
+                                            .features = LOCKED,                                           \
+                                            .is_clone = true,                                             \
+                                            .target = { ORDER + 1, 2 * OBJECT, 1, false } });             \
+    }                                                                                                     \
+    TEST(rbd_migration_that_flattens_into_stripes_is_right_at_every_point_of_##what)                      \
+    {                                                                                                     \
+        kill_at_every_point((struct trial){                                                               \
+            .change = what, .features = LOCKED, .is_clone = true, .target = { ORDER, BLOCK, 2, true } }); \
     }
 
 KILLED(first_write)
@@ -250,7 +259,7 @@ KILLED(execute)
 KILLED(shrink_and_grow)
 KILLED(shrink_for_another_client)
 
-/* --- Others --------------------------------------------------------------------------------------------------------------- */
+/* --- Others --------------------------------------------------------------------------------------------- */
 
 TEST(rbd_migration_refuses_a_rollback_until_it_is_executed)
 {

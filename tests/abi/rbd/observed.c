@@ -1,8 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Changes that take several operations. Another client looks at the image between any two of them (ceph_observe), and the driver's client
- * is killed behind each of them in turn. Then a new client goes on with the image, and the other one keeps looking.
+ * Changes that take several operations. Another client looks at the image between any two of them
+ * (ceph_observe), and the driver's client is killed behind each of them in turn. Then a new client goes on
+ * with the image, and the other one keeps looking.
  */
 
 #include "map.h"
@@ -64,7 +65,10 @@ static int remove_snapshot(BlockDriverState *bs, const char *name)
     return rbd.snapshot_delete(bs, NULL, name, NULL);
 }
 
-/* A parent with data in objects 0 to 4, if it is a clone. Three snapshots, with a change of object 0 between each two. */
+/*
+ * A parent with data in objects 0 to 4, if it is a clone. Three snapshots, with a change of object 0 between
+ * each two.
+ */
 static void make_image(BlockDriverState *bs, uint64_t features, bool is_clone)
 {
     unsigned i;
@@ -229,7 +233,8 @@ static void run_trial(void *opaque)
 static void kill_at_every_point(int (*change)(BlockDriverState *bs), uint64_t features, bool is_clone)
 {
     /* Each trial is a process of its own. */
-    struct trial *trial = mmap(NULL, sizeof(*trial), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    struct trial *trial =
+        mmap(NULL, sizeof(*trial), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     char name[40];
 
     *trial = (struct trial) { .change = change, .features = features, .is_clone = is_clone };

@@ -10,7 +10,8 @@
 #define SETTING "rbd_default_map_options"
 #define REQUEST_SIZE 27
 
-static const unsigned char request_lock[REQUEST_SIZE] = { 7, 1, 21, 0, 0, 0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77 };
+static const unsigned char request_lock[REQUEST_SIZE] = { 7,    1,    21, 0, 0, 0, 2, 0, 0, 0,
+                                                          0x0f, 0x27, 0,  0, 0, 0, 0, 0, 77 };
 
 static void exclusive_image(uint64_t features)
 {
@@ -302,7 +303,8 @@ TEST(rbd_one_writer_breaks_the_lock_of_a_dead_owner_at_its_start)
 
 TEST(rbd_lock_of_one_writer_is_not_free_for_a_moment_after_a_doubt)
 {
-    static const unsigned char acquired[] = { 7, 1, 20, 0, 0, 0, 0, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0 };
+    static const unsigned char acquired[] = { 7, 1, 20, 0, 0, 0,  0, 0, 0, 0, 0x0f, 0x27, 0,
+                                              0, 0, 0,  0, 0, 77, 0, 0, 0, 0, 0,    0,    0 };
     BlockDriverState bs = { 0 };
 
     exclusive_image(CEPH_EXCLUSIVE_LOCK);

@@ -4,19 +4,28 @@
 
 #include "rbd.h"
 
-/* The driver's own defaults: that no submission waits, how much a connection receives at once, and the cache's delay. */
-#define TUNED "default objecter_inflight_ops=0\ndefault objecter_inflight_op_bytes=0\ndefault ms_tcp_prefetch_max_size=16384\n" \
-              "default rbd_cache_max_dirty_age=0.02\n"
+/*
+ * The driver's own defaults: that no submission waits, how much a connection receives at once, and the
+ * cache's delay.
+ */
+#define TUNED                                                                         \
+    "default objecter_inflight_ops=0\ndefault objecter_inflight_op_bytes=0\ndefault " \
+    "ms_tcp_prefetch_max_size=16384\n"                                                \
+    "default rbd_cache_max_dirty_age=0.02\n"
 
 TEST(rbd_open_makes_the_settings_in_their_order)
 {
     BlockDriverState bs = { 0 };
 
     ceph_image(IMAGE, OBJECT, ORDER, 0);
-    rbd_open_ok(&bs,
-                IMAGE_OPTIONS ",conf=/x.conf,user=vm,server.0.host=h,server.0.port=6789,server.1.host=::1,server.1.port=3300,"
-                              "auth-client-required.0=cephx,auth-client-required.1=none", 0);
-    CHECK_TEXT(ceph_client_log(), "create vm\nconf /x.conf\n" TUNED "set mon_host=h:6789;[::1]:3300\nset auth_client_required=cephx;none\n");
+    rbd_open_ok(
+        &bs,
+        IMAGE_OPTIONS
+        ",conf=/x.conf,user=vm,server.0.host=h,server.0.port=6789,server.1.host=::1,server.1.port=3300,"
+        "auth-client-required.0=cephx,auth-client-required.1=none",
+        0);
+    CHECK_TEXT(ceph_client_log(), "create vm\nconf /x.conf\n" TUNED
+                                  "set mon_host=h:6789;[::1]:3300\nset auth_client_required=cephx;none\n");
     CHECK_INT(bs.flags_set, 1);
     CHECK_INT(bs.flags.zero, QBR_REQ_FUA | QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK);
     CHECK_INT(bs.flags.truncate, QBR_REQ_ZERO_WRITE);
@@ -39,8 +48,9 @@ TEST(rbd_open_without_a_configuration_file_goes_on)
 static void check_settings_are_kept(void (*set)(const char *key, const char *value))
 {
     static const char *const settings[][2] = {
-        { "objecter_inflight_ops", "100" }, { "objecter_inflight_op_bytes", "104857600" },
-        { "ms_tcp_prefetch_max_size", "65536" }, { "client_mount_timeout", "20" }, { "mon_client_hunt_parallel", "2" },
+        { "objecter_inflight_ops", "100" },      { "objecter_inflight_op_bytes", "104857600" },
+        { "ms_tcp_prefetch_max_size", "65536" }, { "client_mount_timeout", "20" },
+        { "mon_client_hunt_parallel", "2" },
     };
     BlockDriverState bs = { 0 };
     unsigned i;
@@ -328,7 +338,8 @@ TEST(rbd_plain_image_is_not_opened_with_encryption)
     ceph_image(IMAGE, OBJECT, ORDER, 0);
     secret_add("s", "YQ==");
     rbd_open_fails(IMAGE_OPTIONS ",encrypt.format=luks,encrypt.key-secret=s", 0, EINVAL, "not encrypted");
-    rbd_open_fails(IMAGE_OPTIONS ",encrypt.format=luks,encrypt.key-secret=none", 0, EIO, "No secret with id 'none'");
+    rbd_open_fails(IMAGE_OPTIONS ",encrypt.format=luks,encrypt.key-secret=none", 0, EIO,
+                   "No secret with id 'none'");
     secrets_forget();
 }
 
@@ -382,8 +393,9 @@ TEST(rbd_unknown_setting_is_a_wrong_argument)
 TEST(rbd_mistyped_file_name_does_not_print_its_key)
 {
     static const char *const names[] = {
-        "rbd:rbd/a,key=AQSECRET==", "rbd:rbd:key=AQSECRET/x==", "rbd:rbd/a:key=AQSECRET==:conf=/a@b", "rbd:rbd/a:key:AQSECRET==",
-        "rbd:rbd/a:AQSECRET==", "rbd:rbd/a:AQSECRET", "rbd:rbd/a,key=AQSECRET:x", "rbd:rbd/a:id=vm,key=AQSECRET==",
+        "rbd:rbd/a,key=AQSECRET==", "rbd:rbd:key=AQSECRET/x==",       "rbd:rbd/a:key=AQSECRET==:conf=/a@b",
+        "rbd:rbd/a:key:AQSECRET==", "rbd:rbd/a:AQSECRET==",           "rbd:rbd/a:AQSECRET",
+        "rbd:rbd/a,key=AQSECRET:x", "rbd:rbd/a:id=vm,key=AQSECRET==",
     };
 
     for (unsigned i = 0; i < sizeof(names) / sizeof(names[0]); i++) {
@@ -419,7 +431,7 @@ TEST(rbd_many_nodes_have_many_connections_and_leave_none)
     ceph_wait_for_no_client();
 }
 
-/* --- What there is to know of a node ---------------------------------------------------------------------------------------- */
+/* --- What there is to know of a node -------------------------------------------------------------------- */
 
 TEST(rbd_info_tells_the_size_of_the_objects)
 {

@@ -170,7 +170,8 @@ int order_send(const struct order *order)
 }
 
 /* How many notifications of that operation there are about a request; see ceph_sent(). */
-static unsigned news(const struct order *order, uint32_t operation, void *rest, size_t size, unsigned count, unsigned milliseconds)
+static unsigned news(const struct order *order, uint32_t operation, void *rest, size_t size, unsigned count,
+                     unsigned milliseconds)
 {
     struct order start = { .length = 6, .number = order->number };
 

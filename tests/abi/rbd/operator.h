@@ -18,7 +18,10 @@ struct order {
 
 struct order order_flatten(void);
 struct order order_resize(uint64_t size, bool allow_shrink);
-/* @kind: 0 for a user's snapshot, 1 for a group's, 3 for a primary mirror snapshot. @flags: 2 skips Quiesce, 4 ignores its errors. */
+/*
+ * @kind: 0 for a user's snapshot, 1 for a group's, 3 for a primary mirror snapshot. @flags: 2 skips Quiesce,
+ * 4 ignores its errors.
+ */
 struct order order_snap_create(const char *name, uint32_t kind, uint64_t flags);
 struct order order_snap_remove(const char *name, uint32_t kind);
 struct order order_snap_rename(uint64_t id, const char *name);

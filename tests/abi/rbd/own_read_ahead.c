@@ -50,13 +50,17 @@ static unsigned fetches(unsigned object)
     char line[100];
 
     for (int64_t offset = 0; offset < OBJECT; offset += BLOCK) {
-        snprintf(line, sizeof(line), "read %s %d+%d", ceph_data(IMAGE, object), (int)offset, (int)(offset + BLOCK < OBJECT ? BLOCK : OBJECT - offset));
+        snprintf(line, sizeof(line), "read %s %d+%d", ceph_data(IMAGE, object), (int)offset,
+                 (int)(offset + BLOCK < OBJECT ? BLOCK : OBJECT - offset));
         count += ceph_log_count(line);
     }
     return count;
 }
 
-/* Whether a read takes no operation on its object. Any read takes one if the lease has just expired, so tests repeat this. */
+/*
+ * Whether a read takes no operation on its object. Any read takes one if the lease has just expired, so tests
+ * repeat this.
+ */
 static bool is_served(BlockDriverState *bs, int64_t offset, uint64_t position)
 {
     unsigned before = reads(offset / OBJECT);
@@ -115,7 +119,7 @@ static void check_sees_that_change(BlockDriverState *bs)
     check_image(bs, OBJECT + BLOCK, 512, OBJECT + BLOCK + NEW);
 }
 
-/* --- When it reads ahead ----------------------------------------------------------------------------------------------------- */
+/* --- When it reads ahead -------------------------------------------------------------------------------- */
 
 TEST(rbd_owner_reads_its_own_data_ahead_in_every_cache_mode)
 {
@@ -189,7 +193,7 @@ TEST(rbd_read_ahead_of_own_data_is_switched_off_by_either_setting)
     }
 }
 
-/* --- Its own changes --------------------------------------------------------------------------------------------------------- */
+/* --- Its own changes ------------------------------------------------------------------------------------ */
 
 TEST(rbd_write_replaces_only_its_pages_of_what_was_read_ahead)
 {
@@ -273,7 +277,9 @@ TEST(rbd_zeroes_that_a_full_pool_has_refused_replace_what_was_read_ahead_meanwhi
     open_owner(&bs, QBR_O_NOCACHE);
     ceph_fail_object(ceph_data(IMAGE, 1), CEPH_WRITE_OP, 0, 1, ENOSPC);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
-    zeroes = rbd_start(loop_default(), (struct rbd_request) { .op = R_ZERO, .bs = &bs, .offset = OBJECT + BLOCK, .bytes = PAGE });
+    zeroes =
+        rbd_start(loop_default(),
+                  (struct rbd_request){ .op = R_ZERO, .bs = &bs, .offset = OBJECT + BLOCK, .bytes = PAGE });
     ceph_wait_for_held(1);
     CHECK(ceph_release(0));
     ceph_wait_for_held(1);
@@ -391,7 +397,7 @@ TEST(rbd_object_is_not_read_ahead_while_a_write_that_has_timed_out_may_arrive)
     rbd_close(&bs);
 }
 
-/* --- The lock for reads ------------------------------------------------------------------------------------------------------ */
+/* --- The lock for reads --------------------------------------------------------------------------------- */
 
 /* Opens a node as for a guest that may write to it. Returns the number of its client. */
 static uint64_t open_for_guest(BlockDriverState *bs)
@@ -569,7 +575,7 @@ TEST(rbd_guest_that_has_written_under_the_lock_of_its_reads_does_maintenance)
     rbd_close(&bs);
 }
 
-/* --- The end of a tenure ----------------------------------------------------------------------------------------------------- */
+/* --- The end of a tenure -------------------------------------------------------------------------------- */
 
 TEST(rbd_what_was_read_ahead_is_dropped_when_another_client_gets_the_lock)
 {
@@ -698,7 +704,7 @@ TEST(rbd_nothing_is_read_ahead_after_a_notification_until_the_lock_is_confirmed)
     rbd_close(&bs);
 }
 
-/* --- What it costs ----------------------------------------------------------------------------------------------------------- */
+/* --- What it costs -------------------------------------------------------------------------------------- */
 
 TEST(rbd_read_whose_fetch_times_out_does_not_wait_for_a_second_timeout)
 {
@@ -758,7 +764,10 @@ static uint64_t bytes_read(void)
     return sum;
 }
 
-/* An owner with Ceph's default for the read-ahead, of an image of 1 GiB whose objects of 4 MiB exist, and have one byte each. */
+/*
+ * An owner with Ceph's default for the read-ahead, of an image of 1 GiB whose objects of 4 MiB exist, and
+ * have one byte each.
+ */
 static void open_large(BlockDriverState *bs)
 {
     ceph_configure("rbd_readahead_max_bytes", "524288");

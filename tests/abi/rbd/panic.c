@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* A panic in each export of rbd: the process goes on, the node takes no more requests, and close ends its connection. */
+/*
+ * A panic in each export of rbd: the process goes on, the node takes no more requests, and close ends its
+ * connection.
+ */
 
 #include "../panic.h"
 #include "rbd.h"
@@ -17,8 +20,12 @@ struct scene {
 
 static int64_t request(struct scene *scene, enum rbd_op op)
 {
-    return rbd_run((struct rbd_request) {
-        .op = op, .bs = &scene->bs, .bytes = 512, .qiov = scene->qiov, .mode = QBR_WANT_ZERO, .errp = &scene->error });
+    return rbd_run((struct rbd_request){ .op = op,
+                                         .bs = &scene->bs,
+                                         .bytes = 512,
+                                         .qiov = scene->qiov,
+                                         .mode = QBR_WANT_ZERO,
+                                         .errp = &scene->error });
 }
 
 static int64_t call_parse_filename(struct scene *scene)

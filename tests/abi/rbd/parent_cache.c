@@ -120,7 +120,8 @@ static const struct failure {
     { "rbd_parent_cache_that_takes_data_for_holes_costs_no_data", DAEMON_HOLES, NULL },
     { "rbd_parent_cache_that_is_killed_costs_no_data", DAEMON_KILLED, "the cluster serves its reads" },
     { "rbd_parent_cache_that_talks_nonsense_costs_no_data", DAEMON_NONSENSE, "reply of the parent cache" },
-    { "rbd_parent_cache_that_names_another_file_costs_no_data", DAEMON_OTHER_FILE, "the file of another object" },
+    { "rbd_parent_cache_that_names_another_file_costs_no_data", DAEMON_OTHER_FILE,
+      "the file of another object" },
     { "rbd_parent_cache_that_names_a_short_file_costs_no_data", DAEMON_SHORT_FILE, "a wrong copy" },
     { "rbd_parent_cache_that_names_a_missing_file_costs_no_data", DAEMON_NO_FILE, NULL },
     { "rbd_parent_cache_that_names_a_pipe_costs_no_data", DAEMON_PIPE, "not a regular file" },
@@ -163,7 +164,8 @@ TEST(rbd_event_loop_goes_on_while_the_parent_cache_is_silent)
     struct rbd_request *read;
 
     open_clone(&bs, DAEMON_SILENT);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
     CHECK_INT(write_object(&bs, OBJECTS), 0);
     CHECK_INT(warnings_reported(), 0);
     CHECK_INT(rbd_finish(read), 0);

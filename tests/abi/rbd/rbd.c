@@ -113,7 +113,8 @@ void take_warnings_of_turns(void)
 
 int64_t rbd_zero(BlockDriverState *bs, int64_t offset, int64_t bytes, unsigned flags)
 {
-    return rbd_run((struct rbd_request) { .op = R_ZERO, .bs = bs, .offset = offset, .bytes = bytes, .flags = flags });
+    return rbd_run(
+        (struct rbd_request){ .op = R_ZERO, .bs = bs, .offset = offset, .bytes = bytes, .flags = flags });
 }
 
 int64_t rbd_discard(BlockDriverState *bs, int64_t offset, int64_t bytes)
@@ -233,7 +234,8 @@ void check_bytes(const QEMUIOVector *qiov, size_t offset, size_t bytes, uint64_t
     qiov_copy_out(qiov, copy);
     for (i = 0; i < bytes; i++) {
         if (copy[offset + i] != ceph_byte(position + i)) {
-            test_fail(__FILE__, __LINE__, "byte %zu is %#x and not %#x", offset + i, copy[offset + i], ceph_byte(position + i));
+            test_fail(__FILE__, __LINE__, "byte %zu is %#x and not %#x", offset + i, copy[offset + i],
+                      ceph_byte(position + i));
         }
     }
     free(copy);

@@ -71,7 +71,10 @@ struct rbd_request *rbd_start_write(BlockDriverState *bs, int64_t offset, QEMUIO
 #define ORDER 16
 #define OBJECT ((int64_t)1 << ORDER)
 #define OBJECTS 16
-/* What the threads of an image allocate once, at their start. On a busy host that happens after the first requests. */
+/*
+ * What the threads of an image allocate once, at their start. On a busy host that happens after the first
+ * requests.
+ */
 #define THREAD_ALLOCATIONS 4
 
 /* Opens a node; "key=value,..." options, all of which must be taken if that succeeds. */
@@ -110,7 +113,10 @@ void fill_objects(const char *image, unsigned first, unsigned last, uint64_t shi
 /* Two nodes have taken turns with the lock: each may have warned of that once. */
 void take_warnings_of_turns(void);
 
-/* The length of an outage: after @seconds all gates are open, and all operations that were held are released. Returns at once. */
+/*
+ * The length of an outage: after @seconds all gates are open, and all operations that were held are released.
+ * Returns at once.
+ */
 void outage_ends_after(unsigned seconds);
 
 /* A notification that the header has changed. */

@@ -15,7 +15,9 @@ static void open_clone(BlockDriverState *bs)
 
 static struct rbd_request *start_read(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov)
 {
-    return rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = bs, .offset = offset, .bytes = qiov->size, .qiov = qiov });
+    return rbd_start(
+        loop_default(),
+        (struct rbd_request){ .op = R_READ, .bs = bs, .offset = offset, .bytes = qiov->size, .qiov = qiov });
 }
 
 TEST(rbd_reads_of_one_block_of_a_parent_take_one_operation)

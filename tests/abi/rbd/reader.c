@@ -18,7 +18,8 @@ static unsigned check_read(struct reader *reader, unsigned sector, unsigned coun
     char what[80];
 
     snprintf(what, sizeof(what), "a read of %s", reader->name);
-    if (reader->succeeded(what, rbd.co_preadv(&reader->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0))) {
+    if (reader->succeeded(what,
+                          rbd.co_preadv(&reader->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0))) {
         qiov_copy_out(qiov, bytes);
         picture_check(reader->picture, what, bytes, sector, count);
     } else {
@@ -33,7 +34,8 @@ static unsigned check_status(struct reader *reader, unsigned sector, unsigned co
 {
     BlockDriverState *file = NULL;
     int64_t pnum = 0, map = 0;
-    int ret = rbd.co_block_status(&reader->bs, QBR_WANT_ZERO, (int64_t)sector * SECTOR, count * SECTOR, &pnum, &map, &file);
+    int ret = rbd.co_block_status(&reader->bs, QBR_WANT_ZERO, (int64_t)sector * SECTOR, count * SECTOR, &pnum,
+                                  &map, &file);
     char what[80];
 
     snprintf(what, sizeof(what), "block status of %s", reader->name);
@@ -65,7 +67,9 @@ static void keep_reading(void *opaque)
         if (chaos_one_in(8)) {
             check_status(reader, sector, 1 + chaos_below(sectors - sector));
         } else {
-            sector += check_read(reader, sector, at_most(1 + chaos_below(chaos_one_in(20) ? 10 * SMALL : SMALL), sectors - sector));
+            sector +=
+                check_read(reader, sector,
+                           at_most(1 + chaos_below(chaos_one_in(20) ? 10 * SMALL : SMALL), sectors - sector));
         }
         /* Cached reads never wait, and would take the CPU from the writers. */
         usleep(chaos_below(200));

@@ -74,16 +74,19 @@ TEST(rbd_unknown_features_are_refused)
 
 TEST(rbd_damaged_replies_are_errors)
 {
-    static const char *const methods[] = { "get_id", "get_size", "get_features", "get_object_prefix", "get_snapcontext",
-                                           "get_flags", "snapshot_get", "parent_overlap_get", "get_protection_status",
-                                           "get_stripe_unit_count" };
+    static const char *const methods[] = {
+        "get_id",    "get_size",     "get_features",       "get_object_prefix",     "get_snapcontext",
+        "get_flags", "snapshot_get", "parent_overlap_get", "get_protection_status", "get_stripe_unit_count"
+    };
     static const struct {
         const char *bytes;
         size_t length;
     } answers[] = {
         { "", 0 },
         { "\xff", 1 },
-        { "\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff", 26 },
+        { "\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"
+          "\xff\xff",
+          26 },
         { "\1\1\xff\xff\xff\x7f", 6 },
         { "\x7f\x7f\4\0\0\0\0\0\0\0", 10 },
     };

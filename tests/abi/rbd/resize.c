@@ -90,7 +90,8 @@ TEST(rbd_shrink_that_fails_leaves_the_size)
     rbd_node(&bs);
     fill_image();
     ceph_fail_object(ceph_data(IMAGE, 9), CEPH_REMOVE, 0, 1, EPERM);
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_TRUNCATE, .bs = &bs, .offset = OBJECT, .errp = &error }), -EPERM);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_TRUNCATE, .bs = &bs, .offset = OBJECT, .errp = &error }),
+              -EPERM);
     CHECK(error);
     CHECK_CONTAINS(error->message, "65536");
     error_free(error);
@@ -145,7 +146,8 @@ TEST(rbd_write_that_finds_out_that_the_image_is_smaller_is_refused)
         QEMUIOVector *qiov = qiov_bytes(512, 0);
         size_t length;
 
-        ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, i ? CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP : 0);
+        ceph_image(IMAGE, OBJECTS * OBJECT, ORDER,
+                   i ? CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP : 0);
         rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
         ceph_resize(IMAGE, 3 * OBJECT);
         if (i) {
@@ -242,7 +244,9 @@ TEST(rbd_write_behind_an_end_that_moved_before_a_reopen_is_refused)
     rbd_close(&bs);
 }
 
-/* Nobody has the lock of an image without one, and what another client has done may not have been heard yet. */
+/*
+ * Nobody has the lock of an image without one, and what another client has done may not have been heard yet.
+ */
 TEST(rbd_growth_beside_another_clients_does_not_make_the_image_smaller)
 {
     BlockDriverState bs = { 0 };
@@ -300,8 +304,14 @@ TEST(rbd_status_behind_an_end_that_has_moved_back_knows_what_was_written_there)
     BlockDriverState bs = { 0 };
     int64_t pnum = 0, map = 0;
     BlockDriverState *file = NULL;
-    struct rbd_request *status = start_behind_an_old_end(&bs, (struct rbd_request) {
-        .op = R_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .offset = 15 * OBJECT, .bytes = 512, .pnum = &pnum, .map = &map, .file = &file });
+    struct rbd_request *status = start_behind_an_old_end(&bs, (struct rbd_request){ .op = R_STATUS,
+                                                                                    .bs = &bs,
+                                                                                    .mode = QBR_WANT_ZERO,
+                                                                                    .offset = 15 * OBJECT,
+                                                                                    .bytes = 512,
+                                                                                    .pnum = &pnum,
+                                                                                    .map = &map,
+                                                                                    .file = &file });
 
     ceph_release_all();
     CHECK_INT(rbd_finish(status), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
@@ -335,8 +345,14 @@ TEST(rbd_status_finds_data_behind_an_old_end_that_nobody_has_told_to_be_gone)
     int64_t pnum = 0, map = 0;
 
     open_with_an_old_end(&bs);
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .offset = 15 * OBJECT, .bytes = 512,
-                                             .pnum = &pnum, .map = &map, .file = &file }),
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                            .bs = &bs,
+                                            .mode = QBR_WANT_ZERO,
+                                            .offset = 15 * OBJECT,
+                                            .bytes = 512,
+                                            .pnum = &pnum,
+                                            .map = &map,
+                                            .file = &file }),
               QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
     rbd_close(&bs);
 }

@@ -11,7 +11,10 @@ static void nothing(void *opaque)
     (void)opaque;
 }
 
-/* Waits until @count operations are under way and all other requests, which were started before, wait for them. */
+/*
+ * Waits until @count operations are under way and all other requests, which were started before, wait for
+ * them.
+ */
 static void wait_until_all_wait(unsigned count)
 {
     CHECK_INT(ceph_wait_for_held(count), count);

@@ -190,13 +190,17 @@ TEST(rbd_settings_with_a_bad_value_give_one_warning_and_the_default)
     CHECK_INT(rbd_zero(&bs, 0, BLOCK, 0), 0);
     CHECK_INT(granularity(&bs), OBJECT);
     rbd_close(&bs);
-    CHECK_TEXT(warning_take(), "rbd image 'a': the image's setting " GRANULARITY "=5000 is ignored, as the value is not valid");
+    CHECK_TEXT(warning_take(), "rbd image 'a': the image's setting " GRANULARITY
+                               "=5000 is ignored, as the value is not valid");
 }
 
 TEST(rbd_settings_of_pool_and_image_switch_the_cache_off)
 {
     static const char *const settings[][2] = {
-        { "rbd_cache", "false" }, { "rbd_cache_policy", "writethrough" }, { "rbd_cache_max_dirty", "0" }, { "rbd_cache_size", "0K" },
+        { "rbd_cache", "false" },
+        { "rbd_cache_policy", "writethrough" },
+        { "rbd_cache_max_dirty", "0" },
+        { "rbd_cache_size", "0K" },
     };
     unsigned i, of_pool;
 
@@ -241,7 +245,7 @@ TEST(rbd_settings_of_the_cache_that_change_later_give_a_warning)
     rbd_close(&bs);
 }
 
-/* --- Hints ------------------------------------------------------------------------------------------------------------------ */
+/* --- Hints ---------------------------------------------------------------------------------------------- */
 
 /* A clone without objects, whose parent has the bytes of their positions. */
 static void make_clone(uint64_t features)
@@ -307,7 +311,7 @@ TEST(rbd_hint_goes_with_a_copyup_and_does_not_hide_the_parent)
     rbd_close(&bs);
 }
 
-/* --- Replicas --------------------------------------------------------------------------------------------------------------- */
+/* --- Replicas ------------------------------------------------------------------------------------------- */
 
 TEST(rbd_replica_answers_reads_of_data_short_objects_and_holes)
 {
@@ -355,7 +359,7 @@ TEST(rbd_replica_of_the_parent_alone_is_read_with_the_setting_for_parents)
     rbd_close(&bs);
 }
 
-/* --- Times of access and modification --------------------------------------------------------------------------------------- */
+/* --- Times of access and modification ------------------------------------------------------------------- */
 
 static void keep_times(const char *interval)
 {
@@ -447,7 +451,7 @@ TEST(rbd_times_delay_no_request)
     rbd_close(&bs);
 }
 
-/* --- Copy-on-read ----------------------------------------------------------------------------------------------------------- */
+/* --- Copy-on-read --------------------------------------------------------------------------------------- */
 
 #define WITH_MAP (CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP)
 
@@ -557,7 +561,9 @@ static void start_copy_that_hangs(BlockDriverState *bs, uint64_t features)
     write_block(bs, 0);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs }), 0);
     ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = bs, .offset = OBJECT, .bytes = BLOCK, .qiov = qiov });
+    read = rbd_start(
+        loop_default(),
+        (struct rbd_request){ .op = R_READ, .bs = bs, .offset = OBJECT, .bytes = BLOCK, .qiov = qiov });
     ceph_wait_for_held(1);
     ceph_release(0);
     CHECK_INT(rbd_finish(read), 0);

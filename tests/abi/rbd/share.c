@@ -109,7 +109,7 @@ TEST(rbd_share_needs_the_same_way_to_connect)
     close_two(&a, &b);
 }
 
-/* --- The client is shut out ------------------------------------------------------------------------------------------------ */
+/* --- The client is shut out ----------------------------------------------------------------------------- */
 
 TEST(rbd_share_nodes_that_were_shut_out_go_on_with_one_new_connection)
 {

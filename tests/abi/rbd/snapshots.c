@@ -65,8 +65,14 @@ static void check_reader_of_a_removed_snapshot(bool is_told, uint64_t features)
     CHECK_INT(rbd_read(&old, 0, qiov), -ENOENT);
     CHECK_INT(rbd_read(&old, OBJECT - 512, odd), -ENOENT);
     if (is_told || !(features & CEPH_OBJECT_MAP)) {
-        CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &old, .mode = QBR_WANT_ZERO, .bytes = 8 * OBJECT,
-                                                 .pnum = &pnum, .map = &map, .file = &file }), -ENOENT);
+        CHECK_INT(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                                .bs = &old,
+                                                .mode = QBR_WANT_ZERO,
+                                                .bytes = 8 * OBJECT,
+                                                .pnum = &pnum,
+                                                .map = &map,
+                                                .file = &file }),
+                  -ENOENT);
     }
     CHECK_CONTAINS(last_error_reported(), "'a': the snapshot that is read here was removed");
     ceph_fail(CEPH_NOTIFY, 0);
@@ -253,7 +259,10 @@ TEST(rbd_goto_has_many_objects_under_way)
     rbd_close(&bs);
 }
 
-/* Answers the reads of the id, the identity and the state, and the queries of the snapshots only when all three are in flight. */
+/*
+ * Answers the reads of the id, the identity and the state, and the queries of the snapshots only when all
+ * three are in flight.
+ */
 static void *answer_open(void *unused)
 {
     for (unsigned i = 0; i < 3; i++) {
@@ -397,7 +406,10 @@ static void *release_soon(void *opaque)
     return NULL;
 }
 
-/* Has a write in flight in the thread in which the other operation is done, as one of another parent of the node. */
+/*
+ * Has a write in flight in the thread in which the other operation is done, as one of another parent of the
+ * node.
+ */
 static void check_beside_a_write(int (*change)(BlockDriverState *bs))
 {
     BlockDriverState bs = { 0 };
@@ -408,7 +420,8 @@ static void check_beside_a_write(int (*change)(BlockDriverState *bs))
     rbd_node(&bs);
     CHECK_INT(rbd_snapshot(&bs, "old"), 0);
     ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
-    write = rbd_start(loop_main(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
+    write =
+        rbd_start(loop_main(), (struct rbd_request){ .op = R_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
     loop_main_turn();
     CHECK_INT(ceph_held(), 1);
     CHECK(!pthread_create(&thread, NULL, release_soon, NULL));
@@ -456,7 +469,9 @@ TEST(rbd_no_write_with_the_old_snapshots_follows_a_new_one)
     struct loop *loops[2] = { loop_start(), loop_start() };
     struct rbd_request *writes[COUNT];
     QEMUIOVector *qiov = qiov_bytes(512, 0);
-    struct snapshot_call calls[3] = { { .bs = &bs, .name = "a" }, { .bs = &bs, .name = "b" }, { .bs = &bs, .name = "c" } };
+    struct snapshot_call calls[3] = { { .bs = &bs, .name = "a" },
+                                      { .bs = &bs, .name = "b" },
+                                      { .bs = &bs, .name = "c" } };
     const char *at;
     unsigned i, j, known;
     pthread_t thread;

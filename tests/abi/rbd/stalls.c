@@ -113,7 +113,9 @@ TEST(rbd_stalled_write_that_a_read_overtakes_does_not_wait_for_space)
 
     open_impatient(&bs, CEPH_LAYERING);
     ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
-    write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
+    write = rbd_start(
+        loop_default(),
+        (struct rbd_request){ .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
     CHECK_CONTAINS(line_about(ceph_data(IMAGE, 0)), "whose OSD does not answer");
     go_on(write);
     rbd_close(&bs);

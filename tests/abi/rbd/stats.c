@@ -21,7 +21,8 @@ static void open_with(BlockDriverState *bs, uint64_t features)
 static struct rbd_request *start_held_read(BlockDriverState *bs, QEMUIOVector *qiov)
 {
     ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
-    return rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = bs, .bytes = qiov->size, .qiov = qiov });
+    return rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = bs, .bytes = qiov->size, .qiov = qiov });
 }
 
 static void finish_and_close(BlockDriverState *bs, struct rbd_request *request, QEMUIOVector *qiov)
@@ -47,7 +48,8 @@ TEST(rbd_stats_count_requests_bytes_and_errors)
     CHECK_INT(rbd_read(&bs, 0, qiov), -EIO);
     CHECK_TEXT(stats_now()->node, "disk");
     CHECK_TEXT(stats_now()->image, "rbd/a");
-    CHECK(stats_ended(STATS_READ) == 2 && stats_ended(STATS_WRITE) == 1 && stats_ended(STATS_DISCARD) == 1 && stats_ended(STATS_FLUSH) == 0);
+    CHECK(stats_ended(STATS_READ) == 2 && stats_ended(STATS_WRITE) == 1 && stats_ended(STATS_DISCARD) == 1 &&
+          stats_ended(STATS_FLUSH) == 0);
     CHECK_INT(stats_now()->totals.requests[STATS_READ].errors, 1);
     CHECK_INT(stats_now()->totals.requests[STATS_READ].bytes, BLOCK);
     CHECK_INT(stats_now()->totals.requests[STATS_DISCARD].bytes, 2 * OBJECT);
@@ -219,7 +221,8 @@ TEST(rbd_read_that_waits_is_compared_with_samples)
 
     open_with(&bs, CEPH_LAYERING);
     ceph_hold_object(ceph_data(IMAGE, 0));
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
     WAIT_UNTIL(!strcmp(stats_now()->fast[0].suspects, "4"));
     finish_and_close(&bs, read, qiov);
 }
@@ -267,7 +270,9 @@ TEST(rbd_slow_write_is_followed_by_reads_that_blame_one_osd)
     open_with(&bs, CEPH_LAYERING);
     ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
-    write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
+    write = rbd_start(
+        loop_default(),
+        (struct rbd_request){ .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
     WAIT_UNTIL(!strcmp(stats_now()->slow[1].suspects, "4"));
     CHECK_TEXT(stats_now()->slow[0].suspects, "4,1,2");
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
@@ -283,7 +288,9 @@ TEST(rbd_close_does_not_wait_for_a_sample)
     open_with(&bs, CEPH_LAYERING);
     ceph_hold_object(ceph_data(IMAGE, 1ULL << 47));
     ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
-    write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
+    write = rbd_start(
+        loop_default(),
+        (struct rbd_request){ .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
     WAIT_UNTIL(stats_now() && ceph_held() >= 2);
     CHECK(ceph_release(0));
     CHECK_INT(rbd_finish(write), 0);
@@ -337,7 +344,8 @@ TEST(rbd_panic_logs_the_events_before_it)
     qbr_test_panic_in("qbr_rbd_co_preadv");
     CHECK_INT(rbd_read(&bs, 0, qiov), -EIO);
     for (i = 0; i < infos_reported(); i++) {
-        is_logged |= strstr(info_wait(i), "rbd node 'disk': ") && strstr(info_wait(i), " s ago: the exclusive lock is owned");
+        is_logged |= strstr(info_wait(i), "rbd node 'disk': ") &&
+                     strstr(info_wait(i), " s ago: the exclusive lock is owned");
     }
     CHECK(is_logged);
     messages_forget();

@@ -15,8 +15,14 @@ static struct status status_of(BlockDriverState *bs, unsigned mode, int64_t offs
 {
     struct status status = { .pnum = -1, .map = -1 };
 
-    status.ret = rbd_run((struct rbd_request) { .op = R_STATUS, .bs = bs, .mode = mode, .offset = offset, .bytes = bytes,
-                                                .pnum = &status.pnum, .map = &status.map, .file = &status.file });
+    status.ret = rbd_run((struct rbd_request){ .op = R_STATUS,
+                                               .bs = bs,
+                                               .mode = mode,
+                                               .offset = offset,
+                                               .bytes = bytes,
+                                               .pnum = &status.pnum,
+                                               .map = &status.map,
+                                               .file = &status.file });
     return status;
 }
 
@@ -30,7 +36,10 @@ static void check_status(BlockDriverState *bs, int64_t offset, int64_t bytes, in
     CHECK(status.file == bs);
 }
 
-/* Opens a clone that has an object map and no objects. So block status has to ask the objects of its parent, which has no map. */
+/*
+ * Opens a clone that has an object map and no objects. So block status has to ask the objects of its parent,
+ * which has no map.
+ */
 static void open_clone_of(BlockDriverState *bs, const char *parent)
 {
     uint64_t size = ceph_image_size(parent);
@@ -77,7 +86,8 @@ TEST(rbd_status_of_scattered_objects_asks_each_twice_at_most)
     open_clone_of(&bs, IMAGE);
     ceph_log_clear();
     for (i = 0; i < OBJECTS; i++) {
-        check_status(&bs, i * OBJECT, (OBJECTS - i) * OBJECT, i % 2 ? QBR_BLOCK_ZERO : QBR_BLOCK_DATA, OBJECT);
+        check_status(&bs, i * OBJECT, (OBJECTS - i) * OBJECT, i % 2 ? QBR_BLOCK_ZERO : QBR_BLOCK_DATA,
+                     OBJECT);
     }
     CHECK(ceph_log_count("stat rbd_data") <= 2 * OBJECTS);
     rbd_close(&bs);
@@ -203,8 +213,8 @@ TEST(rbd_status_of_a_striped_image_goes_by_whole_sets)
 /* Whatever the pattern: what is said to be zero reads as zero. */
 TEST(rbd_status_never_takes_data_for_zeroes)
 {
-    static const uint64_t patterns[][2] = { { 65536, 1 }, { 4096, 1 }, { 4096, 2 }, { 16384, 5 }, { 4096, 16 }, { 65536, 7 },
-                                            { 4096, 40 } };
+    static const uint64_t patterns[][2] = { { 65536, 1 }, { 4096, 1 },  { 4096, 2 }, { 16384, 5 },
+                                            { 4096, 16 }, { 65536, 7 }, { 4096, 40 } };
     BlockDriverState bs;
     unsigned i, object;
     int64_t at;

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* A process at its limit of threads: from the n-th creation of a thread on all fail, for every n. The guest of an open node notices nothing. */
+/*
+ * A process at its limit of threads: from the n-th creation of a thread on all fail, for every n. The guest
+ * of an open node notices nothing.
+ */
 
 #include <sys/mman.h>
 
@@ -20,7 +23,7 @@ enum { BLOCK = 4096 };
 /* What the guest has to read. */
 static unsigned char disk[SIZE];
 
-/* --- The images. Each function returns the options that open its image. ------------------------------------------------------ */
+/* --- The images. Each function returns the options that open its image. --------------------------------- */
 
 static const char *plain(void)
 {
@@ -69,7 +72,7 @@ static const char *migrating(void)
     return IMAGE_OPTIONS;
 }
 
-/* --- The guest and the other clients ----------------------------------------------------------------------------------------- */
+/* --- The guest and the other clients -------------------------------------------------------------------- */
 
 static void check_disk(BlockDriverState *bs, int64_t offset, size_t bytes)
 {
@@ -95,8 +98,12 @@ static void guest_works(BlockDriverState *bs)
     CHECK(!ret || ret == -ENOTSUP);
     memset(disk + at + BLOCK, 0, ret ? 0 : BLOCK);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs }), 0);
-    CHECK(rbd_run((struct rbd_request) {
-        .op = R_STATUS, .bs = bs, .mode = QBR_WANT_ZERO, .offset = at, .bytes = OBJECT, .pnum = &pnum }) >= 0);
+    CHECK(rbd_run((struct rbd_request){ .op = R_STATUS,
+                                        .bs = bs,
+                                        .mode = QBR_WANT_ZERO,
+                                        .offset = at,
+                                        .bytes = OBJECT,
+                                        .pnum = &pnum }) >= 0);
     check_disk(bs, at, OBJECT);
     check_disk(bs, SIZE - at - BLOCK, BLOCK);
     at += OBJECT;
@@ -106,8 +113,10 @@ static void guest_works(BlockDriverState *bs)
 /* Another client has the lock for a moment, so the next write has to wait for it. */
 static void lock_goes_to_and_fro(BlockDriverState *bs)
 {
-    static const unsigned char request[] = { 7, 1, 21, 0, 0, 0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0, 0 };
-    static const unsigned char released[] = { 7, 1, 20, 0, 0, 0, 1, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0 };
+    static const unsigned char request[] = { 7, 1, 21, 0, 0,  0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0,
+                                             0, 0, 0,  0, 77, 0, 0, 0, 0, 0, 0,    0,    0 };
+    static const unsigned char released[] = { 7, 1, 20, 0, 0, 0,  1, 0, 0, 0, 0x0f, 0x27, 0,
+                                              0, 0, 0,  0, 0, 77, 0, 0, 0, 0, 0,    0,    0 };
     static const unsigned char busy[] = { 1, 1, 4, 0, 0, 0, 0xf0, 0xff, 0xff, 0xff };
     QEMUIOVector *qiov = qiov_flat(BLOCK);
     struct rbd_request *write;
@@ -121,7 +130,10 @@ static void lock_goes_to_and_fro(BlockDriverState *bs)
     memcpy(qiov->iov->iov_base, disk, BLOCK);
     write = rbd_start_write(bs, 0, qiov);
     ceph_wait_for_log("notify rbd_header.a 27", notified + 1);
-    /* The other client dies, and has to be blocklisted. A message about the lock ends the pause before the next attempt. */
+    /*
+     * The other client dies, and has to be blocklisted. A message about the lock ends the pause before the
+     * next attempt.
+     */
     ceph_stranger(NULL, 0, NULL, 0);
     ceph_tell(ceph_header(IMAGE), released, sizeof(released));
     CHECK_INT(rbd_finish(write), 0);
@@ -205,7 +217,8 @@ static void run_trial(void *opaque)
 static void run_out_at_every_point(const char *(*image)(void), int flags)
 {
     /* Each trial is a process of its own. */
-    struct trial *trial = mmap(NULL, sizeof(*trial), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    struct trial *trial =
+        mmap(NULL, sizeof(*trial), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     char name[40];
 
     for (*trial = (struct trial) { .image = image, .flags = flags }; !trial->is_last; trial->threads++) {

@@ -128,7 +128,9 @@ TEST(rbd_notification_of_the_lock_that_waits_stops_no_write)
     overflow_cache(&bs, OWN, NEW, 4);
 }
 
-/* The worker does not wait for a detached write, and no timer makes it write the objects that need a copyup. */
+/*
+ * The worker does not wait for a detached write, and no timer makes it write the objects that need a copyup.
+ */
 TEST(rbd_detached_write_that_waits_for_one_osd_stops_no_copyup)
 {
     static const size_t halves[] = { BLOCK / 2, BLOCK / 2, 0 };
@@ -148,7 +150,9 @@ TEST(rbd_detached_write_that_waits_for_one_osd_stops_no_copyup)
     qiov_free(scattered);
 }
 
-/* A flush of @held and @object waits in a call for @held. A write with FUA has to write @object back first. */
+/*
+ * A flush of @held and @object waits in a call for @held. A write with FUA has to write @object back first.
+ */
 static void write_beside_flush(unsigned held, enum ceph_call call, unsigned object)
 {
     BlockDriverState bs = { 0 };
@@ -184,8 +188,8 @@ TEST(rbd_flush_that_waits_for_the_map_holds_no_other_object)
 }
 
 /*
- * A flush of three objects from @first on waits in a call of that kind for one of them. Writes with FUA to the other two reach the cluster,
- * although each has to wait for the write-back of its object.
+ * A flush of three objects from @first on waits in a call of that kind for one of them. Writes with FUA to
+ * the other two reach the cluster, although each has to wait for the write-back of its object.
  */
 static void write_beside_batch(unsigned first, enum ceph_call call)
 {
@@ -207,8 +211,13 @@ static void write_beside_batch(unsigned first, enum ceph_call call)
     CHECK(ceph_release(1));
     CHECK(ceph_release(1));
     for (unsigned i = 0; i < COUNT; i++) {
-        writes[i] = rbd_start(loop_default(), (struct rbd_request) {
-            .op = R_WRITE, .bs = &bs, .offset = (first + i) * OBJECT + 2 * BLOCK, .bytes = BLOCK, .qiov = block, .flags = QBR_REQ_FUA });
+        writes[i] =
+            rbd_start(loop_default(), (struct rbd_request){ .op = R_WRITE,
+                                                            .bs = &bs,
+                                                            .offset = (first + i) * OBJECT + 2 * BLOCK,
+                                                            .bytes = BLOCK,
+                                                            .qiov = block,
+                                                            .flags = QBR_REQ_FUA });
     }
     ceph_wait_for_log(" 8192+4096", COUNT - 1);
     CHECK_INT(ceph_held(), 1);
@@ -243,7 +252,9 @@ TEST(rbd_flush_that_waits_for_one_osd_holds_no_other_object)
     write_beside_batch(NEW, CEPH_WRITE_OP);
 }
 
-/* An object is in flight when the flush detaches the others, and has bytes to write when the copyup begins. */
+/*
+ * An object is in flight when the flush detaches the others, and has bytes to write when the copyup begins.
+ */
 TEST(rbd_flush_that_waits_for_the_parent_holds_no_object_that_it_could_not_detach)
 {
     BlockDriverState bs = { 0 };
@@ -318,8 +329,12 @@ TEST(rbd_write_after_a_snapshot_of_another_client_keeps_it_while_a_write_back_wa
     ceph_snapshot(IMAGE, "other");
     reads = ceph_log_count("get_snapcontext");
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
-    write = rbd_start(loop_default(), (struct rbd_request) {
-        .op = R_WRITE, .bs = &bs, .offset = OWN * OBJECT, .bytes = BLOCK, .qiov = block, .flags = QBR_REQ_FUA });
+    write = rbd_start(loop_default(), (struct rbd_request){ .op = R_WRITE,
+                                                            .bs = &bs,
+                                                            .offset = OWN * OBJECT,
+                                                            .bytes = BLOCK,
+                                                            .qiov = block,
+                                                            .flags = QBR_REQ_FUA });
     ceph_wait_for_log("get_snapcontext", reads + 1);
     ceph_release_all();
     CHECK_INT(rbd_finish(write), 0);
@@ -331,7 +346,10 @@ TEST(rbd_write_after_a_snapshot_of_another_client_keeps_it_while_a_write_back_wa
     qiov_free(block);
 }
 
-/* Loses the watch while a write-back waits for the parent. No new watch can be registered until the gate opens. */
+/*
+ * Loses the watch while a write-back waits for the parent. No new watch can be registered until the gate
+ * opens.
+ */
 static void lose_watch_beside_write_back(BlockDriverState *bs, uint64_t features)
 {
     make_clone(features);
@@ -375,8 +393,12 @@ TEST(rbd_write_without_a_watch_keeps_a_snapshot_of_another_client_while_a_write_
     write_at(&bs, OTHER * OBJECT, 6, QBR_REQ_FUA);
     ceph_snapshot(IMAGE, "other");
     reads = ceph_log_count("get_snapcontext");
-    write = rbd_start(loop_default(), (struct rbd_request) {
-        .op = R_WRITE, .bs = &bs, .offset = OTHER * OBJECT, .bytes = BLOCK, .qiov = block, .flags = QBR_REQ_FUA });
+    write = rbd_start(loop_default(), (struct rbd_request){ .op = R_WRITE,
+                                                            .bs = &bs,
+                                                            .offset = OTHER * OBJECT,
+                                                            .bytes = BLOCK,
+                                                            .qiov = block,
+                                                            .flags = QBR_REQ_FUA });
     ceph_wait_for_log("get_snapcontext", reads + 1);
     ceph_release_all();
     CHECK_INT(rbd_finish(write), 0);

@@ -185,7 +185,9 @@ TEST(rbd_write_after_an_empty_notification_uses_the_new_snapshots)
     rbd_close(&bs);
 }
 
-/* The library's thread is the one that reads the header meanwhile: the write must wait for that all the same. */
+/*
+ * The library's thread is the one that reads the header meanwhile: the write must wait for that all the same.
+ */
 TEST(rbd_write_after_a_notification_waits_for_the_header)
 {
     BlockDriverState bs = { 0 };
@@ -713,7 +715,8 @@ TEST(rbd_activation_that_blocks_a_request_in_flight_gives_up_and_can_be_repeated
     rbd_node(&bs);
     grow_before_an_outage();
     ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
     ceph_wait_for_held(2);
     check_activation(&bs, "reading its header again");
     ceph_mode(CEPH_ANY, CEPH_ON_THREAD);
@@ -740,7 +743,10 @@ TEST(rbd_invalidate_cache_with_a_header_that_cannot_be_read_fails)
     rbd_close(&bs);
 }
 
-/* After a migration that has failed QEMU goes on, whatever this says. A write to a node that it takes for inactive would abort it. */
+/*
+ * After a migration that has failed QEMU goes on, whatever this says. A write to a node that it takes for
+ * inactive would abort it.
+ */
 TEST(rbd_node_that_was_active_becomes_so_again_and_has_writes_wait_for_its_header)
 {
     BlockDriverState bs = { 0 };
@@ -908,7 +914,8 @@ TEST(rbd_snapshot_without_a_watch_becomes_active_without_its_header)
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     check_activation(&bs, NULL);
     CHECK_INT(rbd.getlength(&bs), OBJECT);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    read = rbd_start(loop_default(),
+                     (struct rbd_request){ .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
     co_wait_parked(read->co, 1);
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     ceph_release_all();

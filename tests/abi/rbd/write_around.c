@@ -1,12 +1,16 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Write-around: large cached writes, which are acknowledged as soon as librados has them. Here they have the size of an object. */
+/*
+ * Write-around: large cached writes, which are acknowledged as soon as librados has them. Here they have the
+ * size of an object.
+ */
 
 #include "rbd.h"
 
 static struct rbd_request *start(BlockDriverState *bs, enum rbd_op op, int64_t offset, int64_t bytes)
 {
-    return rbd_start(loop_default(), (struct rbd_request) { .op = op, .bs = bs, .offset = offset, .bytes = bytes });
+    return rbd_start(loop_default(),
+                     (struct rbd_request){ .op = op, .bs = bs, .offset = offset, .bytes = bytes });
 }
 
 static int64_t write_object(BlockDriverState *bs, unsigned number, uint64_t position)
@@ -39,7 +43,8 @@ static bool object_has(uint64_t number, uint64_t position)
     size_t length = 0;
     const unsigned char *bytes = ceph_bytes(ceph_data(IMAGE, number), &length);
 
-    return bytes && length == OBJECT && bytes[0] == ceph_byte(position) && bytes[OBJECT - 1] == ceph_byte(position + OBJECT - 1);
+    return bytes && length == OBJECT && bytes[0] == ceph_byte(position) &&
+           bytes[OBJECT - 1] == ceph_byte(position + OBJECT - 1);
 }
 
 /* Writes an object, whose write is in flight then. */
@@ -80,8 +85,12 @@ TEST(rbd_what_could_overtake_an_early_write_waits_for_it)
         cached_node(&bs, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
         write_held(&bs, 0, 7);
         ceph_log_clear();
-        waiting = rbd_start(loop_default(), (struct rbd_request) {
-            .op = ops[i], .bs = &bs, .offset = ops[i] == R_TRUNCATE ? 2 * OBJECT : 0, .bytes = OBJECT, .qiov = qiov });
+        waiting =
+            rbd_start(loop_default(), (struct rbd_request){ .op = ops[i],
+                                                            .bs = &bs,
+                                                            .offset = ops[i] == R_TRUNCATE ? 2 * OBJECT : 0,
+                                                            .bytes = OBJECT,
+                                                            .qiov = qiov });
         co_wait_parked(waiting->co, 1);
         CHECK_TEXT(ceph_log(), "");
         ceph_release_all();
@@ -212,14 +221,19 @@ TEST(rbd_write_of_the_same_bytes_waits_for_an_early_one)
 
         cached_node(&bs, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
         write_held(&bs, 0, 7);
-        waiting = rbd_start(loop_default(), (struct rbd_request) {
-            .op = R_WRITE, .bs = &bs, .offset = 4096, .bytes = 4096, .qiov = qiov, .flags = fua[i] ? QBR_REQ_FUA : 0 });
+        waiting = rbd_start(loop_default(), (struct rbd_request){ .op = R_WRITE,
+                                                                  .bs = &bs,
+                                                                  .offset = 4096,
+                                                                  .bytes = 4096,
+                                                                  .qiov = qiov,
+                                                                  .flags = fua[i] ? QBR_REQ_FUA : 0 });
         co_wait_parked(waiting->co, 1);
         ceph_release_all();
         CHECK_INT(rbd_finish(waiting), 0);
         CHECK_INT(rbd_flush(&bs), 0);
         bytes = ceph_bytes(ceph_data(IMAGE, 0), &length);
-        CHECK(bytes[4095] == ceph_byte(7 + 4095) && bytes[4096] == ceph_byte(99) && bytes[8192] == ceph_byte(7 + 8192));
+        CHECK(bytes[4095] == ceph_byte(7 + 4095) && bytes[4096] == ceph_byte(99) &&
+              bytes[8192] == ceph_byte(7 + 8192));
         qiov_free(qiov);
         rbd_close(&bs);
     }

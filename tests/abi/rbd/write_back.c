@@ -18,7 +18,10 @@ static int64_t write_at(BlockDriverState *bs, int64_t offset, uint64_t position,
     return ret;
 }
 
-/* Opens the image, and flushes it, as from then on writes are cached. Bytes wait for as long as the test likes. */
+/*
+ * Opens the image, and flushes it, as from then on writes are cached. Bytes wait for as long as the test
+ * likes.
+ */
 static void open_cached(BlockDriverState *bs)
 {
     ceph_configure("rbd_cache_max_dirty_age", "1000");
@@ -37,7 +40,8 @@ static void cached_node(BlockDriverState *bs, uint64_t features)
 /* Whether an object begins with the bytes of a position. */
 static bool has_bytes(const unsigned char *bytes, size_t length, uint64_t position)
 {
-    return bytes && length >= BLOCK && bytes[0] == ceph_byte(position) && bytes[BLOCK - 1] == ceph_byte(position + BLOCK - 1);
+    return bytes && length >= BLOCK && bytes[0] == ceph_byte(position) &&
+           bytes[BLOCK - 1] == ceph_byte(position + BLOCK - 1);
 }
 
 static bool object_has(uint64_t number, uint64_t position)

@@ -137,14 +137,16 @@ TEST(rbd_discard_does_not_grow_the_image)
     rbd_close(&bs);
 }
 
-static const unsigned flags[] = { 0, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK };
+static const unsigned flags[] = { 0, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK,
+                                  QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK };
 
 TEST(rbd_write_zeroes_is_exact)
 {
     static const struct {
         int64_t offset;
         int64_t bytes;
-    } ranges[] = { { 100, 1 }, { 0, 4096 }, { 511, 1025 }, { LARGE - 3, 600 }, { 100, LARGE + 33 }, { 0, LARGE }, { 100, 2 * LARGE + 33 } };
+    } ranges[] = { { 100, 1 },          { 0, 4096 },  { 511, 1025 },          { LARGE - 3, 600 },
+                   { 100, LARGE + 33 }, { 0, LARGE }, { 100, 2 * LARGE + 33 } };
     BlockDriverState bs = { 0 };
     unsigned i, j;
 
@@ -241,7 +243,10 @@ TEST(rbd_discard_of_a_striped_image_keeps_what_is_outside)
     qiov_free(back);
 }
 
-/* One that makes an object longer is refused in a full pool, where a removal would be done. The first @times changes are. */
+/*
+ * One that makes an object longer is refused in a full pool, where a removal would be done. The first @times
+ * changes are.
+ */
 static void check_cut_in_a_full_pool(int error, unsigned times)
 {
     size_t length;

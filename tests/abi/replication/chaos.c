@@ -1,10 +1,12 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Random trials of a replication: requests of the guest, and on a secondary those of the primary, while it is started, stopped, makes
- * checkpoints and fails over; at any step the host may fail, and any operation of a disk.
+ * Random trials of a replication: requests of the guest, and on a secondary those of the primary, while it is
+ * started, stopped, makes checkpoints and fails over; at any step the host may fail, and any operation of a
+ * disk.
  *
- * The disks of a secondary are overlays as in QEMU, and a backup copies what the primary overwrites. The test knows what the guest may see.
+ * The disks of a secondary are overlays as in QEMU, and a backup copies what the primary overwrites. The test
+ * knows what the guest may see.
  */
 
 #include "../chaos.h"
@@ -26,7 +28,10 @@ static struct trial {
     uint32_t last_version;
     /* A primary's secondary lacks something. */
     bool has_missed;
-    /* The backup of a secondary has ended by itself; the status tells of that or of something else, and the guest may see anything then. */
+    /*
+     * The backup of a secondary has ended by itself; the status tells of that or of something else, and the
+     * guest may see anything then.
+     */
     bool has_no_backup, is_torn;
 } t;
 
@@ -55,14 +60,16 @@ static bool is_change(const struct job *job)
     return job->kind == WRITE || job->kind == ZERO;
 }
 
-/* --- Requests -------------------------------------------------------------------------------------------------------------- */
+/* --- Requests ------------------------------------------------------------------------------------------- */
 
 static void write_as_primary(void *opaque)
 {
     struct job *job = opaque;
 
     request_begin();
-    job->ret = replica_write_secondary(job->qiov->iov[0].iov_base, job->begin * SECTOR, job->count * SECTOR) ? 0 : -EIO;
+    job->ret = replica_write_secondary(job->qiov->iov[0].iov_base, job->begin * SECTOR, job->count * SECTOR)
+                   ? 0
+                   : -EIO;
     request_end();
 }
 
@@ -97,7 +104,7 @@ static void finish(struct job *job)
     }
 }
 
-/* --- What happens beside them ---------------------------------------------------------------------------------------------- */
+/* --- What happens beside them --------------------------------------------------------------------------- */
 
 static enum replica_step any_step(void)
 {
@@ -126,7 +133,8 @@ static bool happen(enum event event)
         answer = side_stop(&t.node, event == FAIL_OVER);
         if (t.stage == RUNNING && t.side == PRIMARY) {
             t.stage = STOPPED;
-        } else if (t.stage == RUNNING && event == STOP && !replica.backup_runs && !replica.blocked && t.node.bs.child_count == 1) {
+        } else if (t.stage == RUNNING && event == STOP && !replica.backup_runs && !replica.blocked &&
+                   t.node.bs.child_count == 1) {
             t.stage = STOPPED;
         } else if (t.stage == RUNNING && event == FAIL_OVER && replica.writable) {
             t.stage = replica.commit_runs ? FAILOVER : FAILOVER_FAILED;
@@ -160,10 +168,14 @@ static bool happen(enum event event)
     return !answer;
 }
 
-/* --- The guest of a secondary ---------------------------------------------------------------------------------------------- */
+/* --- The guest of a secondary --------------------------------------------------------------------------- */
 
-/* What a sector may be after these requests, beside which something has happened; @was is what was on the secondary disk before. */
-static void update_guest(const struct job *jobs, unsigned count, unsigned sector, uint32_t was, bool is_new, bool is_sure)
+/*
+ * What a sector may be after these requests, beside which something has happened; @was is what was on the
+ * secondary disk before.
+ */
+static void update_guest(const struct job *jobs, unsigned count, unsigned sector, uint32_t was, bool is_new,
+                         bool is_sure)
 {
     struct versions *guest = &t.guest[sector];
     const struct job *last = NULL;
@@ -183,7 +195,8 @@ static void update_guest(const struct job *jobs, unsigned count, unsigned sector
         versions_add(&t.begun[sector], was);
     }
     for (i = 0; i < count; i++) {
-        if (covers(&jobs[i], sector) && (is_change(&jobs[i]) || (jobs[i].kind == OF_THE_PRIMARY && (is_new || t.is_torn)))) {
+        if (covers(&jobs[i], sector) &&
+            (is_change(&jobs[i]) || (jobs[i].kind == OF_THE_PRIMARY && (is_new || t.is_torn)))) {
             last = &jobs[i];
             changes++;
             versions_add(guest, last->version);
@@ -255,7 +268,7 @@ static void run_secondary(void)
     look_at_all();
 }
 
-/* --- A primary ------------------------------------------------------------------------------------------------------------- */
+/* --- A primary ------------------------------------------------------------------------------------------ */
 
 /* Its secondary gets a copy of the guest's disk, as before the first start. */
 static void copy_disk(void)
@@ -310,7 +323,8 @@ static void run_primary(void)
         bool is_there = true;
 
         for (sector = 0; sector < SECTORS; sector++) {
-            is_there &= versions_have(&t.guest[sector], sector_version(t.node.active->content + sector * SECTOR));
+            is_there &=
+                versions_have(&t.guest[sector], sector_version(t.node.active->content + sector * SECTOR));
         }
         if (t.stage == RUNNING) {
             CHECK(is_there || side_get_error(&t.node));

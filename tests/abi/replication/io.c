@@ -250,7 +250,9 @@ TEST(replication_changes_after_a_failed_failover_go_one_after_the_other)
     struct side_node node;
 
     side_bring(&node, SECONDARY, FAILOVER_FAILED);
-    /* The first one's write may copy what is around it to the active disk, and would hide the second one's. */
+    /*
+     * The first one's write may copy what is around it to the active disk, and would hide the second one's.
+     */
     node.active->above = 1;
     disk_mode(node.active, QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
     first = side_start_request(&node, R_WRITE, 0, 512);
@@ -370,7 +372,8 @@ TEST(replication_permissions_follow_the_child_and_the_node)
     for (writable = 0; writable < 2; writable++) {
         for (primary = 0; primary < 2; primary++) {
             replica.writable = writable;
-            qbr_replication_child_perm(&bs, NULL, primary ? QBR_CHILD_PRIMARY : QBR_CHILD_DATA, NULL, ~0ull, 0, &wanted, &shared);
+            qbr_replication_child_perm(&bs, NULL, primary ? QBR_CHILD_PRIMARY : QBR_CHILD_DATA, NULL, ~0ull,
+                                       0, &wanted, &shared);
             CHECK_INT(wanted, (primary ? QBR_PERM_CONSISTENT_READ : 0) | (writable ? QBR_PERM_WRITE : 0));
             CHECK_INT(shared, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE | QBR_PERM_WRITE_UNCHANGED);
         }

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* A panic in each export of replication: the process goes on, the node takes no more requests, and close lets go of all. */
+/*
+ * A panic in each export of replication: the process goes on, the node takes no more requests, and close lets
+ * go of all.
+ */
 
 #include "../panic.h"
 #include "replication.h"

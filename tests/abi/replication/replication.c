@@ -113,7 +113,8 @@ const char *side_start(struct side_node *node, enum side as)
 {
     Error *error = NULL;
 
-    qbr_replication_start(&node->bs, as == PRIMARY ? QBR_REPLICATION_PRIMARY : QBR_REPLICATION_SECONDARY, &error);
+    qbr_replication_start(&node->bs, as == PRIMARY ? QBR_REPLICATION_PRIMARY : QBR_REPLICATION_SECONDARY,
+                          &error);
     return told(error);
 }
 
@@ -158,10 +159,12 @@ static void entry(void *opaque)
 
     switch (rq->op) {
     case R_READ:
-        rq->ret = qbr_replication_co_preadv_part(qbr_host_bs_state(rq->bs), rq->offset, rq->bytes, rq->qiov, rq->skip, rq->flags);
+        rq->ret = qbr_replication_co_preadv_part(qbr_host_bs_state(rq->bs), rq->offset, rq->bytes, rq->qiov,
+                                                 rq->skip, rq->flags);
         break;
     case R_WRITE:
-        rq->ret = qbr_replication_co_pwritev_part(qbr_host_bs_state(rq->bs), rq->offset, rq->bytes, rq->qiov, rq->skip, rq->flags);
+        rq->ret = qbr_replication_co_pwritev_part(qbr_host_bs_state(rq->bs), rq->offset, rq->bytes, rq->qiov,
+                                                  rq->skip, rq->flags);
         break;
     case R_ZERO:
         rq->ret = qbr_replication_co_pwrite_zeroes(rq->bs, rq->offset, rq->bytes, rq->flags);
@@ -178,15 +181,19 @@ static void entry(void *opaque)
     }
 }
 
-int64_t side_transfer(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t skip)
+int64_t side_transfer(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes,
+                      QEMUIOVector *qiov, size_t skip)
 {
-    struct side_request rq = { .bs = &node->bs, .op = op, .offset = offset, .bytes = bytes, .qiov = qiov, .skip = skip };
+    struct side_request rq = {
+        .bs = &node->bs, .op = op, .offset = offset, .bytes = bytes, .qiov = qiov, .skip = skip
+    };
 
     co_run(entry, &rq);
     return rq.ret;
 }
 
-int64_t side_request(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes, unsigned flags)
+int64_t side_request(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes,
+                     unsigned flags)
 {
     struct side_request rq = {
         .bs = &node->bs, .op = op, .offset = offset, .bytes = bytes, .flags = flags, .qiov = qiov_flat(bytes),
@@ -199,11 +206,14 @@ int64_t side_request(struct side_node *node, enum replication_op op, int64_t off
     return rq.ret;
 }
 
-struct side_request *side_start_request(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes)
+struct side_request *side_start_request(struct side_node *node, enum replication_op op, int64_t offset,
+                                        int64_t bytes)
 {
     struct side_request *rq = malloc(sizeof(*rq));
 
-    *rq = (struct side_request) { .bs = &node->bs, .op = op, .offset = offset, .bytes = bytes, .qiov = qiov_flat(bytes) };
+    *rq = (struct side_request){
+        .bs = &node->bs, .op = op, .offset = offset, .bytes = bytes, .qiov = qiov_flat(bytes)
+    };
     rq->co = co_start(loop_default(), entry, rq);
     return rq;
 }
@@ -226,11 +236,14 @@ static void held_entry(void *opaque)
     request_end();
 }
 
-struct side_request *side_start_held(struct loop *loop, struct side_node *node, enum replication_op op, int64_t offset, QEMUIOVector *qiov)
+struct side_request *side_start_held(struct loop *loop, struct side_node *node, enum replication_op op,
+                                     int64_t offset, QEMUIOVector *qiov)
 {
     struct side_request *rq = malloc(sizeof(*rq));
 
-    *rq = (struct side_request) { .bs = &node->bs, .op = op, .offset = offset, .bytes = qiov->size, .qiov = qiov };
+    *rq = (struct side_request){
+        .bs = &node->bs, .op = op, .offset = offset, .bytes = qiov->size, .qiov = qiov
+    };
     rq->co = co_start(loop, held_entry, rq);
     return rq;
 }

@@ -44,15 +44,19 @@ const char *side_checkpoint(struct side_node *node);
 const char *side_get_error(struct side_node *node);
 
 /* A request of @bytes at @offset, in a coroutine. */
-int64_t side_request(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes, unsigned flags);
+int64_t side_request(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes,
+                     unsigned flags);
 /* The same, to be waited for. */
-struct side_request *side_start_request(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes);
+struct side_request *side_start_request(struct side_node *node, enum replication_op op, int64_t offset,
+                                        int64_t bytes);
 int64_t side_finish(struct side_request *rq);
 /* The same in another loop, with the caller's vector; it is held back in drained sections (child.h). */
-struct side_request *side_start_held(struct loop *loop, struct side_node *node, enum replication_op op, int64_t offset, QEMUIOVector *qiov);
+struct side_request *side_start_held(struct loop *loop, struct side_node *node, enum replication_op op,
+                                     int64_t offset, QEMUIOVector *qiov);
 int64_t side_finish_held(struct side_request *rq);
 /* A read or write of @bytes at @offset with a vector, from its byte @skip on, in a coroutine. */
-int64_t side_transfer(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t skip);
+int64_t side_transfer(struct side_node *node, enum replication_op op, int64_t offset, int64_t bytes,
+                      QEMUIOVector *qiov, size_t skip);
 /* The message of the last truncate. */
 const char *side_truncate_message(void);
 

@@ -10,7 +10,8 @@ static bool can_be(enum side side, enum stage stage)
 }
 
 /* Checks an answer: NULL for success, else a part of the message. */
-static void check(const char *what, enum side side, enum stage stage, const char *answer, const char *expected)
+static void check(const char *what, enum side side, enum stage stage, const char *answer,
+                  const char *expected)
 {
     if (!expected ? answer != NULL : !answer || !strstr(answer, expected)) {
         test_fail(__FILE__, __LINE__, "%s, side %d, stage %d: \"%s\" and not \"%s\"", what, side, stage,
@@ -26,7 +27,8 @@ TEST(replication_start_in_each_stage)
 {
     /* [side][as][stage] */
     static const char *const expected[2][2][STAGES] = {
-        { { NULL, ALREADY, NULL, NULL, NULL, NULL }, { "needs 0, but got 1", ALREADY, NULL, NULL, NULL, NULL } },
+        { { NULL, ALREADY, NULL, NULL, NULL, NULL },
+          { "needs 0, but got 1", ALREADY, NULL, NULL, NULL, NULL } },
         { { "needs 1, but got 0", ALREADY, NULL, ALREADY, NULL, NULL },
           { NULL, ALREADY, "failover is still running", ALREADY, NULL, "has failed over" } },
     };
@@ -51,8 +53,9 @@ TEST(replication_checkpoint_get_error_and_stop_in_each_stage)
 {
     static const char *const checkpoint[2][STAGES] = {
         { NULL, NULL, NULL, NULL, NULL, NULL }, { NO_BACKUP, NULL, NULL, NO_BACKUP, NULL, NULL } };
-    static const char *const get_error[2][STAGES] = {
-        { NOT_RUNNING, NULL, NULL, NULL, NULL, NULL }, { NOT_RUNNING, NULL, NULL, "the failover failed", NULL, NULL } };
+    static const char *const get_error[2][STAGES] = { { NOT_RUNNING, NULL, NULL, NULL, NULL, NULL },
+                                                      { NOT_RUNNING, NULL, NULL, "the failover failed", NULL,
+                                                        NULL } };
     /* [failover][stage] */
     static const char *const stop[2][STAGES] = {
         { NOT_RUNNING, NULL, NULL, NOT_RUNNING, NULL, NULL }, { NULL, NULL, NULL, NULL, NULL, NULL } };
@@ -73,7 +76,8 @@ TEST(replication_checkpoint_get_error_and_stop_in_each_stage)
             side_close(&node);
             for (failover = false;; failover = true) {
                 side_bring(&node, side, stage);
-                check(failover ? "failover" : "stop", side, stage, side_stop(&node, failover), stop[failover][stage]);
+                check(failover ? "failover" : "stop", side, stage, side_stop(&node, failover),
+                      stop[failover][stage]);
                 side_close(&node);
                 if (failover) {
                     break;
@@ -210,7 +214,8 @@ TEST(replication_secondary_that_is_inactive_refuses_what_changes_its_disks_and_g
     /* QEMU's core would leave out the other nodes if a failover that can't begin were an error. */
     CHECK(!side_stop(&node, true));
     CHECK_INT(errors_reported(), 1);
-    CHECK(strstr(last_error_reported(), "'r': its failover can't begin: The replication node is read-only or inactive"));
+    CHECK(strstr(last_error_reported(),
+                 "'r': its failover can't begin: The replication node is read-only or inactive"));
     CHECK_CONTAINS(side_start(&node, SECONDARY), ALREADY);
     CHECK(side_get_error(&node));
     CHECK(replica.backup_runs);

@@ -1,8 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Has the name of libcryptsetup, and one function: the one that makes headers. Here it gives new key slots the smallest cost that is permitted.
- * All other functions are those of the real library. scripts/test/quick-keys.sh builds it.
+ * Has the name of libcryptsetup, and one function: the one that makes headers. Here it gives new key slots
+ * the smallest cost that is permitted. All other functions are those of the real library.
+ * scripts/test/quick-keys.sh builds it.
  */
 
 #include <dlfcn.h>
@@ -15,10 +16,11 @@
 #define ARGON2_ITERATIONS 4
 #define ARGON2_MEMORY_KB 32
 
-int crypt_format(struct crypt_device *device, const char *type, const char *cipher, const char *mode, const char *uuid, const char *key,
-                 size_t key_size, void *parameters)
+int crypt_format(struct crypt_device *device, const char *type, const char *cipher, const char *mode,
+                 const char *uuid, const char *key, size_t key_size, void *parameters)
 {
-    int (*format)(struct crypt_device *, const char *, const char *, const char *, const char *, const char *, size_t, void *);
+    int (*format)(struct crypt_device *, const char *, const char *, const char *, const char *, const char *,
+                  size_t, void *);
     /* The usual function that derives the key stays. */
     struct crypt_pbkdf_type cost = *crypt_get_pbkdf_default(type);
     int ret;

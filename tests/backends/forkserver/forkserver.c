@@ -1,13 +1,15 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Turns a program into a server that forks a new process for each command, so that its libraries are linked and initialised only once:
+ * Turns a program into a server that forks a new process for each command, so that its libraries are linked
+ * and initialised only once:
  *
  *     LD_PRELOAD=forkserver.so PROGRAM
  *
- * Standard input is a SOCK_SEQPACKET socket. A request has the working directory and the words of the command, each with a NUL at its end,
- * and the command's three standard file descriptors. The first reply is the process id, as an int. The second reply is the exit status, or
- * the negated number of a signal. One command runs at a time, and its process id stays reserved until the next request.
+ * Standard input is a SOCK_SEQPACKET socket. A request has the working directory and the words of the
+ * command, each with a NUL at its end, and the command's three standard file descriptors. The first reply is
+ * the process id, as an int. The second reply is the exit status, or the negated number of a signal. One
+ * command runs at a time, and its process id stays reserved until the next request.
  *
  * The program must start no thread before main(). forkserver.py does the same for Python scripts.
  */
@@ -72,7 +74,9 @@ static int serve(int argc, char **argv, char **envp)
         int fds[STANDARD_FDS];
         _Alignas(struct cmsghdr) char control[CMSG_SPACE(sizeof(fds))];
         struct iovec bytes = { request, sizeof(request) };
-        struct msghdr message = { .msg_iov = &bytes, .msg_iovlen = 1, .msg_control = control, .msg_controllen = sizeof(control) };
+        struct msghdr message = {
+            .msg_iov = &bytes, .msg_iovlen = 1, .msg_control = control, .msg_controllen = sizeof(control)
+        };
         ssize_t length = recvmsg(STDIN_FILENO, &message, 0);
         siginfo_t end;
         pid_t pid;
@@ -104,7 +108,8 @@ static int serve(int argc, char **argv, char **envp)
 }
 
 /* The C library calls the program's constructors, and then main(). */
-int __libc_start_main(main_function *main, int argc, char **argv, void *init, void *fini, void *loader_fini, void *stack_end)
+int __libc_start_main(main_function *main, int argc, char **argv, void *init, void *fini, void *loader_fini,
+                      void *stack_end)
 {
     __typeof__(__libc_start_main) *start = dlsym(RTLD_NEXT, "__libc_start_main");
 

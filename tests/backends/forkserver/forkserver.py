@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The server of forkserver.c for Python scripts that use Ceph's bindings. A command is `python3 FILE ARG...` or `python3 -c SOURCE ARG...`."""
+"""The server of forkserver.c for Python scripts that use Ceph's bindings. A command is `python3 FILE ARG...`
+or `python3 -c SOURCE ARG...`."""
 
 import gc
 import importlib

@@ -231,8 +231,8 @@ static int submit(struct op draft, const struct iovec *iov, int count)
     return 0;
 }
 
-int glfs_preadv_async(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, int flags, glfs_io_cbk fn,
-                      void *data)
+int glfs_preadv_async(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, int flags,
+                      glfs_io_cbk fn, void *data)
 {
     struct op op = { .call = FAKE_PREADV, .fd = fd, .offset = offset, .callback = fn, .data = data };
 
@@ -240,8 +240,8 @@ int glfs_preadv_async(struct glfs_fd *fd, const struct iovec *iov, int count, of
     return submit(op, iov, count);
 }
 
-int glfs_pwritev_async(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, int flags, glfs_io_cbk fn,
-                       void *data)
+int glfs_pwritev_async(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, int flags,
+                       glfs_io_cbk fn, void *data)
 {
     struct op op = { .call = FAKE_PWRITEV, .fd = fd, .offset = offset, .callback = fn, .data = data };
 
@@ -256,7 +256,9 @@ int glfs_fsync_async(struct glfs_fd *fd, glfs_io_cbk fn, void *data)
 
 int glfs_discard_async(struct glfs_fd *fd, off_t offset, size_t len, glfs_io_cbk fn, void *data)
 {
-    struct op op = { .call = FAKE_DISCARD, .fd = fd, .offset = offset, .bytes = len, .callback = fn, .data = data };
+    struct op op = {
+        .call = FAKE_DISCARD, .fd = fd, .offset = offset, .bytes = len, .callback = fn, .data = data
+    };
 
     return submit(op, NULL, 0);
 }
@@ -270,7 +272,7 @@ int glfs_zerofill_async(struct glfs_fd *fd, off_t offset, off_t len, glfs_io_cbk
     return submit(op, NULL, 0);
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 void fake_mode(enum fake_mode how)
 {

@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* What of an image is on the disks of the bricks: less than its clients have been told while they hold writes back. */
+/*
+ * What of an image is on the disks of the bricks: less than its clients have been told while they hold writes
+ * back.
+ */
 
 #include <stdlib.h>
 #include <string.h>

@@ -3,9 +3,10 @@
 /*
  * A libgfapi without a network: images live in memory, and tests decide what goes wrong and when.
  *
- * It implements exactly what the archive imports. Unless told otherwise everything succeeds at once, and asynchronous calls call
- * back on a thread of the library. What no client may do to the library (use a closed file, end a client whose files are
- * open, ...) is counted as a violation and not forgiven at the end of a test.
+ * It implements exactly what the archive imports. Unless told otherwise everything succeeds at once, and
+ * asynchronous calls call back on a thread of the library. What no client may do to the library (use a closed
+ * file, end a client whose files are open, ...) is counted as a violation and not forgiven at the end of a
+ * test.
  */
 #ifndef QBR_FAKE_GFAPI_H
 #define QBR_FAKE_GFAPI_H
@@ -49,7 +50,7 @@ enum fake_call {
 
 #define FAKE_FOR_EVER (-1)
 
-/* --- Failing calls: for asynchronous ones, failing to submit ------------------------------------------------------------- */
+/* --- Failing calls: for asynchronous ones, failing to submit -------------------------------------------- */
 
 /* The call fails from now on with @error in errno; 0 is a failure without a reason. */
 void fake_fail(enum fake_call call, int error);
@@ -60,7 +61,7 @@ void fake_pass(enum fake_call call);
 /* A failed submission calls back all the same. */
 void fake_call_back_after_failed_submission(bool on);
 
-/* --- Waiting -------------------------------------------------------------------------------------------------------------- */
+/* --- Waiting -------------------------------------------------------------------------------------------- */
 
 /* Calls of this kind wait at their beginning until the gate is open. */
 void fake_close_gate(enum fake_call call);
@@ -72,7 +73,7 @@ void fake_wait_for(enum fake_call call, unsigned count);
 /* Waits until no client is left. */
 void fake_wait_for_no_volume(void);
 
-/* --- Outcome of asynchronous calls ---------------------------------------------------------------------------------------- */
+/* --- Outcome of asynchronous calls ---------------------------------------------------------------------- */
 
 enum fake_mode {
     /* On a thread of the library. */
@@ -96,11 +97,14 @@ void fake_call_back_again(void);
 
 /* Waits until @count operations wait for their release; their number. */
 unsigned fake_wait_for_held(unsigned count);
-/* Ends the operation that was submitted as the @index-th of those that wait, on the calling thread. False if there is none. */
+/*
+ * Ends the operation that was submitted as the @index-th of those that wait, on the calling thread. False if
+ * there is none.
+ */
 bool fake_release(unsigned index);
 void fake_release_all(void);
 
-/* --- Images --------------------------------------------------------------------------------------------------------------- */
+/* --- Images --------------------------------------------------------------------------------------------- */
 
 #define FAKE_PIECE 4096
 
@@ -110,16 +114,17 @@ void fake_image(const char *path, int64_t length);
 void fake_image_fill(const char *path, int64_t offset, int64_t bytes);
 unsigned char fake_byte(int64_t offset);
 /*
- * A rebalance has moved an image. Searches look at its old copy, which is empty, until @calls other calls have asked for something: more
- * than one if the client remembers the first answers.
+ * A rebalance has moved an image. Searches look at its old copy, which is empty, until @calls other calls
+ * have asked for something: more than one if the client remembers the first answers.
  */
 void fake_image_move(const char *path, unsigned calls);
 /* An image's bytes; NULL if there is no such image. */
 const unsigned char *fake_image_bytes(const char *path, int64_t *length);
 bool fake_image_exists(const char *path);
 /*
- * From now on the fake knows what of an image, which is all hole and gets no longer than @size, is on disk. Writes get there when their
- * client syncs or closes the file. If that fails, all that it holds back of the image is lost, and no later call says so.
+ * From now on the fake knows what of an image, which is all hole and gets no longer than @size, is on disk.
+ * Writes get there when their client syncs or closes the file. If that fails, all that it holds back of the
+ * image is lost, and no later call says so.
  */
 void fake_image_keep_disk(const char *path, int64_t size);
 void fake_image_disk(const char *path, void *bytes, int64_t size);
@@ -127,7 +132,9 @@ void fake_image_disk(const char *path, void *bytes, int64_t size);
 unsigned fake_image_losses(const char *path, unsigned client);
 /* Opening for writing fails with @error; 0 allows it. */
 void fake_image_read_only(int error);
-/* From now on writes are acknowledged and held back: searches don't find them until the next fsync or fstat. */
+/*
+ * From now on writes are acknowledged and held back: searches don't find them until the next fsync or fstat.
+ */
 void fake_write_behind(bool on);
 /* Sector size of the bricks: requests past their cache must be multiples of it. */
 void fake_sector(unsigned bytes);
@@ -146,7 +153,7 @@ enum fake_seek {
 };
 void fake_seek(enum fake_seek behaviour);
 
-/* --- Clients -------------------------------------------------------------------------------------------------------------- */
+/* --- Clients -------------------------------------------------------------------------------------------- */
 
 /* How many calls each client has under way on its own behalf, as after writes. */
 void fake_background(unsigned calls);

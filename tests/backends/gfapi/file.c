@@ -34,8 +34,8 @@ bool fake_usable(struct glfs_fd *fd)
 }
 
 /*
- * Where the bricks' file system can't fill a range with zeroes, a brick sets the position of its descriptor and writes there. A search
- * sets it, too.
+ * Where the bricks' file system can't fill a range with zeroes, a brick sets the position of its descriptor
+ * and writes there. A search sets it, too.
  */
 void fake_begin_move(struct glfs_fd *fd)
 {
@@ -55,7 +55,9 @@ static struct glfs_fd *open_image(struct glfs *fs, struct fake_image *image, int
 {
     struct glfs_fd *fd = calloc(1, sizeof(*fd));
 
-    *fd = (struct glfs_fd) { .next = files, .fs = fs, .image = image, .flags = flags, .first = fd, .descriptors = 1 };
+    *fd = (struct glfs_fd){
+        .next = files, .fs = fs, .image = image, .flags = flags, .first = fd, .descriptors = 1
+    };
     files = fd;
     open_files++;
     fs->open_files++;
@@ -130,7 +132,9 @@ struct glfs_fd *glfs_dup(struct glfs_fd *fd)
     fake_acquire();
     if (fake_usable(fd)) {
         copy = calloc(1, sizeof(*copy));
-        *copy = (struct glfs_fd) { .next = files, .fs = fd->fs, .image = fd->image, .flags = fd->flags, .first = fd->first };
+        *copy = (struct glfs_fd){
+            .next = files, .fs = fd->fs, .image = fd->image, .flags = fd->flags, .first = fd->first
+        };
         files = copy;
         fd->first->descriptors++;
     }
@@ -272,13 +276,17 @@ static ssize_t read_frames(char *buf, size_t count, off_t offset)
         return 0;
     }
     fake_acquire();
-    length = snprintf(buf, count, "{ \n\t\"Stack\": [\n\t   {\n\t\t\"Frame\": [\n\t\t   {\n\t\t\t\"Xlator\": \"vol-open-behind\",\n"
-                      "\t\t\t\"Complete\": 0\n\t\t   }\n\t\t]\n\t   }\n\t],\n\t\"Call_Count\": %u\n}", background + 2);
+    length = snprintf(
+        buf, count,
+        "{ \n\t\"Stack\": [\n\t   {\n\t\t\"Frame\": [\n\t\t   {\n\t\t\t\"Xlator\": \"vol-open-behind\",\n"
+        "\t\t\t\"Complete\": 0\n\t\t   }\n\t\t]\n\t   }\n\t],\n\t\"Call_Count\": %u\n}",
+        background + 2);
     fake_release_lock();
     return length;
 }
 
-ssize_t glfs_pread(struct glfs_fd *fd, void *buf, size_t count, off_t offset, int flags, struct glfs_stat *poststat)
+ssize_t glfs_pread(struct glfs_fd *fd, void *buf, size_t count, off_t offset, int flags,
+                   struct glfs_stat *poststat)
 {
     struct iovec iov = { .iov_base = buf, .iov_len = count };
 
@@ -308,7 +316,7 @@ int glfs_zerofill(struct glfs_fd *fd, off_t offset, off_t len)
     return begin(FAKE_ZEROFILL, fd) ? (int)end(fake_zero(fd, offset, len)) : -1;
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 void fake_image_read_only(int error)
 {

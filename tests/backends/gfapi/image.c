@@ -38,7 +38,7 @@ static unsigned sector = 512;
 static enum fake_seek seek_behaviour;
 static bool write_behind;
 
-/* --- With the lock -------------------------------------------------------------------------------------------------------- */
+/* --- With the lock -------------------------------------------------------------------------------------- */
 
 struct fake_image *fake_find(const char *path)
 {
@@ -326,7 +326,7 @@ void fake_unlink(struct fake_image *image)
     image->unlinked = true;
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 void fake_image(const char *path, int64_t length)
 {

@@ -51,7 +51,8 @@ void fake_acquire(void);
 void fake_release_lock(void);
 
 /*
- * Begins a call: counts it, waits at its gate, and decides whether it fails (then errno is set and the answer is false).
+ * Begins a call: counts it, waits at its gate, and decides whether it fails (then errno is set and the answer
+ * is false).
  * Without the lock.
  */
 bool fake_begin(enum fake_call call);
@@ -83,14 +84,18 @@ ssize_t fake_write(struct glfs_fd *fd, const struct iovec *iov, int count, off_t
 int fake_zero(struct glfs_fd *fd, off_t offset, off_t bytes);
 int fake_punch(struct glfs_fd *fd, off_t offset, off_t bytes);
 
-/* The disks of an image that keeps them (fake_image_keep_disk); else NULL, and nothing happens. With the lock. */
+/*
+ * The disks of an image that keeps them (fake_image_keep_disk); else NULL, and nothing happens. With the
+ * lock.
+ */
 struct fake_disk *fake_disk_new(off_t size);
 /* A client has acknowledged a write and holds it back. */
 void fake_disk_owe(struct fake_disk *disk, const struct glfs *fs, off_t offset, off_t bytes);
 /* A range of the image, whose bytes are @image, is written by all. */
 void fake_disk_put(struct fake_disk *disk, const unsigned char *image, off_t offset, off_t bytes);
 /* What a client holds back is written, or lost. */
-void fake_disk_settle(struct fake_disk *disk, const struct glfs *fs, const unsigned char *image, bool is_lost);
+void fake_disk_settle(struct fake_disk *disk, const struct glfs *fs, const unsigned char *image,
+                      bool is_lost);
 void fake_disk_read(const struct fake_disk *disk, void *bytes, off_t size);
 unsigned fake_disk_losses(const struct fake_disk *disk, unsigned client);
 

@@ -5,14 +5,15 @@
  *
  *     LD_PRELOAD=latency.so LATENCY_US=1000 [LATENCY_PORT=6800] [LINK_BYTES_PER_SECOND=12000000] COMMAND
  *
- * Each connection goes through a relay in the same process, which holds the server's bytes back. The relay's threads count as the client's
- * processor time. With LATENCY_PORT, only the connections to that port do. With LINK_BYTES_PER_SECOND,
- * the connections take turns on one link of that speed.
+ * Each connection goes through a relay in the same process, which holds the server's bytes back. The relay's
+ * threads count as the client's processor time. With LATENCY_PORT, only the connections to that port do. With
+ * LINK_BYTES_PER_SECOND, the connections take turns on one link of that speed.
  *
- * With LATENCY_ROUNDS=FILE the first long of that file counts the round trips that follow one another. The count is a logical clock, so a slow
- * host adds nothing to a chain of single requests: what the client sends belongs to the round after the last one that it has received, and an
- * answer belongs to the last round that was sent on its connection. Concurrent requests count once if the client sends them, and the server
- * answers them, within one round trip. Several processes may share the file.
+ * With LATENCY_ROUNDS=FILE the first long of that file counts the round trips that follow one another. The
+ * count is a logical clock, so a slow host adds nothing to a chain of single requests: what the client sends
+ * belongs to the round after the last one that it has received, and an answer belongs to the last round that
+ * was sent on its connection. Concurrent requests count once if the client sends them, and the server answers
+ * them, within one round trip. Several processes may share the file.
  */
 
 #define _GNU_SOURCE

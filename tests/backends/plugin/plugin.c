@@ -1,5 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
-/* An attacker's plugin for librbd: when it is loaded, it adds the user id of the process to the file LIBRARY.ran. */
+/*
+ * An attacker's plugin for librbd: when it is loaded, it adds the user id of the process to the file
+ * LIBRARY.ran.
+ */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <limits.h>

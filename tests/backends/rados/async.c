@@ -36,7 +36,7 @@ static bool thread_runs;
 /* Of a random cluster. */
 static uint64_t (*below)(uint64_t limit);
 
-/* --- Completions ---------------------------------------------------------------------------------------------------------- */
+/* --- Completions ---------------------------------------------------------------------------------------- */
 
 int rados_aio_create_completion2(void *cb_arg, rados_callback_t cb_complete, rados_completion_t *pc)
 {
@@ -128,7 +128,7 @@ void rados_buffer_free(char *buf)
     }
 }
 
-/* --- The end of an operation ------------------------------------------------------------------------------------------------ */
+/* --- The end of an operation ---------------------------------------------------------------------------- */
 
 void async_finish(struct op *op, int ret)
 {
@@ -154,7 +154,10 @@ void async_finish(struct op *op, int ret)
     }
 }
 
-/* Does an operation; false if somebody else ends it, as a notification ends when it is answered. With the lock. */
+/*
+ * Does an operation; false if somebody else ends it, as a notification ends when it is answered. With the
+ * lock.
+ */
 static bool perform(struct op *op, int *ret)
 {
     *ret = operation_perform(op);
@@ -182,8 +185,9 @@ static void run(struct op *op)
 /* Whether two operations have to be done in their order. */
 static bool is_ordered(const struct op *op, const struct op *other)
 {
-    return (operation_changes(op) || op->in_order) && (operation_changes(other) || other->in_order) && op->client == other->client
-        && op->pool == other->pool && !strcmp(op->namespace, other->namespace) && !strcmp(op->name, other->name);
+    return (operation_changes(op) || op->in_order) && (operation_changes(other) || other->in_order) &&
+           op->client == other->client && op->pool == other->pool &&
+           !strcmp(op->namespace, other->namespace) && !strcmp(op->name, other->name);
 }
 
 /* Whether a random cluster may go on with this now. */
@@ -193,7 +197,8 @@ static bool may_be_next(const struct work *work)
 
     for (earlier = queue; earlier != work; earlier = earlier->next) {
         /* What waits for space was not sent yet. */
-        if (!work->performed && !earlier->performed && !operation_waits(earlier->op) && is_ordered(earlier->op, work->op)) {
+        if (!work->performed && !earlier->performed && !operation_waits(earlier->op) &&
+            is_ordered(earlier->op, work->op)) {
             return false;
         }
     }
@@ -207,7 +212,8 @@ static struct work *take(void)
     unsigned choices = 0;
 
     for (; *place && (below || !chosen); place = &(*place)->next) {
-        if (below ? may_be_next(*place) && !below(++choices) : (*place)->performed || !operation_waits((*place)->op)) {
+        if (below ? may_be_next(*place) && !below(++choices)
+                  : (*place)->performed || !operation_waits((*place)->op)) {
             chosen = place;
         }
     }
@@ -292,7 +298,8 @@ void async_finish_later(struct op *op, int ret)
 /* Whether an operation is on an object with data of an image, or with entries of a journal. */
 static bool is_data(const struct op *op)
 {
-    return !strncmp(op->name, "rbd_data.", 9) || !strncmp(op->name, "rb.", 3) || !strncmp(op->name, "journal_data.", 13);
+    return !strncmp(op->name, "rbd_data.", 9) || !strncmp(op->name, "rb.", 3) ||
+           !strncmp(op->name, "journal_data.", 13);
 }
 
 /* What a thread of the library is doing already ends as if it had not been cancelled. */
@@ -328,7 +335,7 @@ int rados_aio_cancel(rados_ioctx_t io, rados_completion_t completion)
     return work ? 0 : -ENOENT;
 }
 
-/* --- Submission ------------------------------------------------------------------------------------------------------------- */
+/* --- Submission ----------------------------------------------------------------------------------------- */
 
 /* What clients may send. */
 static bool (*is_fine)(const unsigned char *bytes, size_t length);
@@ -357,7 +364,8 @@ static void inspect(const struct op *op)
     }
 }
 
-static int submit(enum ceph_call call, rados_ioctx_t io, rados_completion_t c, struct op draft, const char *name)
+static int submit(enum ceph_call call, rados_ioctx_t io, rados_completion_t c, struct op draft,
+                  const char *name)
 {
     struct handle *handle = io;
     int ret = ceph_begin(call);
@@ -451,22 +459,24 @@ static struct op of_many(struct members *members)
     return op;
 }
 
-int rados_aio_read(rados_ioctx_t io, const char *oid, rados_completion_t completion, char *buf, size_t len, uint64_t off)
+int rados_aio_read(rados_ioctx_t io, const char *oid, rados_completion_t completion, char *buf, size_t len,
+                   uint64_t off)
 {
     struct member member = { .kind = READ, .offset = off, .length = len, .place = buf };
 
     return submit(CEPH_READ, io, completion, of_one(member, NULL, 0), oid);
 }
 
-int rados_aio_write(rados_ioctx_t io, const char *oid, rados_completion_t completion, const char *buf, size_t len,
-                    uint64_t off)
+int rados_aio_write(rados_ioctx_t io, const char *oid, rados_completion_t completion, const char *buf,
+                    size_t len, uint64_t off)
 {
     struct member member = { .kind = WRITE, .offset = off, .length = len };
 
     return submit(CEPH_WRITE, io, completion, of_one(member, buf, len), oid);
 }
 
-int rados_aio_write_full(rados_ioctx_t io, const char *oid, rados_completion_t completion, const char *buf, size_t len)
+int rados_aio_write_full(rados_ioctx_t io, const char *oid, rados_completion_t completion, const char *buf,
+                         size_t len)
 {
     struct member member = { .kind = WRITE_FULL, .length = len };
 
@@ -478,7 +488,8 @@ int rados_aio_remove(rados_ioctx_t io, const char *oid, rados_completion_t compl
     return submit(CEPH_REMOVE, io, completion, of_one((struct member) { .kind = REMOVE }, NULL, 0), oid);
 }
 
-int rados_aio_stat(rados_ioctx_t io, const char *o, rados_completion_t completion, uint64_t *psize, time_t *pmtime)
+int rados_aio_stat(rados_ioctx_t io, const char *o, rados_completion_t completion, uint64_t *psize,
+                   time_t *pmtime)
 {
     (void)psize;
     (void)pmtime;
@@ -487,10 +498,15 @@ int rados_aio_stat(rados_ioctx_t io, const char *o, rados_completion_t completio
 
 static const char *replica_of(int flags)
 {
-    return flags & LIBRADOS_OPERATION_BALANCE_READS ? "balance" : flags & LIBRADOS_OPERATION_LOCALIZE_READS ? "localize" : NULL;
+    return flags & LIBRADOS_OPERATION_BALANCE_READS    ? "balance"
+           : flags & LIBRADOS_OPERATION_LOCALIZE_READS ? "localize"
+                                                       : NULL;
 }
 
-/* These take the place of the archive's wrapper of the C++ API. A run of zeroes at the end of a read counts as a hole. */
+/*
+ * These take the place of the archive's wrapper of the C++ API. A run of zeroes at the end of a read counts
+ * as a hole.
+ */
 struct qbr_sparse_read {
     char *data;
     size_t length;
@@ -508,10 +524,12 @@ struct qbr_sparse_read *qbr_sparse_read_new(void)
     return lacks_sparse_reads ? NULL : calloc(1, sizeof(struct qbr_sparse_read));
 }
 
-int qbr_sparse_read_submit(struct qbr_sparse_read *read, rados_ioctx_t io, rados_completion_t completion, const char *object,
-                           uint64_t offset, size_t length, int flags)
+int qbr_sparse_read_submit(struct qbr_sparse_read *read, rados_ioctx_t io, rados_completion_t completion,
+                           const char *object, uint64_t offset, size_t length, int flags)
 {
-    struct member member = { .kind = READ, .offset = offset, .length = length, .reply_length = &read->length };
+    struct member member = {
+        .kind = READ, .offset = offset, .length = length, .reply_length = &read->length
+    };
     struct op op;
 
     member.place = read->data = malloc(length);
@@ -521,7 +539,8 @@ int qbr_sparse_read_submit(struct qbr_sparse_read *read, rados_ioctx_t io, rados
     return submit(CEPH_READ, io, completion, op, object);
 }
 
-int64_t qbr_sparse_read_copy(struct qbr_sparse_read *read, uint64_t offset, char *to, size_t length, size_t *received)
+int64_t qbr_sparse_read_copy(struct qbr_sparse_read *read, uint64_t offset, char *to, size_t length,
+                             size_t *received)
 {
     static const char zeroes[4096];
 
@@ -541,8 +560,8 @@ void qbr_sparse_read_free(struct qbr_sparse_read *read)
     free(read);
 }
 
-int rados_aio_read_op_operate(rados_read_op_t read_op, rados_ioctx_t io, rados_completion_t completion, const char *oid,
-                              int flags)
+int rados_aio_read_op_operate(rados_read_op_t read_op, rados_ioctx_t io, rados_completion_t completion,
+                              const char *oid, int flags)
 {
     const struct handle *handle = io;
     struct op op = of_many(read_op);
@@ -563,8 +582,8 @@ int rados_aio_read_op_operate(rados_read_op_t read_op, rados_ioctx_t io, rados_c
     return submit(CEPH_READ_OP, io, completion, op, oid);
 }
 
-int rados_aio_write_op_operate(rados_write_op_t write_op, rados_ioctx_t io, rados_completion_t completion, const char *oid,
-                               time_t *mtime, int flags)
+int rados_aio_write_op_operate(rados_write_op_t write_op, rados_ioctx_t io, rados_completion_t completion,
+                               const char *oid, time_t *mtime, int flags)
 {
     (void)mtime;
     (void)flags;
@@ -587,8 +606,9 @@ struct qbr_payload *qbr_payload_new(const char *from, size_t length)
     return payload;
 }
 
-int qbr_payload_submit(const struct qbr_payload *payload, rados_ioctx_t io, rados_completion_t completion, const char *object,
-                       uint64_t offset, int has_hint, uint64_t hint_size, uint32_t hint_flags)
+int qbr_payload_submit(const struct qbr_payload *payload, rados_ioctx_t io, rados_completion_t completion,
+                       const char *object, uint64_t offset, int has_hint, uint64_t hint_size,
+                       uint32_t hint_flags)
 {
     rados_write_op_t op = rados_create_write_op();
     int ret;
@@ -615,8 +635,8 @@ void qbr_payload_free(struct qbr_payload *payload)
     free(payload);
 }
 
-int rados_aio_notify(rados_ioctx_t io, const char *o, rados_completion_t completion, const char *buf, int buf_len,
-                     uint64_t timeout_ms, char **reply_buffer, size_t *reply_buffer_len)
+int rados_aio_notify(rados_ioctx_t io, const char *o, rados_completion_t completion, const char *buf,
+                     int buf_len, uint64_t timeout_ms, char **reply_buffer, size_t *reply_buffer_len)
 {
     struct op op = { .reply = reply_buffer, .reply_length = reply_buffer_len };
 
@@ -627,17 +647,19 @@ int rados_aio_notify(rados_ioctx_t io, const char *o, rados_completion_t complet
     return submit(CEPH_NOTIFY, io, completion, op, o);
 }
 
-void rados_aio_ioctx_selfmanaged_snap_create(rados_ioctx_t io, rados_snap_t *snapid, rados_completion_t completion)
+void rados_aio_ioctx_selfmanaged_snap_create(rados_ioctx_t io, rados_snap_t *snapid,
+                                             rados_completion_t completion)
 {
     submit(CEPH_SNAP_CREATE, io, completion, (struct op) { .id = snapid }, "");
 }
 
-void rados_aio_ioctx_selfmanaged_snap_remove(rados_ioctx_t io, rados_snap_t snapid, rados_completion_t completion)
+void rados_aio_ioctx_selfmanaged_snap_remove(rados_ioctx_t io, rados_snap_t snapid,
+                                             rados_completion_t completion)
 {
     submit(CEPH_SNAP_REMOVE, io, completion, (struct op) { .old_id = snapid }, "");
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 void ceph_mode(enum ceph_call call, enum ceph_mode mode)
 {

@@ -9,7 +9,7 @@
 
 #include "encoding.h"
 
-/* --- Encoding ------------------------------------------------------------------------------------------------------------- */
+/* --- Encoding ------------------------------------------------------------------------------------------- */
 
 void bytes_put(struct bytes *bytes, const void *data, size_t length)
 {
@@ -40,7 +40,7 @@ void bytes_text(struct bytes *bytes, const char *text)
     bytes_put(bytes, text, strlen(text));
 }
 
-/* --- Headers -------------------------------------------------------------------------------------------------------------- */
+/* --- Headers -------------------------------------------------------------------------------------------- */
 
 struct header *class_new_header(uint64_t size, uint8_t order, uint64_t features, const char *prefix)
 {
@@ -95,7 +95,8 @@ static int get_flags(struct header *header, struct snapshot *snapshot, struct in
     return 0;
 }
 
-static int parent_overlap_get(struct header *header, struct snapshot *snapshot, struct input *in, struct bytes *out)
+static int parent_overlap_get(struct header *header, struct snapshot *snapshot, struct input *in,
+                              struct bytes *out)
 {
     uint64_t overlap = snapshot ? snapshot->overlap : header->overlap;
 
@@ -120,7 +121,8 @@ static int get_parent(struct header *header, struct snapshot *snapshot, struct i
     return 0;
 }
 
-static int get_protection_status(struct header *header, struct snapshot *snapshot, struct input *in, struct bytes *out)
+static int get_protection_status(struct header *header, struct snapshot *snapshot, struct input *in,
+                                 struct bytes *out)
 {
     (void)header;
     (void)in;
@@ -306,7 +308,7 @@ static const struct {
     { "snapshot_get_limit", snapshot_get_limit },
 };
 
-/* --- Changes of headers ------------------------------------------------------------------------------------------------------ */
+/* --- Changes of headers --------------------------------------------------------------------------------- */
 
 static int set_size(struct header *header, struct input *in)
 {
@@ -572,7 +574,7 @@ static int create(struct object *object, struct input *in)
     return 0;
 }
 
-/* --- Headers of format 1, which are data ----------------------------------------------------------------------------------- */
+/* --- Headers of format 1, which are data ---------------------------------------------------------------- */
 
 #define HEADER1_SIZE 0x70
 
@@ -648,7 +650,8 @@ static int snap_remove(struct object *object, struct input *in)
     next = (const char *)object->data + HEADER1_SIZE + count * sizeof(struct numbers1);
     for (i = 0; i < count; i++, next += strlen(next) + 1) {
         if (strcmp(next, name)) {
-            bytes_put(&header, object->data + HEADER1_SIZE + i * sizeof(struct numbers1), sizeof(struct numbers1));
+            bytes_put(&header, object->data + HEADER1_SIZE + i * sizeof(struct numbers1),
+                      sizeof(struct numbers1));
             bytes_put(&texts, next, strlen(next) + 1);
             left++;
         }
@@ -681,7 +684,7 @@ int class_add_snapshot(struct object *object, const char *name, uint64_t id, uin
     return ret;
 }
 
-/* --- Names ---------------------------------------------------------------------------------------------------------------- */
+/* --- Names ---------------------------------------------------------------------------------------------- */
 
 static int name_at(const struct object *object, const char *key)
 {
@@ -804,7 +807,8 @@ static void put_metadata(struct object *object, const char *key, const char *val
     }
     if (value) {
         put_name(object, "metadata_", key, value);
-        qsort(object->names->at, object->names->count, sizeof(object->names->at[0]), (int (*)(const void *, const void *))strcmp);
+        qsort(object->names->at, object->names->count, sizeof(object->names->at[0]),
+              (int (*)(const void *, const void *))strcmp);
     }
 }
 
@@ -1008,13 +1012,14 @@ void ceph_namespace(const char *name)
     ceph_release_lock();
 }
 
-/* --- The call ------------------------------------------------------------------------------------------------------------- */
+/* --- The call ------------------------------------------------------------------------------------------- */
 
 /* Methods that only read. */
 static bool is_reader(const char *method)
 {
-    static const char *const others[] = { "get_all_features", "get_id", "metadata_list", "namespace_list", "dir_state_assert",
-                                          "dir_get_name", "trash_get", "get_children", "mirror_mode_get" };
+    static const char *const others[] = { "get_all_features", "get_id",           "metadata_list",
+                                          "namespace_list",   "dir_state_assert", "dir_get_name",
+                                          "trash_get",        "get_children",     "mirror_mode_get" };
     unsigned i;
 
     for (i = 0; i < sizeof(others) / sizeof(others[0]); i++) {
@@ -1219,8 +1224,8 @@ static const struct bytes *told_to_answer(const char *method)
     return NULL;
 }
 
-int class_call(struct object *object, const char *class, const char *method, uint64_t client, struct bytes input,
-               struct bytes *reply, bool may_change)
+int class_call(struct object *object, const char *class, const char *method, uint64_t client,
+               struct bytes input, struct bytes *reply, bool may_change)
 {
     struct input in = { .at = input.data, .left = input.length };
     const struct bytes *answer = told_to_answer(method);

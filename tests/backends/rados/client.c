@@ -41,7 +41,9 @@ static struct {
     { "rbd_clone_copy_on_read", "false" },
     { "rbd_compression_hint", "none" },
     { "rbd_default_map_options", "" },
-    /* Not Ceph's default: most tests tell a plain write from a compound one, which a hint would make of it. */
+    /*
+     * Not Ceph's default: most tests tell a plain write from a compound one, which a hint would make of it.
+     */
     { "rbd_enable_alloc_hint", "false" },
     /* Not Ceph's defaults either: these operations would come between those that tests count. */
     { "rbd_atime_update_interval", "0" },
@@ -128,7 +130,8 @@ void ceph_monitor_setting(const char *key, const char *value)
 /* Whether a setting may be changed while the client is connected. */
 static bool is_runtime(const char *key)
 {
-    return !strcmp(key, "client_mount_timeout") || !strcmp(key, "mon_client_hunt_parallel") || !strcmp(key, "rados_replica_read_policy");
+    return !strcmp(key, "client_mount_timeout") || !strcmp(key, "mon_client_hunt_parallel") ||
+           !strcmp(key, "rados_replica_read_policy");
 }
 
 static void told(struct client *client, const char *what, const char *a, const char *b)
@@ -209,7 +212,8 @@ int rados_conf_parse_argv(rados_t cluster, int argc, const char **argv)
 }
 
 /* What the client has set last, at one of the two levels; else @value. */
-static const char *own_value(const struct client *client, const char *option, bool is_default, const char *value)
+static const char *own_value(const struct client *client, const char *option, bool is_default,
+                             const char *value)
 {
     unsigned i;
 
@@ -340,7 +344,7 @@ int rados_wait_for_latest_osdmap(rados_t cluster)
     return 0;
 }
 
-/* --- Handles -------------------------------------------------------------------------------------------------------------- */
+/* --- Handles -------------------------------------------------------------------------------------------- */
 
 struct pool *ceph_pool(int64_t id)
 {
@@ -386,8 +390,8 @@ int rados_pool_reverse_lookup(rados_t cluster, int64_t id, char *buf, size_t max
     return -ENOENT;
 }
 
-int rados_mon_command(rados_t cluster, const char **cmd, size_t cmdlen, const char *inbuf, size_t inbuflen, char **outbuf,
-                      size_t *outbuflen, char **outs, size_t *outslen)
+int rados_mon_command(rados_t cluster, const char **cmd, size_t cmdlen, const char *inbuf, size_t inbuflen,
+                      char **outbuf, size_t *outbuflen, char **outs, size_t *outslen)
 {
     int ret;
 
@@ -517,7 +521,8 @@ void rados_ioctx_snap_set_read(rados_ioctx_t io, rados_snap_t snap)
     ceph_release_lock();
 }
 
-int rados_ioctx_selfmanaged_snap_set_write_ctx(rados_ioctx_t io, rados_snap_t seq, rados_snap_t *snaps, int num_snaps)
+int rados_ioctx_selfmanaged_snap_set_write_ctx(rados_ioctx_t io, rados_snap_t seq, rados_snap_t *snaps,
+                                               int num_snaps)
 {
     struct handle *handle = io;
     uint64_t above = seq + 1;
@@ -553,7 +558,7 @@ void rados_set_pool_full_try(rados_ioctx_t io)
     ceph_release_lock();
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 static unsigned live_clients(void)
 {

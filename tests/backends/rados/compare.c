@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Prints what librados answers. compare.sh builds this twice, over the fake and over the real library on a cluster, and both
- * have to print the same.
+ * Prints what librados answers. compare.sh builds this twice, over the fake and over the real library on a
+ * cluster, and both have to print the same.
  *
  * Usage: compare POOL
  */
@@ -23,7 +23,7 @@ static rados_t cluster;
 static int64_t pool;
 static rados_ioctx_t io;
 
-/* --- Waiting -------------------------------------------------------------------------------------------------------------- */
+/* --- Waiting -------------------------------------------------------------------------------------------- */
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t changed = PTHREAD_COND_INITIALIZER;
@@ -70,7 +70,7 @@ static int end(struct waiter *waiter, int submitted)
     return ret;
 }
 
-/* --- Printing ------------------------------------------------------------------------------------------------------------- */
+/* --- Printing ------------------------------------------------------------------------------------------- */
 
 static void bytes(const char *what, const void *data, size_t length)
 {
@@ -84,7 +84,7 @@ static void bytes(const char *what, const void *data, size_t length)
     printf("\n");
 }
 
-/* --- Operations ----------------------------------------------------------------------------------------------------------- */
+/* --- Operations ----------------------------------------------------------------------------------------- */
 
 static rados_ioctx_t handle(void)
 {
@@ -178,7 +178,8 @@ static uint64_t version_of(const char *object)
 }
 
 /* A method that only reads. Bytes from @mask on are left out, 8 of them: a time. */
-static void ask_class(const char *class, const char *object, const char *method, const void *input, size_t length, size_t mask)
+static void ask_class(const char *class, const char *object, const char *method, const void *input,
+                      size_t length, size_t mask)
 {
     rados_read_op_t op = rados_create_read_op();
     struct waiter waiter;
@@ -220,7 +221,8 @@ static void call_lock(const char *method, const void *input, size_t length)
 /* Who has the lock; the client's number, and its nonce, are left out. */
 static void ask_lock(void)
 {
-    static const unsigned char input[] = { 1, 1, 12, 0, 0, 0, 8, 0, 0, 0, 'r', 'b', 'd', '_', 'l', 'o', 'c', 'k' };
+    static const unsigned char input[] = { 1, 1,   12,  0,   0,   0,   8,   0,   0,
+                                           0, 'r', 'b', 'd', '_', 'l', 'o', 'c', 'k' };
     rados_read_op_t op = rados_create_read_op();
     uint64_t number = rados_get_instance_id(cluster);
     struct waiter waiter;
@@ -233,7 +235,10 @@ static void ask_lock(void)
     ret = end(&waiter, rados_aio_read_op_operate(op, io, waiter.completion, "locked", 0));
     rados_release_read_op(op);
     printf("get_info = %d\n", ret);
-    /* Behind three versions, the count, and the kind; the nonce behind the cookie, time, a version and a type. */
+    /*
+     * Behind three versions, the count, and the kind; the nonce behind the cookie, time, a version and a
+     * type.
+     */
     if (length > 60) {
         printf("holder: %d\n", !memcmp(reply + 17, &number, 8));
         memset(reply + 17, 0, 8);
@@ -251,7 +256,7 @@ static void call(const char *object, const char *method, const void *input, size
     operate(io, method, object, op);
 }
 
-/* --- What is compared ------------------------------------------------------------------------------------------------------- */
+/* --- What is compared ----------------------------------------------------------------------------------- */
 
 /* A compound read returns 0, and stores how many bytes it has got. */
 static void read_replica(const char *object, size_t length, uint64_t offset)
@@ -264,7 +269,8 @@ static void read_replica(const char *object, size_t length, uint64_t offset)
 
     rados_read_op_read(op, offset, length, buffer, &count, NULL);
     begin(&waiter);
-    ret = end(&waiter, rados_aio_read_op_operate(op, io, waiter.completion, object, LIBRADOS_OPERATION_LOCALIZE_READS));
+    ret = end(&waiter, rados_aio_read_op_operate(op, io, waiter.completion, object,
+                                                 LIBRADOS_OPERATION_LOCALIZE_READS));
     rados_release_read_op(op);
     snprintf(what, sizeof(what), "read of a replica of %s = %d", object, ret);
     bytes(what, buffer, ret ? 0 : count);
@@ -277,7 +283,8 @@ static void checksum(const char *object)
     char seed[8] = { 0 }, buffer[12] = { 0 }, what[200];
     int ret;
 
-    rados_read_op_checksum(op, LIBRADOS_CHECKSUM_TYPE_XXHASH64, seed, sizeof(seed), 0, 0, 0, buffer, sizeof(buffer), NULL);
+    rados_read_op_checksum(op, LIBRADOS_CHECKSUM_TYPE_XXHASH64, seed, sizeof(seed), 0, 0, 0, buffer,
+                           sizeof(buffer), NULL);
     begin(&waiter);
     ret = end(&waiter, rados_aio_read_op_operate(op, io, waiter.completion, object, 0));
     rados_release_read_op(op);
@@ -422,7 +429,8 @@ static rados_ioctx_t with(uint64_t seq, const uint64_t *ids, int count)
 {
     rados_ioctx_t new = handle();
 
-    printf("context of %d = %d\n", count, rados_ioctx_selfmanaged_snap_set_write_ctx(new, seq, (uint64_t *)ids, count));
+    printf("context of %d = %d\n", count,
+           rados_ioctx_selfmanaged_snap_set_write_ctx(new, seq, (uint64_t *)ids, count));
     return new;
 }
 
@@ -478,7 +486,8 @@ static void snapshots(void)
     bad = with(second, both, 2);
     rados_ioctx_destroy(bad);
     for (i = 0; i < sizeof(objects) / sizeof(objects[0]); i++) {
-        printf("rollback %s = %d\n", objects[i], rados_ioctx_selfmanaged_snap_rollback(two, objects[i], first));
+        printf("rollback %s = %d\n", objects[i],
+               rados_ioctx_selfmanaged_snap_rollback(two, objects[i], first));
         do_read(io, objects[i], 100, 0);
         do_read(at_second, objects[i], 100, 0);
     }
@@ -500,20 +509,26 @@ static void header(void)
     static const unsigned char create[] = { 0, 0, 1, 0, 0, 0, 0, 0, 16, 1, 0, 0, 0, 0, 0, 0, 0,
                                             10, 0, 0, 0, 'r', 'b', 'd', '_', 'd', 'a', 't', 'a', '.', 'x',
                                             255, 255, 255, 255, 255, 255, 255, 255 };
-    static const unsigned char unknown[] = { 0, 0, 1, 0, 0, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0, 0x80, 1, 0, 0, 0, 'x' };
+    static const unsigned char unknown[] = { 0, 0, 1, 0, 0, 0,    0, 0, 16, 0, 0,
+                                             0, 0, 0, 0, 0, 0x80, 1, 0, 0,  0, 'x' };
     static const unsigned char size[] = { 0, 0, 2, 0, 0, 0, 0, 0 };
-    static const unsigned char add[] = { 3, 0, 0, 0, 'o', 'n', 'e', 5, 0, 0, 0, 0, 0, 0, 0, 1, 1, 4, 0, 0, 0, 0, 0, 0, 0 };
-    static const unsigned char add_low[] = { 3, 0, 0, 0, 'l', 'o', 'w', 4, 0, 0, 0, 0, 0, 0, 0, 1, 1, 4, 0, 0, 0, 0, 0, 0, 0 };
-    static const unsigned char add_same[] = { 3, 0, 0, 0, 'o', 'n', 'e', 6, 0, 0, 0, 0, 0, 0, 0, 1, 1, 4, 0, 0, 0, 0, 0, 0, 0 };
-    static const unsigned char add_two[] = { 3, 0, 0, 0, 't', 'w', 'o', 9, 0, 0, 0, 0, 0, 0, 0, 1, 1, 4, 0, 0, 0, 0, 0, 0, 0 };
+    static const unsigned char add[] = { 3, 0, 0, 0, 'o', 'n', 'e', 5, 0, 0, 0, 0, 0,
+                                         0, 0, 1, 1, 4,   0,   0,   0, 0, 0, 0, 0 };
+    static const unsigned char add_low[] = { 3, 0, 0, 0, 'l', 'o', 'w', 4, 0, 0, 0, 0, 0,
+                                             0, 0, 1, 1, 4,   0,   0,   0, 0, 0, 0, 0 };
+    static const unsigned char add_same[] = { 3, 0, 0, 0, 'o', 'n', 'e', 6, 0, 0, 0, 0, 0,
+                                              0, 0, 1, 1, 4,   0,   0,   0, 0, 0, 0, 0 };
+    static const unsigned char add_two[] = { 3, 0, 0, 0, 't', 'w', 'o', 9, 0, 0, 0, 0, 0,
+                                             0, 0, 1, 1, 4,   0,   0,   0, 0, 0, 0, 0 };
     static const unsigned char five[] = { 5, 0, 0, 0, 0, 0, 0, 0 }, nine[] = { 9, 0, 0, 0, 0, 0, 0, 0 };
     static const unsigned char six[] = { 6, 0, 0, 0, 0, 0, 0, 0 };
     /* The first one, of both; and of which snapshot. */
     unsigned char flags[24] = { 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 6 };
-    static const char *const getters[] = { "get_size", "get_features", "get_flags", "parent_overlap_get",
-                                           "get_protection_status",
-                                           "snapshot_get", "get_object_prefix", "get_stripe_unit_count", "get_data_pool",
-                                           "get_snapcontext", "op_features_get", "parent_get", "get_parent" };
+    static const char *const getters[] = { "get_size",           "get_features",          "get_flags",
+                                           "parent_overlap_get", "get_protection_status", "snapshot_get",
+                                           "get_object_prefix",  "get_stripe_unit_count", "get_data_pool",
+                                           "get_snapcontext",    "op_features_get",       "parent_get",
+                                           "get_parent" };
     unsigned i;
 
     for (i = 0; i < 13; i++) {
@@ -633,7 +648,8 @@ static void names(void)
 static void maintenance(void)
 {
     static const unsigned char lock_on[] = { 4, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0 };
-    static const unsigned char keep[] = { 0, 16, 0, 0, 0, 0, 0, 0, 0 }, remove[] = { 0, 16, 0, 0, 0, 0, 0, 0, 1 };
+    static const unsigned char keep[] = { 0, 16, 0, 0, 0, 0, 0, 0, 0 },
+                               remove[] = { 0, 16, 0, 0, 0, 0, 0, 0, 1 };
     static const char zeroes[8192], a_to_b[] = "\1\0\0\0a\1\0\0\0b\2\0\0\00012";
     rados_write_op_t op;
     uint64_t version;
@@ -703,15 +719,19 @@ static void format1(void)
 
 static void locks(void)
 {
-    static const unsigned char lock[] = { 1, 6, 0, 0, 0, 'a', 'u', 't', 'o', ' ', '1', 8, 0, 0, 0, 'i', 'n', 't', 'e', 'r', 'n', 'a',
-                                          'l', 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 };
-    static const unsigned char other[] = { 1, 6, 0, 0, 0, 'a', 'u', 't', 'o', ' ', '2', 8, 0, 0, 0, 'i', 'n', 't', 'e', 'r', 'n',
-                                           'a', 'l', 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 };
+    static const unsigned char lock[] = { 1, 6, 0, 0,   0,   'a', 'u', 't', 'o', ' ', '1', 8,
+                                          0, 0, 0, 'i', 'n', 't', 'e', 'r', 'n', 'a', 'l', 0,
+                                          0, 0, 0, 0,   0,   0,   0,   0,   0,   0,   0,   0 };
+    static const unsigned char other[] = { 1, 6, 0, 0,   0,   'a', 'u', 't', 'o', ' ', '2', 8,
+                                           0, 0, 0, 'i', 'n', 't', 'e', 'r', 'n', 'a', 'l', 0,
+                                           0, 0, 0, 0,   0,   0,   0,   0,   0,   0,   0,   0 };
     static const unsigned char cookie[] = { 6, 0, 0, 0, 'a', 'u', 't', 'o', ' ', '1' };
     static const unsigned char new[] = { 6, 0, 0, 0, 'a', 'u', 't', 'o', ' ', '2' };
-    static const unsigned char change[] = { 1, 6, 0, 0, 0, 'a', 'u', 't', 'o', ' ', '1', 8, 0, 0, 0, 'i', 'n', 't', 'e', 'r', 'n',
-                                            'a', 'l', 6, 0, 0, 0, 'a', 'u', 't', 'o', ' ', '2' };
-    static const unsigned char stranger[] = { 8, 1, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 'a', 'u', 't', 'o', ' ', '2' };
+    static const unsigned char change[] = { 1,   6, 0, 0, 0,   'a', 'u', 't', 'o', ' ', '1',
+                                            8,   0, 0, 0, 'i', 'n', 't', 'e', 'r', 'n', 'a',
+                                            'l', 6, 0, 0, 0,   'a', 'u', 't', 'o', ' ', '2' };
+    static const unsigned char stranger[] = { 8, 1, 0, 0,   0,   0,   0,   0,   0,  6,
+                                              0, 0, 0, 'a', 'u', 't', 'o', ' ', '2' };
     unsigned char owner[19] = { 8 };
     uint64_t number = rados_get_instance_id(cluster);
 
@@ -737,7 +757,7 @@ static void locks(void)
     ask_lock();
 }
 
-/* --- Object maps ------------------------------------------------------------------------------------------------------------ */
+/* --- Object maps ---------------------------------------------------------------------------------------- */
 
 #define MAP "map"
 
@@ -770,9 +790,11 @@ static void load(const char *object)
 }
 
 /* Seven objects: absent, there, pending, clean, there, clean, clean. */
-static const unsigned char seven[] = { 14, 0, 0, 0, 1, 1, 8, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0x1b, 0x7c, 0, 0, 0, 0 };
+static const unsigned char seven[] = { 14, 0, 0, 0, 1, 1, 8,    0,    0, 0, 7, 0,
+                                       0,  0, 0, 0, 0, 0, 0x1b, 0x7c, 0, 0, 0, 0 };
 /* Five: there, there, absent, there, absent. */
-static const unsigned char five_of[] = { 14, 0, 0, 0, 1, 1, 8, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0x51, 0, 0, 0, 0, 0 };
+static const unsigned char five_of[] = { 14, 0, 0, 0, 1, 1, 8,    0, 0, 0, 5, 0,
+                                         0,  0, 0, 0, 0, 0, 0x51, 0, 0, 0, 0, 0 };
 
 /* What there is before there is a map, and with one that is empty. */
 static void no_map(void)
@@ -907,13 +929,14 @@ static void maps(void)
     locked_map();
 }
 
-/* --- Watches -------------------------------------------------------------------------------------------------------------- */
+/* --- Watches -------------------------------------------------------------------------------------------- */
 
 static int heard;
 static int broken;
 static const char *answer = "";
 
-static void on_notify(void *opaque, uint64_t id, uint64_t cookie, uint64_t sender, void *message, size_t length)
+static void on_notify(void *opaque, uint64_t id, uint64_t cookie, uint64_t sender, void *message,
+                      size_t length)
 {
     pthread_mutex_lock(&lock);
     printf("heard, of ourselves: %d\n", sender == rados_get_instance_id(cluster));
@@ -942,7 +965,8 @@ static void notify(const char *object, const char *message, uint64_t cookie)
     int ret;
 
     begin(&waiter);
-    ret = end(&waiter, rados_aio_notify(io, object, waiter.completion, message, strlen(message), 5000, &reply, &length));
+    ret = end(&waiter, rados_aio_notify(io, object, waiter.completion, message, strlen(message), 5000, &reply,
+                                        &length));
     printf("notify %s = %d\n", object, ret);
     if (length >= 24) {
         printf("who: %d %d\n", !memcmp(reply + 4, &number, 8), !memcmp(reply + 12, &cookie, 8));
@@ -983,10 +1007,19 @@ static void watches(void)
 
 static void settings(void)
 {
-    static const char *const keys[] = { "rbd_default_order", "rbd_default_format", "rbd_default_stripe_unit",
-                                        "rbd_default_stripe_count", "rbd_default_data_pool", "rbd_validate_pool",
-                                        "rbd_cache", "rbd_cache_size", "rbd_cache_max_dirty_age", "rbd_readahead_trigger_requests",
-                                        "rbd_quiesce_notification_attempts", "osd_op_complaint_time", "rbd_qos_iops_limit",
+    static const char *const keys[] = { "rbd_default_order",
+                                        "rbd_default_format",
+                                        "rbd_default_stripe_unit",
+                                        "rbd_default_stripe_count",
+                                        "rbd_default_data_pool",
+                                        "rbd_validate_pool",
+                                        "rbd_cache",
+                                        "rbd_cache_size",
+                                        "rbd_cache_max_dirty_age",
+                                        "rbd_readahead_trigger_requests",
+                                        "rbd_quiesce_notification_attempts",
+                                        "osd_op_complaint_time",
+                                        "rbd_qos_iops_limit",
                                         "no_such_setting" };
     char value[512], small[2];
     unsigned i;
@@ -1001,9 +1034,11 @@ static void settings(void)
     printf("set unknown = %d\n", rados_conf_set(cluster, "no_such_setting", "20"));
     printf("get = %d %s\n", rados_conf_get(cluster, "rbd_default_order", value, sizeof(value)), value);
     /* A default loses against what was set, and counts otherwise. */
-    printf("default = %d\n", rados_conf_parse_argv(cluster, 2, (const char *[]) { "", "--default-rbd_default_order=19" }));
+    printf("default = %d\n",
+           rados_conf_parse_argv(cluster, 2, (const char *[]){ "", "--default-rbd_default_order=19" }));
     printf("get = %d %s\n", rados_conf_get(cluster, "rbd_default_order", value, sizeof(value)), value);
-    printf("default = %d\n", rados_conf_parse_argv(cluster, 2, (const char *[]) { "", "--default-objecter_inflight_ops=0" }));
+    printf("default = %d\n",
+           rados_conf_parse_argv(cluster, 2, (const char *[]){ "", "--default-objecter_inflight_ops=0" }));
     printf("get = %d %s\n", rados_conf_get(cluster, "objecter_inflight_ops", value, sizeof(value)), value);
 }
 
@@ -1026,7 +1061,8 @@ static void copy_step(rados_ioctx_t to, uint64_t seq, const char *data)
 static void deep_copy(void)
 {
     uint64_t first = new_snap(), second = new_snap(), both[] = { second, first }, version;
-    rados_ioctx_t one = with(first, &first, 1), two = with(second, both, 2), at_first = at(first), at_second = at(second);
+    rados_ioctx_t one = with(first, &first, 1), two = with(second, both, 2), at_first = at(first),
+                  at_second = at(second);
 
     copy_step(io, 0, NULL);
     copy_step(io, 0, "oldest");
@@ -1035,7 +1071,8 @@ static void deep_copy(void)
     printf("a snapshot without a clone has the version: %d\n", version_in(at_second, "copied") == version);
     copy_step(one, first, "newer");
     copy_step(one, first, "again");
-    printf("a clone keeps the version: %d %d\n", version_in(at_first, "copied") == version, version_of("copied") == version);
+    printf("a clone keeps the version: %d %d\n", version_in(at_first, "copied") == version,
+           version_of("copied") == version);
     copy_step(two, second, NULL);
     copy_step(two, second, NULL);
     copy_step(io, 0, "again");
@@ -1066,8 +1103,8 @@ static void create_tag(uint64_t id, uint64_t class)
 
 static void ask_journal(void)
 {
-    static const char *const getters[] = { "get_order", "get_splay_width", "get_pool_id", "get_minimum_set", "get_active_set",
-                                           "get_next_tag_tid" };
+    static const char *const getters[] = { "get_order",       "get_splay_width", "get_pool_id",
+                                           "get_minimum_set", "get_active_set",  "get_next_tag_tid" };
     unsigned char tags[29] = { [8] = 2, [20] = 1 };
     unsigned i;
 
@@ -1083,12 +1120,14 @@ static void ask_journal(void)
 static void journal(void)
 {
     /* The entry 5 of the tag 2, in the object 3. */
-    static const unsigned char commit[44] = { [4] = 1, 1, 34, [10] = 1, [14] = 1, 1, 24, [20] = 3, [28] = 2, [36] = 5 };
+    static const unsigned char commit[44] = { [4] = 1, 1,  34,       [10] = 1, [14] = 1,
+                                              1,       24, [20] = 3, [28] = 2, [36] = 5 };
     static const struct {
         const char *method;
         uint64_t set;
-    } sets[] = { { "set_minimum_set", 1 }, { "set_active_set", 3 }, { "set_active_set", 3 }, { "set_active_set", 2 },
-                 { "set_minimum_set", 2 }, { "set_minimum_set", 1 }, { "set_active_set", 1 } };
+    } sets[] = { { "set_minimum_set", 1 }, { "set_active_set", 3 },  { "set_active_set", 3 },
+                 { "set_active_set", 2 },  { "set_minimum_set", 2 }, { "set_minimum_set", 1 },
+                 { "set_active_set", 1 } };
     rados_write_op_t op;
     unsigned i;
 
@@ -1136,7 +1175,10 @@ static void placement(const char *pool_name)
     printf("name of the pool = %d\n", ret >= 0 && !strcmp(name, pool_name));
     printf("name without room = %d\n", rados_pool_reverse_lookup(cluster, pool, name, 1));
     printf("name of no pool = %d\n", rados_pool_reverse_lookup(cluster, pool + 100000, name, sizeof(name)));
-    snprintf(command, sizeof(command), "{\"prefix\":\"osd map\",\"format\":\"json\",\"pool\":\"%s\",\"nspace\":\"\",\"object\":\"one\"}", pool_name);
+    snprintf(
+        command, sizeof(command),
+        "{\"prefix\":\"osd map\",\"format\":\"json\",\"pool\":\"%s\",\"nspace\":\"\",\"object\":\"one\"}",
+        pool_name);
     printf("osd map = %d\n", rados_mon_command(cluster, commands, 1, "", 0, &answer, &length, NULL, NULL));
     for (i = 0; i < 3; i++) {
         printf("%s %d\n", keys[i], answer && memmem(answer, length, keys[i], strlen(keys[i])));
@@ -1146,8 +1188,9 @@ static void placement(const char *pool_name)
 
 int main(int argc, char **argv)
 {
-    static const char *const left[] = { "one", "two", "header", "flagged", "id", "dir", "info", "a.rbd", "watched", "locked", MAP,
-                                        "s-before", "s-between", "s-after", "s-gone", "sparse", "journal", "entries" };
+    static const char *const left[] = { "one",       "two",     "header",  "flagged", "id",      "dir",
+                                        "info",      "a.rbd",   "watched", "locked",  MAP,       "s-before",
+                                        "s-between", "s-after", "s-gone",  "sparse",  "journal", "entries" };
     rados_ioctx_t missing;
     unsigned i;
     int ret;

@@ -13,7 +13,8 @@ uint64_t content_position(const struct header *header, uint64_t object, uint64_t
 {
     uint64_t set = object / header->count * (header->count << header->order);
 
-    return set + (offset / header->unit * header->count + object % header->count) * header->unit + offset % header->unit;
+    return set + (offset / header->unit * header->count + object % header->count) * header->unit +
+           offset % header->unit;
 }
 
 /* The id that a snapshot of a migration's target has in the source; NO_SNAP for one that the source lacks. */
@@ -34,9 +35,11 @@ static void read_sector(const char *image, uint64_t snap, uint64_t position, uns
 {
     const struct header *header = store_header(image);
     const struct migration *migration = &header->migration;
-    uint64_t size = header->size, overlap = header->overlap, set = header->count << header->order, block = position % set / header->unit;
+    uint64_t size = header->size, overlap = header->overlap, set = header->count << header->order,
+             block = position % set / header->unit;
     uint64_t offset = block / header->count * header->unit + position % header->unit;
-    const struct object *object = store_find(2, "", ceph_data(image, position / set * header->count + block % header->count));
+    const struct object *object =
+        store_find(2, "", ceph_data(image, position / set * header->count + block % header->count));
     struct view view = store_view(object, snap);
     unsigned i;
 
@@ -49,7 +52,8 @@ static void read_sector(const char *image, uint64_t snap, uint64_t position, uns
     if (position >= size) {
         return;
     }
-    if (migration->role == CEPH_TARGET && migration->stage != CEPH_EXECUTED && (!view.exists || migration_is_incomplete(object))) {
+    if (migration->role == CEPH_TARGET && migration->stage != CEPH_EXECUTED &&
+        (!view.exists || migration_is_incomplete(object))) {
         read_sector(migration->other, original_of(migration, snap), position, bytes);
     } else if (view.exists && offset < view.length) {
         memcpy(bytes, view.data + offset, view.length - offset < SECTOR ? view.length - offset : SECTOR);

@@ -128,7 +128,8 @@ const char *ceph_violation(void)
 }
 
 /* Only there where tests can run out of threads. */
-__attribute__((weak)) int __real_pthread_create(pthread_t *thread, const pthread_attr_t *attr, void *(*entry)(void *), void *opaque);
+__attribute__((weak)) int __real_pthread_create(pthread_t *thread, const pthread_attr_t *attr,
+                                                void *(*entry)(void *), void *opaque);
 
 int start_thread(pthread_t *thread, void *(*entry)(void *))
 {

@@ -104,7 +104,8 @@ void ceph_image(const char *image, uint64_t size, unsigned order, uint64_t featu
     make(image, header_of(image, size, order, features));
 }
 
-void ceph_striped_image_with(const char *image, uint64_t size, unsigned order, uint64_t unit, uint64_t count, uint64_t features)
+void ceph_striped_image_with(const char *image, uint64_t size, unsigned order, uint64_t unit, uint64_t count,
+                             uint64_t features)
 {
     struct header *header = header_of(image, size, order, features | CEPH_STRIPING);
 
@@ -270,7 +271,8 @@ void ceph_set_parent(const char *image, const char *parent, uint64_t snapshot, u
 static void flatten_object(const char *image, const struct header *header, uint64_t number)
 {
     struct object *object = store_find(2, "", ceph_data(image, number));
-    struct view view = store_view(store_find(2, "", ceph_data(header->parent, number)), header->parent_snapshot);
+    struct view view =
+        store_view(store_find(2, "", ceph_data(header->parent, number)), header->parent_snapshot);
 
     if (view.exists && !(object && object->exists)) {
         object = store_get(2, "", ceph_data(image, number));

@@ -16,7 +16,7 @@
 #define MAX_NAMES 64
 #define NO_SNAP LIBRADOS_SNAP_HEAD
 
-/* --- What everybody needs (core.c) ---------------------------------------------------------------------------------------- */
+/* --- What everybody needs (core.c) ---------------------------------------------------------------------- */
 
 extern pthread_mutex_t ceph_lock;
 extern pthread_cond_t ceph_changed;
@@ -29,7 +29,9 @@ int ceph_begin(enum ceph_call call);
 void ceph_violate(const char *what);
 /* For calls that block; without the lock. */
 void ceph_blocks(const char *what);
-/* Starts a thread of the library's; also when tests have none left for the archive (../../abi/host/thread.h). */
+/*
+ * Starts a thread of the library's; also when tests have none left for the archive (../../abi/host/thread.h).
+ */
 int start_thread(pthread_t *thread, void *(*entry)(void *));
 /* The calling thread is one of the library's. */
 void ceph_is_library_thread(void);
@@ -39,7 +41,7 @@ void ceph_count_alive(int change);
 void ceph_none_alive(void);
 __attribute__((format(printf, 1, 2))) void ceph_note(const char *format, ...);
 
-/* --- Clients and pools (client.c) ------------------------------------------------------------------------------------------ */
+/* --- Clients and pools (client.c) ----------------------------------------------------------------------- */
 
 /* For which snapshots a write keeps what was there. */
 struct context {
@@ -94,7 +96,7 @@ struct pool *ceph_pool(int64_t id);
 /* Whether a handle may be used; with the lock. */
 bool ceph_usable(struct handle *handle);
 
-/* --- Objects (store.c); all with the lock ---------------------------------------------------------------------------------- */
+/* --- Objects (store.c); all with the lock --------------------------------------------------------------- */
 
 /* What the class "rbd" keeps in a header. */
 struct snapshot {
@@ -222,7 +224,7 @@ struct header *store_header(const char *image);
 const struct object *store_header_of(int64_t pool, const char *namespace, const char *data);
 void store_each(void (*look)(const struct object *object));
 
-/* --- Methods of classes (class.c); with the lock ---------------------------------------------------------------------------- */
+/* --- Methods of classes (class.c); with the lock -------------------------------------------------------- */
 
 struct bytes {
     unsigned char *data;
@@ -239,15 +241,17 @@ void bytes_text(struct bytes *bytes, const char *text);
 /* What a method returns that has succeeded without changing its object. */
 #define CLASS_UNCHANGED 1
 /* Calls a method of an object; 0 with a reply, or -errno. @may_change: in a write. */
-int class_call(struct object *object, const char *class, const char *method, uint64_t client, struct bytes input,
-               struct bytes *reply, bool may_change);
+int class_call(struct object *object, const char *class, const char *method, uint64_t client,
+               struct bytes input, struct bytes *reply, bool may_change);
 /* The same for the class "lock" (lock.c). */
-int lock_call(struct object *object, const char *method, uint64_t client, struct bytes input, struct bytes *reply,
-              bool may_change);
+int lock_call(struct object *object, const char *method, uint64_t client, struct bytes input,
+              struct bytes *reply, bool may_change);
 /* The same for the methods of object maps (object_map.c). */
-int map_call(struct object *object, const char *method, struct bytes input, struct bytes *reply, bool may_change);
+int map_call(struct object *object, const char *method, struct bytes input, struct bytes *reply,
+             bool may_change);
 /* The same for the class "journal" (journal.c). */
-int journal_call(struct object *object, const char *method, struct bytes input, struct bytes *reply, bool may_change);
+int journal_call(struct object *object, const char *method, struct bytes input, struct bytes *reply,
+                 bool may_change);
 /* A header that says so. */
 struct header *class_new_header(uint64_t size, uint8_t order, uint64_t features, const char *prefix);
 /* Lists an image of format 2 in the directory of the pool "rbd", unless it is there. With the lock. */
@@ -255,7 +259,7 @@ void class_name_image(const char *image);
 void class_put_header1(struct object *object, uint8_t order, uint64_t size, const char *prefix);
 int class_add_snapshot(struct object *object, const char *name, uint64_t id, uint32_t kind);
 
-/* --- Operations (operation.c, async.c) --------------------------------------------------------------------------------------- */
+/* --- Operations (operation.c, async.c) ------------------------------------------------------------------ */
 
 enum kind {
     READ,
@@ -381,13 +385,15 @@ void map_make(const char *image, uint64_t count);
 void map_note(const char *data);
 /* Another client has made a snapshot. With the lock. */
 void map_snapshot(const char *image, uint64_t id);
-/* The state of an object in a map; -1 if there is no map, or one that is damaged or too short. With the lock. */
+/*
+ * The state of an object in a map; -1 if there is no map, or one that is damaged or too short. With the lock.
+ */
 int map_state(const char *name, uint64_t number);
 
 /* A client has changed the cluster (observer.c). With the lock. */
 void observer_changed(struct client *client);
 
-/* --- Images as a whole (content.c, migration.c); with the lock --------------------------------------------------------------- */
+/* --- Images as a whole (content.c, migration.c); with the lock ------------------------------------------ */
 
 /* Where a byte of a data object is in its image. */
 uint64_t content_position(const struct header *header, uint64_t object, uint64_t offset);
@@ -396,7 +402,7 @@ void content_read(const char *image, uint64_t snap, uint64_t offset, size_t leng
 /* Whether the source of a migration has newer bytes than a data object of its target may have. */
 bool migration_is_incomplete(const struct object *data);
 
-/* --- Journals (journal.c, mirror.c); with the lock ---------------------------------------------------------------------------- */
+/* --- Journals (journal.c, mirror.c); with the lock ------------------------------------------------------ */
 
 #define MAX_SPLAY 8
 
@@ -445,7 +451,7 @@ struct reader *journal_reader(struct journal *journal, const char *id);
 void mirror_before_change(const struct op *op, const struct object *changed);
 void mirror_after_change(const struct op *op);
 
-/* --- Watches (watch.c); with the lock ---------------------------------------------------------------------------------------- */
+/* --- Watches (watch.c); with the lock ------------------------------------------------------------------- */
 
 /* Tells who watches; the operation ends when all have answered. */
 void watch_notify(struct op *op);

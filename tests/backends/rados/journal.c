@@ -1,6 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Methods of the class "journal", as far as the archive calls them. Source: RBD format document, section 22.4. */
+/*
+ * Methods of the class "journal", as far as the archive calls them. Source: RBD format document,
+ * section 22.4.
+ */
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -55,7 +58,7 @@ static void put_blob(struct bytes *out, const struct blob *blob)
     bytes_put(out, blob->data, blob->length);
 }
 
-/* --- Reading -------------------------------------------------------------------------------------------------------------- */
+/* --- Reading -------------------------------------------------------------------------------------------- */
 
 /* The clients have registered in the order of their names, and fit one page. */
 static int client_list(const struct journal *journal, struct bytes *out)
@@ -140,7 +143,7 @@ static int read_method(struct journal *journal, const char *method, struct input
     return !strcmp(method, "tag_list") ? tag_list(journal, in, out) : -EOPNOTSUPP;
 }
 
-/* --- Changing ------------------------------------------------------------------------------------------------------------- */
+/* --- Changing ------------------------------------------------------------------------------------------- */
 
 static int create(struct object *object, struct input *in)
 {
@@ -261,7 +264,8 @@ static int write_method(struct object *object, const char *method, struct input 
     return !strcmp(method, "set_minimum_set") ? raise_set(journal, &journal->minimum_set, in) : -EOPNOTSUPP;
 }
 
-int journal_call(struct object *object, const char *method, struct bytes input, struct bytes *reply, bool may_change)
+int journal_call(struct object *object, const char *method, struct bytes input, struct bytes *reply,
+                 bool may_change)
 {
     struct input in = { .at = input.data, .left = input.length };
     int ret;

@@ -168,8 +168,8 @@ static int assert_locked(const struct lock *lock, uint64_t client, struct input 
     return holds(lock, client, cookie) ? 0 : -EBUSY;
 }
 
-int lock_call(struct object *object, const char *method, uint64_t client, struct bytes input, struct bytes *reply,
-              bool may_change)
+int lock_call(struct object *object, const char *method, uint64_t client, struct bytes input,
+              struct bytes *reply, bool may_change)
 {
     /* Behind the version and the length. */
     struct input in = { .at = input.data + 6, .left = input.length < 6 ? 0 : input.length - 6 };
@@ -218,7 +218,7 @@ void lock_check(const struct op *op)
     }
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 void ceph_lock_as(const char *image, uint64_t client, const char *cookie, const char *tag)
 {

@@ -25,8 +25,8 @@ bool migration_is_incomplete(const struct object *data)
     const struct object *object = store_header_of(data->pool, data->namespace, data->name);
     const struct migration *migration = object && object->header ? &object->header->migration : NULL;
 
-    return migration && migration->role == CEPH_TARGET && migration->stage != CEPH_EXECUTED && migration->snapshots
-        && data->snap_seq < migration->ids[migration->snapshots - 1][1];
+    return migration && migration->role == CEPH_TARGET && migration->stage != CEPH_EXECUTED &&
+           migration->snapshots && data->snap_seq < migration->ids[migration->snapshots - 1][1];
 }
 
 /* The objects of one image. */
@@ -42,8 +42,8 @@ static void find_part(const struct object *object)
     for (i = 0; i < 3; i++) {
         const char *id = object->name + strlen(kinds[i]);
 
-        if (!strncmp(object->name, kinds[i], strlen(kinds[i])) && !strncmp(id, wanted, length) && (!id[length] || id[length] == '.')
-            && (!found || found->header)) {
+        if (!strncmp(object->name, kinds[i], strlen(kinds[i])) && !strncmp(id, wanted, length) &&
+            (!id[length] || id[length] == '.') && (!found || found->header)) {
             found = (struct object *)object;
         }
     }
@@ -70,7 +70,8 @@ static uint64_t wanted_snapshot;
 
 static void find_clone(const struct object *object)
 {
-    if (object->header && !strcmp(object->header->parent, wanted) && object->header->parent_snapshot == wanted_snapshot) {
+    if (object->header && !strcmp(object->header->parent, wanted) &&
+        object->header->parent_snapshot == wanted_snapshot) {
         found = (struct object *)object;
     }
 }
@@ -142,7 +143,8 @@ void ceph_create_target(const char *image, const char *source, struct ceph_targe
         new->overlap = 0;
     }
     new->flags = new->snap_seq = 0;
-    new->migration = (struct migration) { .snapshots = old->snapshots, .overlap = old->size, .flatten = target.flatten };
+    new->migration =
+        (struct migration){ .snapshots = old->snapshots, .overlap = old->size, .flatten = target.flatten };
     snprintf(new->migration.other, MAX_NAME, "%s", source);
     snprintf(old->migration.other, MAX_NAME, "%s", image);
     object = store_get(2, "", ceph_header(image));

@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Another client that follows the journal of an image as rbd-mirror does, and checks what the image's owner appends and applies. Source:
- * RBD format document, section 22.4.
+ * Another client that follows the journal of an image as rbd-mirror does, and checks what the image's owner
+ * appends and applies. Source: RBD format document, section 22.4.
  */
 
 #include <stdarg.h>
@@ -15,7 +15,18 @@
 #define MIRROR "mirror"
 #define MAX_BEGUN 16
 
-enum type { DISCARD, DATA, OP_FINISH = 3, SNAP_CREATE, SNAP_REMOVE, SNAP_RENAME, ROLLBACK = 9, RESIZE = 11, WRITE_SAME = 18, COMPARE };
+enum type {
+    DISCARD,
+    DATA,
+    OP_FINISH = 3,
+    SNAP_CREATE,
+    SNAP_REMOVE,
+    SNAP_RENAME,
+    ROLLBACK = 9,
+    RESIZE = 11,
+    WRITE_SAME = 18,
+    COMPARE
+};
 
 /* An entry that is durable; a gap has no event. */
 struct entry {
@@ -62,7 +73,7 @@ __attribute__((format(printf, 1, 2))) static void complain(const char *format, .
     ceph_violate(text);
 }
 
-/* --- Entries -------------------------------------------------------------------------------------------------------------- */
+/* --- Entries -------------------------------------------------------------------------------------------- */
 
 static uint32_t crc32c(const unsigned char *bytes, size_t length)
 {
@@ -88,7 +99,9 @@ static const char *object_name(uint64_t number)
 
 static struct entry *find_entry(uint64_t tag, uint64_t number)
 {
-    return tag < tag_count && number < tags[tag].count && tags[tag].entry[number].event.data ? &tags[tag].entry[number] : NULL;
+    return tag < tag_count && number < tags[tag].count && tags[tag].entry[number].event.data
+               ? &tags[tag].entry[number]
+               : NULL;
 }
 
 static struct entry *add_entry(uint64_t id, uint64_t number)
@@ -126,7 +139,9 @@ static struct place uncommitted(void)
 {
     const struct position *position = &journal_reader(journal_of(image), "")->position;
 
-    return position->count ? (struct place) { .tag = position->at[0].tag, .number = position->at[0].number + 1 } : (struct place) { 0 };
+    return position->count
+               ? (struct place){ .tag = position->at[0].tag, .number = position->at[0].number + 1 }
+               : (struct place){ 0 };
 }
 
 /* The type of an event; @members gets the rest. */
@@ -136,7 +151,7 @@ static uint32_t open_event(const unsigned char *event, struct input *members)
     return take_u32(members);
 }
 
-/* --- What the owner has to keep to ------------------------------------------------------------------------------------------ */
+/* --- What the owner has to keep to ---------------------------------------------------------------------- */
 
 /* An operation that has failed stops a mirror. Only a quota can't be checked before the operation begins. */
 static void check_result(const struct entry *entry)
@@ -184,9 +199,11 @@ static void check_append(uint64_t object, struct input in)
             return complain("an entry has a wrong checksum");
         }
         if (tag + 1 != journal->tags) {
-            return complain("an entry of the tag %llu comes after a later tag has begun", (unsigned long long)tag);
+            return complain("an entry of the tag %llu comes after a later tag has begun",
+                            (unsigned long long)tag);
         }
-        if (number % width != object % width || find_entry(tag, number) || (number >= width && !find_entry(tag, number - width))) {
+        if (number % width != object % width || find_entry(tag, number) ||
+            (number >= width && !find_entry(tag, number - width))) {
             return complain("the entry %llu is out of order", (unsigned long long)number);
         }
         entry = add_entry(tag, number);
@@ -237,7 +254,9 @@ static int64_t number_of(const struct op *op, const char *prefix, int base)
     char start[2 * MAX_NAME];
     int length = snprintf(start, sizeof(start), "%s%s.", prefix, image);
 
-    return *image && journal_of(image) && !strncmp(op->name, start, length) ? strtoll(op->name + length, NULL, base) : -1;
+    return *image && journal_of(image) && !strncmp(op->name, start, length)
+               ? strtoll(op->name + length, NULL, base)
+               : -1;
 }
 
 static unsigned char *read_object(uint64_t number)
@@ -308,8 +327,10 @@ void mirror_after_change(const struct op *op)
             continue;
         }
         position = content_position(header, number, at);
-        if (!(entry && explains(entry, position, after[at])) && !(entry = find_explanation(position, after[at]))) {
-            complain("the byte %llu has changed to %u without a safe entry behind the commit position", (unsigned long long)position, after[at]);
+        if (!(entry && explains(entry, position, after[at])) &&
+            !(entry = find_explanation(position, after[at]))) {
+            complain("the byte %llu has changed to %u without a safe entry behind the commit position",
+                     (unsigned long long)position, after[at]);
             break;
         }
     }
@@ -318,7 +339,7 @@ void mirror_after_change(const struct op *op)
     before = NULL;
 }
 
-/* --- The mirror ----------------------------------------------------------------------------------------------------------- */
+/* --- The mirror ----------------------------------------------------------------------------------------- */
 
 static void set_size(struct copy *copy, uint64_t size)
 {
@@ -476,7 +497,8 @@ static void play_some(unsigned count)
         }
         next.object = entry->object;
         if (!store_find(journal->pool < 0 ? 2 : journal->pool, "", object_name(entry->object))) {
-            complain("the object %llu was trimmed before the mirror has played it", (unsigned long long)entry->object);
+            complain("the object %llu was trimmed before the mirror has played it",
+                     (unsigned long long)entry->object);
         }
         play(entry->event.data);
         if (!begun_count) {
@@ -496,12 +518,12 @@ static const char *compare(const struct copy *copy, uint64_t snap, uint64_t size
         at++;
     }
     free(bytes);
-    snprintf(text, sizeof(text), "'%s' has %llu bytes, and %llu in the mirror; the first %llu are equal", copy->name, (unsigned long long)size,
-             (unsigned long long)copy->size, (unsigned long long)at);
+    snprintf(text, sizeof(text), "'%s' has %llu bytes, and %llu in the mirror; the first %llu are equal",
+             copy->name, (unsigned long long)size, (unsigned long long)copy->size, (unsigned long long)at);
     return size == copy->size && at == size ? "" : text;
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 /* Calls a method of the journal's header, and frees @input. With the lock. */
 static void call(const char *method, struct bytes *input)

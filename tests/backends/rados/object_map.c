@@ -21,7 +21,7 @@ struct map {
     unsigned char *state;
 };
 
-/* --- As it is stored ------------------------------------------------------------------------------------------------------- */
+/* --- As it is stored ------------------------------------------------------------------------------------ */
 
 static uint32_t checksum(const unsigned char *bytes, size_t length)
 {
@@ -143,7 +143,7 @@ static void store(struct object *object, const struct map *map)
     free(stored.data);
 }
 
-/* --- Methods --------------------------------------------------------------------------------------------------------------- */
+/* --- Methods -------------------------------------------------------------------------------------------- */
 
 static void set_count(struct map *map, uint64_t count, unsigned char state)
 {
@@ -250,7 +250,8 @@ static int snap_remove(struct map *map, struct bytes in)
 }
 
 /* Those that need a map. */
-static int call_change(struct object *object, struct bytes in, int (*change)(struct map *map, struct bytes in))
+static int call_change(struct object *object, struct bytes in,
+                       int (*change)(struct map *map, struct bytes in))
 {
     struct map map;
     int ret = load(object, &map);
@@ -275,7 +276,10 @@ static int call_load(const struct object *object, struct bytes *reply)
     return ret;
 }
 
-/* An update changes what is stored, and its checksums; so they have to be there, even if there is no map at all. */
+/*
+ * An update changes what is stored, and its checksums; so they have to be there, even if there is no map at
+ * all.
+ */
 static bool has_checksums(const struct object *object)
 {
     size_t data;
@@ -290,7 +294,8 @@ static bool has_checksums(const struct object *object)
     return data < object->length - DATA_AT - 3 && u32_at(object->data + DATA_AT + data);
 }
 
-int map_call(struct object *object, const char *method, struct bytes input, struct bytes *reply, bool may_change)
+int map_call(struct object *object, const char *method, struct bytes input, struct bytes *reply,
+             bool may_change)
 {
     if (!strcmp(method, "object_map_load")) {
         return call_load(object, reply);
@@ -318,7 +323,7 @@ int map_call(struct object *object, const char *method, struct bytes input, stru
     return -EOPNOTSUPP;
 }
 
-/* --- What has to be true --------------------------------------------------------------------------------------------------- */
+/* --- What has to be true -------------------------------------------------------------------------------- */
 
 /* The map of the image that a data object belongs to, if the header says that it is valid. */
 static bool valid_map(const struct object *data, struct map *map)
@@ -327,7 +332,8 @@ static bool valid_map(const struct object *data, struct map *map)
     const char *end = strrchr(data->name, '.');
     char name[MAX_NAME];
 
-    if (operation_is_forged() || !header || !header->header || !(header->header->features & CEPH_OBJECT_MAP) || (header->header->flags & 1)) {
+    if (operation_is_forged() || !header || !header->header ||
+        !(header->header->features & CEPH_OBJECT_MAP) || (header->header->flags & 1)) {
         return false;
     }
     snprintf(name, sizeof(name), "rbd_object_map.%.*s", (int)(end - data->name - 9), data->name + 9);
@@ -434,16 +440,20 @@ void map_check_done(const struct op *op, bool existed)
     bool is_creation = !existed && op->count == 1 && !strcmp(op->member[0].method, "object_map_resize");
     bool is_unlock = op->count == 1 && !strcmp(op->member[0].method, "unlock");
     /*
-     * The next owner breaks the lock of the map before it reads that, and a snapshot whose map was not written in time does without. An
-     * owner whose lock of the map is broken late gets EBUSY, and acquires the lock again.
+     * The next owner breaks the lock of the map before it reads that, and a snapshot whose map was not
+     * written in time does without. An owner whose lock of the map is broken late gets EBUSY, and acquires
+     * the lock again.
      */
-    bool may_be_late = !strcmp(op->member[0].method, "assert_locked") || !strcmp(op->member[0].method, "lock")
-        || !strcmp(op->member[0].method, "break_lock") || (strlen(op->name) > 15 && strchr(op->name + 15, '.'));
+    bool may_be_late = !strcmp(op->member[0].method, "assert_locked") ||
+                       !strcmp(op->member[0].method, "lock") || !strcmp(op->member[0].method, "break_lock") ||
+                       (strlen(op->name) > 15 && strchr(op->name + 15, '.'));
 
-    if (!strncmp(op->name, "rbd_object_map.", 15) && !is_creation && !is_unlock && !(op->late && may_be_late) && is_strangers(op)) {
+    if (!strncmp(op->name, "rbd_object_map.", 15) && !is_creation && !is_unlock &&
+        !(op->late && may_be_late) && is_strangers(op)) {
         static char text[200];
 
-        snprintf(text, sizeof(text), "an object map was changed without the image's lock: %.60s%s", op->member[0].method, op->late ? ", late" : "");
+        snprintf(text, sizeof(text), "an object map was changed without the image's lock: %.60s%s",
+                 op->member[0].method, op->late ? ", late" : "");
         ceph_violate(text);
     }
 }
@@ -471,7 +481,7 @@ const char *map_find_wrong(void)
     return wrong;
 }
 
-/* --- What other clients do ------------------------------------------------------------------------------------------------- */
+/* --- What other clients do ------------------------------------------------------------------------------ */
 
 /* Changes the map of an image; there has to be one. With the lock. */
 static void change_map(const char *name, void (*change)(struct map *map, uint64_t value), uint64_t value)
@@ -522,7 +532,8 @@ static void make_clean(struct map *map, uint64_t value)
 
 void map_snapshot(const char *image, uint64_t id)
 {
-    struct object *object = store_find(2, "", ceph_map(image)), *copy = store_get(2, "", ceph_map_at(image, id));
+    struct object *object = store_find(2, "", ceph_map(image)),
+                  *copy = store_get(2, "", ceph_map_at(image, id));
 
     store_set_length(copy, 0);
     store_write(copy, 0, object->data, object->length);
@@ -591,7 +602,7 @@ void ceph_map_damage(const char *image)
     ceph_release_lock();
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------- */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 int map_state(const char *name, uint64_t number)
 {

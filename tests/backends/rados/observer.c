@@ -1,8 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Another client that looks at an image after every change of the cluster, as librbd does: it reads each version by its object map, and
- * asks for both kinds of diff between any two versions. Source: RBD format document, sections 13.7, 21.2 and 21.3.
+ * Another client that looks at an image after every change of the cluster, as librbd does: it reads each
+ * version by its object map, and asks for both kinds of diff between any two versions. Source: RBD format
+ * document, sections 13.7, 21.2 and 21.3.
  */
 
 #include <stdio.h>
@@ -37,8 +38,8 @@ static void complain(const char *what, uint64_t from, uint64_t to, uint64_t numb
     static char text[200];
 
     if (!*text) {
-        snprintf(text, sizeof(text), "%s: object %llu, versions %lld and %lld", what, (unsigned long long)number, (long long)from,
-                 (long long)to);
+        snprintf(text, sizeof(text), "%s: object %llu, versions %lld and %lld", what,
+                 (unsigned long long)number, (long long)from, (long long)to);
     }
     ceph_violate(text);
 }
@@ -48,8 +49,12 @@ static struct view view_of(const char *image, uint64_t number, uint64_t id)
     return store_view(store_find(2, "", ceph_data(image, number)), id);
 }
 
-/* The state of an object in the map of a version; -1 if librbd would not use that map. @flag marks it as invalid. */
-static int state_of(const struct header *header, const struct version *version, uint64_t number, uint64_t flag)
+/*
+ * The state of an object in the map of a version; -1 if librbd would not use that map. @flag marks it as
+ * invalid.
+ */
+static int state_of(const struct header *header, const struct version *version, uint64_t number,
+                    uint64_t flag)
 {
     if (!(header->features & CEPH_OBJECT_MAP) || (version->flags & flag)) {
         return -1;
@@ -57,7 +62,8 @@ static int state_of(const struct header *header, const struct version *version, 
     if (number << header->order >= version->size) {
         return CEPH_ABSENT;
     }
-    return map_state(version->id == NO_SNAP ? ceph_map(observed) : ceph_map_at(observed, version->id), number);
+    return map_state(version->id == NO_SNAP ? ceph_map(observed) : ceph_map_at(observed, version->id),
+                     number);
 }
 
 /* Reads all of a version; zeroes behind its end. The parent has objects of the same size, and no parent. */
@@ -88,7 +94,8 @@ static unsigned char *read_version(const struct header *header, const struct ver
 enum diff { UNCHANGED, DATA, ZEROES };
 
 /* What a diff of whole objects says by the maps; DATA if librbd would not use them. */
-static enum diff fast_diff(const struct header *header, const struct version *from, const struct version *to, uint64_t number)
+static enum diff fast_diff(const struct header *header, const struct version *from, const struct version *to,
+                           uint64_t number)
 {
     int first = state_of(header, from, number, 2), last = state_of(header, to, number, 2);
     const struct version *later;
@@ -117,8 +124,8 @@ static bool is_zero(const unsigned char *bytes, size_t length)
     return !length || (!bytes[0] && !memcmp(bytes, bytes + 1, length - 1));
 }
 
-static void check_diffs(const struct header *header, const struct version *from, const unsigned char *old, const struct version *to,
-                        const unsigned char *new)
+static void check_diffs(const struct header *header, const struct version *from, const unsigned char *old,
+                        const struct version *to, const unsigned char *new)
 {
     uint64_t number, at;
 
@@ -164,7 +171,8 @@ static void check_image(const struct header *header, const unsigned char *bytes)
 
     for (i = 0; i < header->size; i++) {
         if (bytes[i] != before[i] && bytes[i] != after[i]) {
-            complain("the image has a byte that is neither old nor new", NO_SNAP, NO_SNAP, i >> header->order);
+            complain("the image has a byte that is neither old nor new", NO_SNAP, NO_SNAP,
+                     i >> header->order);
             return;
         }
     }
@@ -180,7 +188,8 @@ static void look(void)
     for (count = 0; count < header->snapshots; count++) {
         const struct snapshot *snapshot = &header->snapshot[count];
 
-        versions[count] = (struct version) { snapshot->id, snapshot->size, snapshot->overlap, snapshot->flags, snapshot->kind != 2 };
+        versions[count] = (struct version){ snapshot->id, snapshot->size, snapshot->overlap, snapshot->flags,
+                                            snapshot->kind != 2 };
     }
     versions[count++] = (struct version) { NO_SNAP, header->size, header->overlap, header->flags, true };
     for (i = 0; i < count; i++) {
@@ -211,7 +220,7 @@ void observer_changed(struct client *client)
     }
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 void ceph_observe(const char *image, size_t most)
 {
@@ -230,7 +239,8 @@ unsigned char *ceph_expect(void)
     ceph_acquire();
     header = store_header(observed);
     free(before);
-    before = read_version(header, &(struct version) { NO_SNAP, header->size, header->overlap, header->flags, true });
+    before = read_version(header,
+                          &(struct version){ NO_SNAP, header->size, header->overlap, header->flags, true });
     memcpy(after, before, capacity);
     look();
     ceph_release_lock();

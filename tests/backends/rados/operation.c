@@ -11,7 +11,7 @@
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
-/* --- Putting together ------------------------------------------------------------------------------------------------------ */
+/* --- Putting together ----------------------------------------------------------------------------------- */
 
 static void *new_members(void)
 {
@@ -56,8 +56,8 @@ static struct member *add(struct members *members, struct member member, const v
     return place;
 }
 
-static void add_exec(struct members *members, const char *class, const char *method, struct member member, const void *input,
-                     size_t length)
+static void add_exec(struct members *members, const char *class, const char *method, struct member member,
+                     const void *input, size_t length)
 {
     struct member *place = add(members, member, input, length);
 
@@ -75,27 +75,33 @@ void rados_release_read_op(rados_read_op_t read_op)
     release_members(read_op);
 }
 
-void rados_read_op_exec(rados_read_op_t read_op, const char *cls, const char *method, const char *in_buf, size_t in_len,
-                        char **out_buf, size_t *out_len, int *prval)
+void rados_read_op_exec(rados_read_op_t read_op, const char *cls, const char *method, const char *in_buf,
+                        size_t in_len, char **out_buf, size_t *out_len, int *prval)
 {
     struct member member = { .kind = EXEC, .reply = out_buf, .reply_length = out_len, .result = prval };
 
     add_exec(read_op, cls, method, member, in_buf, in_len);
 }
 
-void rados_read_op_read(rados_read_op_t read_op, uint64_t offset, size_t len, char *buffer, size_t *bytes_read, int *prval)
+void rados_read_op_read(rados_read_op_t read_op, uint64_t offset, size_t len, char *buffer,
+                        size_t *bytes_read, int *prval)
 {
-    struct member member = { .kind = READ, .offset = offset, .length = len, .place = buffer, .reply_length = bytes_read,
+    struct member member = { .kind = READ,
+                             .offset = offset,
+                             .length = len,
+                             .place = buffer,
+                             .reply_length = bytes_read,
                              .result = prval };
 
     add(read_op, member, NULL, 0);
 }
 
-void rados_read_op_checksum(rados_read_op_t read_op, rados_checksum_type_t type, const char *init_value, size_t init_value_len,
-                            uint64_t offset, size_t len, size_t chunk_size, char *pchecksum, size_t checksum_len, int *prval)
+void rados_read_op_checksum(rados_read_op_t read_op, rados_checksum_type_t type, const char *init_value,
+                            size_t init_value_len, uint64_t offset, size_t len, size_t chunk_size,
+                            char *pchecksum, size_t checksum_len, int *prval)
 {
-    if (type != LIBRADOS_CHECKSUM_TYPE_XXHASH64 || init_value_len != 8 || memcmp(init_value, (char[8]) { 0 }, 8) || offset || len || chunk_size
-        || checksum_len != 12) {
+    if (type != LIBRADOS_CHECKSUM_TYPE_XXHASH64 || init_value_len != 8 ||
+        memcmp(init_value, (char[8]){ 0 }, 8) || offset || len || chunk_size || checksum_len != 12) {
         abort();
     }
     add(read_op, (struct member) { .kind = CHECKSUM, .place = pchecksum, .result = prval }, NULL, 0);
@@ -126,9 +132,11 @@ void rados_write_op_assert_version(rados_write_op_t write_op, uint64_t ver)
     add(write_op, (struct member) { .kind = ASSERT_VERSION, .offset = ver }, NULL, 0);
 }
 
-void rados_write_op_cmpext(rados_write_op_t write_op, const char *cmp_buf, size_t cmp_len, uint64_t off, int *prval)
+void rados_write_op_cmpext(rados_write_op_t write_op, const char *cmp_buf, size_t cmp_len, uint64_t off,
+                           int *prval)
 {
-    add(write_op, (struct member) { .kind = ASSERT_BYTES, .offset = off, .length = cmp_len, .result = prval }, cmp_buf, cmp_len);
+    add(write_op, (struct member){ .kind = ASSERT_BYTES, .offset = off, .length = cmp_len, .result = prval },
+        cmp_buf, cmp_len);
 }
 
 void rados_write_op_create(rados_write_op_t write_op, int exclusive, const char *category)
@@ -137,8 +145,8 @@ void rados_write_op_create(rados_write_op_t write_op, int exclusive, const char 
     add(write_op, (struct member) { .kind = CREATE, .offset = exclusive }, NULL, 0);
 }
 
-void rados_write_op_exec(rados_write_op_t write_op, const char *cls, const char *method, const char *in_buf, size_t in_len,
-                         int *prval)
+void rados_write_op_exec(rados_write_op_t write_op, const char *cls, const char *method, const char *in_buf,
+                         size_t in_len, int *prval)
 {
     add_exec(write_op, cls, method, (struct member) { .kind = EXEC, .result = prval }, in_buf, in_len);
 }
@@ -173,11 +181,12 @@ void rados_write_op_zero(rados_write_op_t write_op, uint64_t offset, uint64_t le
     add(write_op, (struct member) { .kind = ZERO, .offset = offset, .length = len }, NULL, 0);
 }
 
-void rados_write_op_set_alloc_hint2(rados_write_op_t write_op, uint64_t expected_object_size, uint64_t expected_write_size,
-                                    uint32_t flags)
+void rados_write_op_set_alloc_hint2(rados_write_op_t write_op, uint64_t expected_object_size,
+                                    uint64_t expected_write_size, uint32_t flags)
 {
     (void)expected_write_size;
-    add(write_op, (struct member) { .kind = ALLOC_HINT, .offset = expected_object_size, .length = flags }, NULL, 0);
+    add(write_op, (struct member){ .kind = ALLOC_HINT, .offset = expected_object_size, .length = flags },
+        NULL, 0);
 }
 
 void operation_free(struct op *op)
@@ -192,7 +201,7 @@ void operation_free(struct op *op)
     free(op);
 }
 
-/* --- What goes wrong on demand ---------------------------------------------------------------------------------------------- */
+/* --- What goes wrong on demand -------------------------------------------------------------------------- */
 
 struct fault {
     char part[MAX_NAME];
@@ -226,12 +235,14 @@ void ceph_fail_object(const char *part, enum ceph_call call, int skip, int times
 
 void ceph_fail_object_late(const char *part, enum ceph_call call, int skip, int times, int error)
 {
-    fail_object(part, (struct fault) { .call = call, .skip = skip, .times = times, .error = error, .late = true });
+    fail_object(part,
+                (struct fault){ .call = call, .skip = skip, .times = times, .error = error, .late = true });
 }
 
 void ceph_delay_object(const char *part, enum ceph_call call, int skip, int times, int error)
 {
-    fail_object(part, (struct fault) { .call = call, .skip = skip, .times = times, .error = error, .delayed = true });
+    fail_object(
+        part, (struct fault){ .call = call, .skip = skip, .times = times, .error = error, .delayed = true });
 }
 
 void ceph_pass_objects(void)
@@ -339,7 +350,8 @@ static const struct fault *fault_of(const struct op *op)
     for (i = 0; i < fault_count; i++) {
         struct fault *fault = &faults[i];
 
-        if ((fault->call != CEPH_ANY && fault->call != op->call) || !strstr(op->name, fault->part) || !fault->times) {
+        if ((fault->call != CEPH_ANY && fault->call != op->call) || !strstr(op->name, fault->part) ||
+            !fault->times) {
             continue;
         }
         if (fault->skip > 0) {
@@ -354,12 +366,23 @@ static const struct fault *fault_of(const struct op *op)
     return fate_of(op);
 }
 
-/* --- Doing ---------------------------------------------------------------------------------------------------------------- */
+/* --- Doing ---------------------------------------------------------------------------------------------- */
 
 static const char *const kinds[] = {
-    [READ] = "read", [STAT] = "stat", [EXEC] = "exec", [CREATE] = "create", [ASSERT_EXISTS] = "assert",
-    [ASSERT_VERSION] = "assert", [WRITE] = "write", [WRITE_FULL] = "write_full", [ZERO] = "zero",
-    [TRUNCATE] = "truncate", [REMOVE] = "remove", [ALLOC_HINT] = "hint", [CHECKSUM] = "checksum", [APPEND] = "append",
+    [READ] = "read",
+    [STAT] = "stat",
+    [EXEC] = "exec",
+    [CREATE] = "create",
+    [ASSERT_EXISTS] = "assert",
+    [ASSERT_VERSION] = "assert",
+    [WRITE] = "write",
+    [WRITE_FULL] = "write_full",
+    [ZERO] = "zero",
+    [TRUNCATE] = "truncate",
+    [REMOVE] = "remove",
+    [ALLOC_HINT] = "hint",
+    [CHECKSUM] = "checksum",
+    [APPEND] = "append",
     [ASSERT_BYTES] = "assert",
 };
 
@@ -427,9 +450,15 @@ bool operation_is_forged(void)
 /* Shows a member and its result to the forger, who may change @reply. The new result. */
 static int forge(const struct op *op, const struct member *member, int ret, struct bytes *reply)
 {
-    struct ceph_step step = { .object = op->name, .method = member->kind == EXEC ? member->method : member->kind == READ ? "read" : "other",
-                              .input = member->input.data, .input_length = member->input.length, .bytes = reply->data,
-                              .length = reply->length, .error = ret < 0 ? -ret : 0 };
+    struct ceph_step step = { .object = op->name,
+                              .method = member->kind == EXEC   ? member->method
+                                        : member->kind == READ ? "read"
+                                                               : "other",
+                              .input = member->input.data,
+                              .input_length = member->input.length,
+                              .bytes = reply->data,
+                              .length = reply->length,
+                              .error = ret < 0 ? -ret : 0 };
 
     if (!forger) {
         return ret;
@@ -489,7 +518,8 @@ static int do_checksum(const struct member *member, const struct view *view)
     return 0;
 }
 
-static int read_member(const struct op *op, const struct member *member, struct object *object, const struct view *view)
+static int read_member(const struct op *op, const struct member *member, struct object *object,
+                       const struct view *view)
 {
     struct bytes reply = { .length = 0 };
     struct object nothing = { .exists = false };
@@ -508,8 +538,8 @@ static int read_member(const struct op *op, const struct member *member, struct 
     case CHECKSUM:
         return do_checksum(member, view);
     default:
-        ret = class_call(object ? object : &nothing, member->class, member->method, op->client->number, member->input, &reply,
-                         false);
+        ret = class_call(object ? object : &nothing, member->class, member->method, op->client->number,
+                         member->input, &reply, false);
         ret = forge(op, member, ret, &reply);
         if (ret >= 0 && reply.length) {
             *member->reply = (char *)reply.data;
@@ -543,7 +573,8 @@ static int perform_reads(struct op *op)
 }
 
 /* 0 or -errno; @changed if the object is to be kept. */
-static int write_member(const struct op *op, const struct member *member, struct object *object, bool *changed)
+static int write_member(const struct op *op, const struct member *member, struct object *object,
+                        bool *changed)
 {
     struct bytes reply = { .length = 0 };
     int ret;
@@ -568,7 +599,8 @@ static int write_member(const struct op *op, const struct member *member, struct
         return object->version > member->offset ? -ERANGE : 0;
     case ASSERT_BYTES:
         for (size_t i = 0; i < member->length; i++) {
-            if (member->input.data[i] != (member->offset + i < object->length ? object->data[member->offset + i] : 0)) {
+            if (member->input.data[i] !=
+                (member->offset + i < object->length ? object->data[member->offset + i] : 0)) {
                 return -4095 - (int)i;
             }
         }
@@ -612,7 +644,8 @@ static int write_member(const struct op *op, const struct member *member, struct
         memset(&object->lock, 0, sizeof(object->lock));
         return 0;
     default:
-        ret = class_call(object, member->class, member->method, op->client->number, member->input, &reply, true);
+        ret = class_call(object, member->class, member->method, op->client->number, member->input, &reply,
+                         true);
         free(reply.data);
         *changed |= !ret;
         return ret == CLASS_UNCHANGED ? 0 : ret;
@@ -689,7 +722,7 @@ static int perform(struct op *op)
     }
 }
 
-/* --- What is done only when nobody waits for it any more -------------------------------------------------------------------- */
+/* --- What is done only when nobody waits for it any more ------------------------------------------------ */
 
 /* In the order in which it was sent. */
 static struct op *delayed;
@@ -740,7 +773,8 @@ void operation_catch_up(int64_t pool, const char *namespace, const char *name)
     struct op **place = &delayed;
 
     while (*place) {
-        if ((*place)->pool->id == pool && !strcmp((*place)->namespace, namespace) && !strcmp((*place)->name, name)) {
+        if ((*place)->pool->id == pool && !strcmp((*place)->namespace, namespace) &&
+            !strcmp((*place)->name, name)) {
             do_delayed(place);
         } else {
             place = &(*place)->next;
@@ -779,7 +813,7 @@ int operation_perform(struct op *op)
     return ret;
 }
 
-/* --- Rolling back ----------------------------------------------------------------------------------------------------------- */
+/* --- Rolling back --------------------------------------------------------------------------------------- */
 
 int rados_ioctx_selfmanaged_snap_rollback(rados_ioctx_t io, const char *oid, rados_snap_t snapid)
 {

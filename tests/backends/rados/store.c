@@ -146,8 +146,10 @@ struct view store_view(const struct object *object, uint64_t snap)
         return nothing;
     }
     if (snap > object->snap_seq) {
-        return (struct view) {
-            .exists = object->exists, .data = object->data, .length = object->length, .version = object->version };
+        return (struct view){ .exists = object->exists,
+                              .data = object->data,
+                              .length = object->length,
+                              .version = object->version };
     }
     for (clone = object->clones; clone && clone->id >= snap; clone = clone->next) {
         found = clone;
@@ -259,7 +261,7 @@ void store_each(void (*look)(const struct object *object))
     }
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 unsigned char ceph_byte(uint64_t position)
 {

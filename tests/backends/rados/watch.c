@@ -12,7 +12,9 @@
 /* Of a ResponseMessage, which ends with the result. */
 #define RESPONSE_SIZE 10
 
-/* Where a notification has the number of its operation, and that of Quiesce, which may be acknowledged later. */
+/*
+ * Where a notification has the number of its operation, and that of Quiesce, which may be acknowledged later.
+ */
 #define OPERATION_AT 6
 #define QUIESCE 18
 
@@ -80,7 +82,7 @@ static pthread_t thread;
 static bool thread_runs;
 static pthread_cond_t queued = PTHREAD_COND_INITIALIZER;
 
-/* --- Telling -------------------------------------------------------------------------------------------------------------- */
+/* --- Telling -------------------------------------------------------------------------------------------- */
 
 /* Everybody has answered or won't. With the lock. */
 static void settle(struct notification *notification)
@@ -128,11 +130,11 @@ static void tell(struct event *event)
     ceph_acquire();
     acks = notification->acks;
     ceph_release_lock();
-    watch->notified(watch->arg, notification->id, watch->cookie, notification->sender, notification->message.data,
-                    notification->message.length);
+    watch->notified(watch->arg, notification->id, watch->cookie, notification->sender,
+                    notification->message.data, notification->message.length);
     ceph_acquire();
-    if (notification->acks == acks
-        && !(notification->message.length > OPERATION_AT && notification->message.data[OPERATION_AT] == QUIESCE)) {
+    if (notification->acks == acks && !(notification->message.length > OPERATION_AT &&
+                                        notification->message.data[OPERATION_AT] == QUIESCE)) {
         ceph_violate("a notification was not acknowledged");
         notification->silent++;
         notification->left--;
@@ -241,7 +243,8 @@ void watch_notify(struct op *op)
             bytes_u64(&notification->answers, CEPH_STRANGER);
             bytes_u64(&notification->answers, stranger.handle);
             bytes_u32(&notification->answers, stranger.answer.length);
-            bytes_put(&notification->answers, stranger.answer.data ? stranger.answer.data : (void *)"", stranger.answer.length);
+            bytes_put(&notification->answers, stranger.answer.data ? stranger.answer.data : (void *)"",
+                      stranger.answer.length);
         } else {
             notification->silent++;
         }
@@ -249,7 +252,8 @@ void watch_notify(struct op *op)
     settle(notification);
 }
 
-int rados_notify_ack(rados_ioctx_t io, const char *o, uint64_t notify_id, uint64_t cookie, const char *buf, int buf_len)
+int rados_notify_ack(rados_ioctx_t io, const char *o, uint64_t notify_id, uint64_t cookie, const char *buf,
+                     int buf_len)
 {
     struct handle *handle = io;
     struct notification *notification;
@@ -258,7 +262,8 @@ int rados_notify_ack(rados_ioctx_t io, const char *o, uint64_t notify_id, uint64
     ceph_acquire();
     ceph_usable(handle);
     handle->used = true;
-    for (notification = notifications; notification && notification->id != notify_id; notification = notification->next) {
+    for (notification = notifications; notification && notification->id != notify_id;
+         notification = notification->next) {
     }
     if (!notification || !notification->left) {
         ceph_violate("something was acknowledged that nobody said, or more often than it was said");
@@ -279,10 +284,10 @@ int rados_notify_ack(rados_ioctx_t io, const char *o, uint64_t notify_id, uint64
     return 0;
 }
 
-/* --- Watching ------------------------------------------------------------------------------------------------------------- */
+/* --- Watching ------------------------------------------------------------------------------------------- */
 
-int rados_watch3(rados_ioctx_t io, const char *o, uint64_t *cookie, rados_watchcb2_t watchcb, rados_watcherrcb_t watcherrcb,
-                 uint32_t timeout, void *arg)
+int rados_watch3(rados_ioctx_t io, const char *o, uint64_t *cookie, rados_watchcb2_t watchcb,
+                 rados_watcherrcb_t watcherrcb, uint32_t timeout, void *arg)
 {
     struct handle *handle = io;
     struct object *object;
@@ -304,8 +309,13 @@ int rados_watch3(rados_ioctx_t io, const char *o, uint64_t *cookie, rados_watchc
     }
     if (!ret) {
         watch = calloc(1, sizeof(*watch));
-        *watch = (struct watch) { .next = watches, .client = handle->client, .pool = handle->pool, .cookie = last_cookie++,
-                                  .notified = watchcb, .broken = watcherrcb, .arg = arg };
+        *watch = (struct watch){ .next = watches,
+                                 .client = handle->client,
+                                 .pool = handle->pool,
+                                 .cookie = last_cookie++,
+                                 .notified = watchcb,
+                                 .broken = watcherrcb,
+                                 .arg = arg };
         snprintf(watch->namespace, sizeof(watch->namespace), "%s", handle->namespace);
         snprintf(watch->name, sizeof(watch->name), "%s", o);
         watches = watch;
@@ -391,7 +401,7 @@ unsigned watch_count(const struct client *client)
     return count;
 }
 
-/* --- For tests ------------------------------------------------------------------------------------------------------------ */
+/* --- For tests ------------------------------------------------------------------------------------------ */
 
 static unsigned count_watches(const char *object)
 {
@@ -404,7 +414,8 @@ static unsigned count_watches(const char *object)
     return count;
 }
 
-static struct notification *start_telling(uint64_t client, const char *object, const void *message, size_t length)
+static struct notification *start_telling(uint64_t client, const char *object, const void *message,
+                                          size_t length)
 {
     struct notification *notification;
     struct bytes copy = { .length = 0 };
@@ -469,7 +480,8 @@ bool ceph_ask(const char *object, const void *message, size_t length, int *answe
     return notification->answered;
 }
 
-unsigned ceph_sent(const void *start, size_t length, void *rest, size_t size, unsigned count, unsigned milliseconds)
+unsigned ceph_sent(const void *start, size_t length, void *rest, size_t size, unsigned count,
+                   unsigned milliseconds)
 {
     const struct notification *notification;
     struct timespec deadline;
@@ -485,7 +497,8 @@ unsigned ceph_sent(const void *start, size_t length, void *rest, size_t size, un
         for (notification = notifications; notification; notification = notification->next) {
             const struct bytes *message = &notification->message;
 
-            if (message->length >= OPERATION_AT + length + size && !memcmp(message->data + OPERATION_AT, start, length) && !found++) {
+            if (message->length >= OPERATION_AT + length + size &&
+                !memcmp(message->data + OPERATION_AT, start, length) && !found++) {
                 memcpy(rest, message->data + OPERATION_AT + length, size);
             }
         }

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The QEMU programs under test: one cell is one set of binaries together with our driver, or with the C driver."""
+"""The QEMU programs under test: one cell is one set of binaries together with our driver, or with the C
+driver."""
 
 import contextlib
 import copy
@@ -13,7 +14,8 @@ import time
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))))
 BUILD = os.path.abspath(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"))
 
-# Name: Debian tree of the binaries (None: this machine), version of QEMU, folder of our module or of the programs.
+# Name: Debian tree of the binaries (None: this machine), version of QEMU, folder of our module or of the
+# programs.
 CELLS = {
     "debian12": ("bookworm", (7, 2), "in-bookworm/modules"),
     "debian13": ("trixie", (10, 0), "in-trixie/modules"),
@@ -29,15 +31,25 @@ CELLS = {
     "qemu-11.1": (None, (11, 1), "qemu-11.1"),
     "qemu-11.1-builtin": (None, (11, 1), "qemu-11.1-builtin"),
     # The builds of `make check QEMU=FOLDER`.
-    **{name: (None, tuple(map(int, name.removeprefix("qemu-local-").split("."))), name)
-       for name in glob.glob("qemu-local-*[0-9]", root_dir=BUILD)},
+    **{
+        name: (None, tuple(map(int, name.removeprefix("qemu-local-").split("."))), name)
+        for name in glob.glob("qemu-local-*[0-9]", root_dir=BUILD)
+    },
 }
 
 # The trees whose QEMU is of another architecture: its emulator, and the tree that has the servers.
 EMULATED = {"trixie-arm64": ("qemu-aarch64", "trixie")}
 
 # The signals of a crash. Tests end processes with others.
-CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP)
+CRASH_SIGNALS = (
+    signal.SIGABRT,
+    signal.SIGBUS,
+    signal.SIGFPE,
+    signal.SIGILL,
+    signal.SIGSEGV,
+    signal.SIGSYS,
+    signal.SIGTRAP,
+)
 
 _children = set()
 _stopped = threading.Event()
@@ -71,7 +83,10 @@ class Result:
 
     def __str__(self):
         shown = " ".join(self.argv)
-        return f"{shown}\nexit status {self.status} after {self.seconds:.2f} s\n{self.out[-1500:]}{self.err[-1500:]}"
+        return (
+            f"{shown}\nexit status {self.status} after {self.seconds:.2f} "
+            f"s\n{self.out[-1500:]}{self.err[-1500:]}"
+        )
 
 
 class Tree:
@@ -98,32 +113,57 @@ class Tree:
     def __init__(self, suite):
         self._suite, self._libraries = suite, {}
         in_root = os.path.join(TOP, "scripts", "servers", "in-root")
-        self.holder = subprocess.Popen([in_root, suite, "sh", "-c", "echo ready; exec cat > /dev/null"],
-                                       stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
+        self.holder = subprocess.Popen(
+            [in_root, suite, "sh", "-c", "echo ready; exec cat > /dev/null"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        )
         if self.holder.stdout.readline() != b"ready\n":
             raise RuntimeError(f"the {suite} tree can't be entered")
 
     def argv(self, cwd, variables, argv):
-        return ["nsenter", f"--target={self.holder.pid}", "--mount", "--root", "--",
-                "/usr/bin/env", "-C", cwd, "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "LC_ALL=C",
-                *(f"{name}={value}" for name, value in variables.items()), *argv]
+        return [
+            "nsenter",
+            f"--target={self.holder.pid}",
+            "--mount",
+            "--root",
+            "--",
+            "/usr/bin/env",
+            "-C",
+            cwd,
+            "-i",
+            "PATH=/usr/sbin:/usr/bin:/sbin:/bin",
+            "HOME=/root",
+            "LC_ALL=C",
+            *(f"{name}={value}" for name, value in variables.items()),
+            *argv,
+        ]
 
     def library(self, name):
-        """The path of tests/backends/NAME/NAME.c as a library for LD_PRELOAD. The tree's compiler builds it once in a run."""
+        """The path of tests/backends/NAME/NAME.c as a library for LD_PRELOAD. The tree's compiler builds it
+        once in a run."""
         with self._lock:
             if name not in self._libraries:
                 path = os.path.join(BUILD, "tests", "preload", self._suite, f"{name}.so")
                 # Another run may be using the library.
-                new, source = f"{path}.{os.getpid()}", os.path.join(TOP, "tests", "backends", name, f"{name}.c")
+                new, source = (
+                    f"{path}.{os.getpid()}",
+                    os.path.join(TOP, "tests", "backends", name, f"{name}.c"),
+                )
                 os.makedirs(os.path.dirname(path), exist_ok=True)
-                subprocess.run(self.argv(BUILD, {}, ["gcc", "-O2", "-shared", "-fPIC", "-pthread", "-o", new, source]), check=True)
+                subprocess.run(
+                    self.argv(BUILD, {}, ["gcc", "-O2", "-shared", "-fPIC", "-pthread", "-o", new, source]),
+                    check=True,
+                )
                 os.replace(new, path)
                 self._libraries[name] = path
             return self._libraries[name]
 
 
 class Cell:
-    """Runs the programs of one cell; stock() and with_c_drivers() have the C driver. `driver`: the one that is tested."""
+    """Runs the programs of one cell; stock() and with_c_drivers() have the C driver. `driver`: the one that
+    is tested."""
 
     def __init__(self, name, is_stock=False, is_c=False, servers=None, driver=None):
         suite, version, folder = CELLS[name]
@@ -142,8 +182,9 @@ class Cell:
         return Cell(name, is_stock=True, servers=self.servers)
 
     def with_c_drivers(self):
-        """The very same programs with QEMU's own drivers as modules (scripts/build/c-modules.sh). Programs that have our drivers in
-        them have no place for modules: then those of the build with modules of the same version."""
+        """The very same programs with QEMU's own drivers as modules (scripts/build/c-modules.sh). Programs
+        that have our drivers in them have no place for modules: then those of the build with modules of the
+        same version."""
         if self.suite:
             return self.stock()
         return Cell(self.name.removesuffix("-builtin"), is_c=True, servers=self.servers)
@@ -163,8 +204,14 @@ class Cell:
 
     def loader(self):
         """The library that the programs need in LD_PRELOAD to use our driver, or None."""
-        is_unknown = self.driver in ("quorum", "replication") or (self.driver == "gluster" and not self.knows_gluster())
-        return os.path.join(self.folder, "qbr-loader.so") if self.suite and not self.is_stock and is_unknown else None
+        is_unknown = self.driver in ("quorum", "replication") or (
+            self.driver == "gluster" and not self.knows_gluster()
+        )
+        return (
+            os.path.join(self.folder, "qbr-loader.so")
+            if self.suite and not self.is_stock and is_unknown
+            else None
+        )
 
     def is_builtin(self):
         return self.name.endswith("-builtin")
@@ -198,20 +245,37 @@ class Cell:
             if self.loader():
                 variables.setdefault("LD_PRELOAD", self.loader())
             words = [*self.prefix, program, *args]
-            return Tree.get(self.suite).argv(cwd, *(self._emulated(variables, words) if self.emulator else (variables, words)))
+            return Tree.get(self.suite).argv(
+                cwd, *(self._emulated(variables, words) if self.emulator else (variables, words))
+            )
         path = os.path.join(self.folder, program)
         if self.is_c:
             variables["QEMU_MODULE_DIR"] = self.c_modules()
         words = [f"{name}={value}" for name, value in variables.items()]
-        return ["/usr/bin/env", "-C", cwd, "LC_ALL=C", *words, *self.prefix, path if os.path.exists(path) else program, *args]
+        return [
+            "/usr/bin/env",
+            "-C",
+            cwd,
+            "LC_ALL=C",
+            *words,
+            *self.prefix,
+            path if os.path.exists(path) else program,
+            *args,
+        ]
 
     def _emulated(self, variables, words):
-        """The variables and words with the emulator before QEMU's binary. Native binaries can't preload the loader."""
+        """The variables and words with the emulator before QEMU's binary. Native binaries can't preload the
+        loader."""
         preload = variables.pop("LD_PRELOAD", None)
         for index, word in enumerate(words):
             if word.startswith("qemu-"):
-                return variables, [*words[:index], self.emulator, *(("-E", f"LD_PRELOAD={preload}") if preload else ()), f"/usr/bin/{word}",
-                                   *words[index + 1:]]
+                return variables, [
+                    *words[:index],
+                    self.emulator,
+                    *(("-E", f"LD_PRELOAD={preload}") if preload else ()),
+                    f"/usr/bin/{word}",
+                    *words[index + 1 :],
+                ]
         return variables, words
 
     def start(self, program, *args, cwd=None, variables=None, **popen):
@@ -221,12 +285,22 @@ class Cell:
 
     def crashes(self):
         """A line for each process of this cell that has crashed."""
-        return [f"{signal.Signals(-child.returncode).name}: {' '.join(map(str, argv))}"
-                for child, argv in self._started if -(child.poll() or 0) in CRASH_SIGNALS]
+        return [
+            f"{signal.Signals(-child.returncode).name}: {' '.join(map(str, argv))}"
+            for child, argv in self._started
+            if -(child.poll() or 0) in CRASH_SIGNALS
+        ]
 
     def run(self, program, *args, cwd=None, variables=None, timeout=90, stdin=None):
-        child = self.start(program, *args, cwd=cwd, variables=variables, stdin=subprocess.PIPE if stdin else subprocess.DEVNULL,
-                           stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        child = self.start(
+            program,
+            *args,
+            cwd=cwd,
+            variables=variables,
+            stdin=subprocess.PIPE if stdin else subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
         begin = time.monotonic()
         try:
             out, err = child.communicate(stdin.encode() if stdin else None, timeout=timeout)
@@ -235,10 +309,20 @@ class Cell:
             out, err = child.communicate()
             err += f"\n(killed after {timeout} s)".encode()
         seconds = time.monotonic() - begin
-        return Result([program, *args], child.returncode, out.decode(errors="replace"), err.decode(errors="replace"), seconds)
+        return Result(
+            [program, *args],
+            child.returncode,
+            out.decode(errors="replace"),
+            err.decode(errors="replace"),
+            seconds,
+        )
 
 
 def host_suite():
     with open("/etc/os-release", encoding="utf-8") as release:
-        names = [line.split("=", 1)[1].strip().strip('"') for line in release if line.startswith("VERSION_CODENAME=")]
+        names = [
+            line.split("=", 1)[1].strip().strip('"')
+            for line in release
+            if line.startswith("VERSION_CODENAME=")
+        ]
     return "bookworm" if names == ["bookworm"] else "trixie"

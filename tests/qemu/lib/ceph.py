@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The private Ceph clusters that the tests use: pools and daemons through scripts/servers/ceph.sh, images with Ceph's own tools."""
+"""The private Ceph clusters that the tests use: pools and daemons through scripts/servers/ceph.sh, images
+with Ceph's own tools."""
 
 import functools
 import glob
@@ -17,7 +18,10 @@ SCRIPT = os.path.join(TOP, "scripts", "servers", "ceph.sh")
 # Seconds.
 TIMEOUT = 180
 # In the environment of Ceph's tools: one messenger thread, and a heap that keeps its pages.
-LEAN_TOOL = {"CEPH_ARGS": "--ms-async-op-threads=1", "GLIBC_TUNABLES": f"glibc.malloc.mmap_threshold={32 << 20}:glibc.malloc.trim_threshold={256 << 20}"}
+LEAN_TOOL = {
+    "CEPH_ARGS": "--ms-async-op-threads=1",
+    "GLIBC_TUNABLES": f"glibc.malloc.mmap_threshold={32 << 20}:glibc.malloc.trim_threshold={256 << 20}",
+}
 # For the Python of the tree, which has the library.
 PYTHON = """
 import json, os, rados, sys
@@ -28,43 +32,67 @@ IN_POOL = """
 pool = cluster.open_ioctx(sys.argv[1])
 """
 COMMAND = """
-code, out, error = cluster.osd_command(int(sys.argv[2]), sys.argv[1], b"") if sys.argv[2:] else cluster.mon_command(sys.argv[1], b"")
+code, out, error = (cluster.osd_command(int(sys.argv[2]), sys.argv[1], b"") if sys.argv[2:]
+                    else cluster.mon_command(sys.argv[1], b""))
 cluster.shutdown()
 if code:
     raise OSError(-code, error)
 print(out.decode())
 """
-SIZES = IN_POOL + """
+SIZES = (
+    IN_POOL
+    + """
 print(json.dumps({o.key: pool.stat(o.key)[0] for o in pool.list_objects() if o.key.startswith(sys.argv[2])}))
 cluster.shutdown()
 """
-OMAP = IN_POOL + """
+)
+OMAP = (
+    IN_POOL
+    + """
 with rados.ReadOpCtx() as op:
     found, _ = pool.get_omap_vals_by_keys(op, (sys.argv[3],))
     pool.operate_read_op(op, sys.argv[2])
     print(dict(found)[sys.argv[3]].hex())
 cluster.shutdown()
 """
-SET_OMAP = IN_POOL + """
+)
+SET_OMAP = (
+    IN_POOL
+    + """
 with rados.WriteOpCtx() as op:
     pool.set_omap(op, tuple(sys.argv[3::2]), tuple(map(bytes.fromhex, sys.argv[4::2])))
     pool.operate_write_op(op, sys.argv[2])
 cluster.shutdown()
 """
+)
 
 
 def run(argv, *words, stdin=None, timeout=TIMEOUT, fault=RuntimeError, **more):
     """What a program prints, as bytes; `words` are what its error is told with."""
     source = {"stdin": subprocess.DEVNULL} if stdin is None else {"input": stdin}
-    done = subprocess.run(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, timeout=timeout, check=False, start_new_session=True, **source, **more)
+    done = subprocess.run(
+        argv,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        timeout=timeout,
+        check=False,
+        start_new_session=True,
+        **source,
+        **more,
+    )
     check_server(done, *words, fault=fault)
     return done.stdout
 
 
 @functools.cache
 def quick_keys():
-    """What a program gets in its environment that makes LUKS keys, so that they cost nothing, now and when they are used."""
-    return {"LD_LIBRARY_PATH": run([os.path.join(TOP, "scripts", "test", "quick-keys.sh")], "quick-keys.sh").decode().strip()}
+    """What a program gets in its environment that makes LUKS keys, so that they cost nothing, now and when
+    they are used."""
+    return {
+        "LD_LIBRARY_PATH": run([os.path.join(TOP, "scripts", "test", "quick-keys.sh")], "quick-keys.sh")
+        .decode()
+        .strip()
+    }
 
 
 class Ceph:
@@ -75,8 +103,11 @@ class Ceph:
         self._env = {**os.environ, "QBR_CEPH": name, "QBR_CEPH_SUITE": suite}
 
     def _call(self, *args, timeout=TIMEOUT):
-        """What the script prints, as bytes. It starts and stops daemons and creates pools, so no driver makes it fail."""
-        return run([SCRIPT, *map(str, args)], "ceph.sh", *args, env=self._env, timeout=timeout, fault=Environment)
+        """What the script prints, as bytes. It starts and stops daemons and creates pools, so no driver makes
+        it fail."""
+        return run(
+            [SCRIPT, *map(str, args)], "ceph.sh", *args, env=self._env, timeout=timeout, fault=Environment
+        )
 
     def _tool(self, program, *args, stdin=None, variables=None):
         """What a program of the tree prints, as bytes. ceph.sh would cost as much again as most of them."""
@@ -92,7 +123,9 @@ class Ceph:
         return forkserver.Process(self.suite, cwd, self.env | quick_keys() | LEAN_TOOL, argv, files)
 
     def start(self):
-        self._call("start", "--osds", self.osds, "--store", self.store, *(["--mgr"] if self.mgr else []), timeout=900)
+        self._call(
+            "start", "--osds", self.osds, "--store", self.store, *(["--mgr"] if self.mgr else []), timeout=900
+        )
         lines = self._call("env").decode().splitlines()
         # What a program needs in its environment to be a client.
         self.env = dict(line.removeprefix("export ").split("=", 1) for line in lines)
@@ -106,7 +139,10 @@ class Ceph:
 
     def _mon_hosts(self):
         """(host, port) of the monitor, for version 2 of the protocol and for version 1."""
-        return [tuple(address.rsplit(":", 1)) for address in re.findall(r"v[12]:([0-9.]+:[0-9]+)", self._setting("mon host"))]
+        return [
+            tuple(address.rsplit(":", 1))
+            for address in re.findall(r"v[12]:([0-9.]+:[0-9]+)", self._setting("mon host"))
+        ]
 
     def keyring(self):
         return f"{os.path.dirname(self.env['CEPH_CONF'])}/keyring"
@@ -143,7 +179,11 @@ class Ceph:
 
     def command(self, prefix, osd=None, **arguments):
         """Send a command to the monitor, or to an OSD. Returns the JSON of the reply, or None."""
-        reply = self._python(COMMAND, json.dumps({"prefix": prefix, "format": "json", **arguments}), *([] if osd is None else [osd]))
+        reply = self._python(
+            COMMAND,
+            json.dumps({"prefix": prefix, "format": "json", **arguments}),
+            *([] if osd is None else [osd]),
+        )
         return json.loads(reply) if reply.strip() else None
 
     def set_pool(self, pool, name, value):
@@ -154,7 +194,9 @@ class Ceph:
         self.command("osd blocklist", blocklistop=action, addr=address)
 
     def add_user(self, user, osd_caps):
-        self.command("auth get-or-create", entity=f"client.{user}", caps=["mon", "profile rbd", "osd", osd_caps])
+        self.command(
+            "auth get-or-create", entity=f"client.{user}", caps=["mon", "profile rbd", "osd", osd_caps]
+        )
 
     def rbd(self, *args, variables=None):
         """Files are in the checkout or the build folder."""
@@ -177,7 +219,9 @@ class Ceph:
         self.update_omap(pool, name, {key: value})
 
     def update_omap(self, pool, name, values):
-        self._python(SET_OMAP, pool, name, *(word for key, value in values.items() for word in (key, value.hex())))
+        self._python(
+            SET_OMAP, pool, name, *(word for key, value in values.items() for word in (key, value.hex()))
+        )
 
     def object_sizes(self, pool, prefix):
         """The names of a pool's objects that begin with `prefix`, and their sizes."""
@@ -257,7 +301,8 @@ class Ceph:
         return sum(self.counters(osd)["op_r_out_bytes"] for osd in range(self.osds))
 
     def counters(self, osd):
-        """The counters of an OSD, through its admin socket: no client has to start, and the query is no operation."""
+        """The counters of an OSD, through its admin socket: no client has to start, and the query is no
+        operation."""
         folder = os.path.dirname(self.cache_socket())
         with connect_unix(folder, f"osd.{osd}.asok") as connection, connection.makefile("rb") as reply:
             connection.sendall(b'{"prefix": "perf dump", "logger": "osd"}\0')

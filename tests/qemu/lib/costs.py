@@ -20,17 +20,27 @@ OBJECT = 4 * MIB
 # The operations and their bytes at the OSDs, and the round trips that follow one another.
 Cost = collections.namedtuple("Cost", "operations bytes rounds")
 
-DEFAULT = sum(BITS[name] for name in ("layering", "exclusive-lock", "object-map", "fast-diff", "deep-flatten"))
-Column = collections.namedtuple("Column", "features stripe_unit stripe_count is_clone", defaults=(OBJECT, 1, False))
-COLUMNS = {"default": Column(DEFAULT), "layering": Column(BITS["layering"]), "clone": Column(DEFAULT, is_clone=True),
-           "striped": Column(DEFAULT | BITS["striping"], 64 * KIB, 4)}
+DEFAULT = sum(
+    BITS[name] for name in ("layering", "exclusive-lock", "object-map", "fast-diff", "deep-flatten")
+)
+Column = collections.namedtuple(
+    "Column", "features stripe_unit stripe_count is_clone", defaults=(OBJECT, 1, False)
+)
+COLUMNS = {
+    "default": Column(DEFAULT),
+    "layering": Column(BITS["layering"]),
+    "clone": Column(DEFAULT, is_clone=True),
+    "striped": Column(DEFAULT | BITS["striping"], 64 * KIB, 4),
+}
 
-# The size of a disk, the objects that exist, and how many bytes each has. Short objects cost as many operations as full ones.
+# The size of a disk, the objects that exist, and how many bytes each has. Short objects cost as many
+# operations as full ones.
 Content = collections.namedtuple("Content", "size objects length", defaults=(4 * KIB,))
 EMPTY, FULL, SCATTERED = Content(GIB, ()), Content(GIB, range(256)), Content(GIB, range(0, 256, 2))
 THIN, DENSE = Content(16 * GIB, range(0, 4096, 256)), Content(256 * MIB, range(64), OBJECT)
 
-# Creates an image, or a clone of a clone of it. Only the last clone is new for each call; it has three snapshots.
+# Creates an image, or a clone of a clone of it. Only the last clone is new for each call; it has three
+# snapshots.
 CREATE = """
 import rbd
 name, base, (features, unit, count, is_clone), size, objects, length = json.loads(sys.argv[2])
@@ -42,7 +52,8 @@ def clone(parent, child):
     rbd.RBD().clone(pool, parent, "s", pool, child, features=features)
 if not is_clone or base not in rbd.RBD().list(pool):
     first = base if is_clone else name
-    rbd.RBD().create(pool, first, size, old_format=False, features=features, **({"stripe_unit": unit, "stripe_count": count} if count > 1 else {}))
+    rbd.RBD().create(pool, first, size, old_format=False, features=features,
+        **({"stripe_unit": unit, "stripe_count": count} if count > 1 else {}))
     with rbd.Image(pool, first) as image:
         for number in objects:
             start = number // count * count * (4 << 20) + number % count * unit
@@ -66,7 +77,8 @@ def operations(ceph):
 
 
 class Trial:
-    """One driver's run of one cell. `cell` has its programs, at a distance of `round_trip` seconds; `cost` is the result."""
+    """One driver's run of one cell. `cell` has its programs, at a distance of `round_trip` seconds; `cost` is
+    the result."""
 
     def __init__(self, t, cell, column, round_trip):
         self.t, self.ceph, self.column, self.cost = t, plain(t), column, None
@@ -74,13 +86,33 @@ class Trial:
         with open(self._rounds, "wb") as file:
             file.write(bytes(8))
         self.near = cell
-        self.cell = cell.behind("env", f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}", f"LATENCY_US={int(round_trip * 1e6)}",
-                                f"LATENCY_ROUNDS={self._rounds}")
+        self.cell = cell.behind(
+            "env",
+            f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}",
+            f"LATENCY_US={int(round_trip * 1e6)}",
+            f"LATENCY_ROUNDS={self._rounds}",
+        )
 
     def image(self, content, column=None):
         """The name of a new image."""
-        name, base = f"costs-{os.getpid()}-{next(_numbers)}", f"costs-{os.getpid()}-base-{content.size}-{len(content.objects)}"
-        self.ceph.in_pool(POOL, CREATE, json.dumps([name, base, COLUMNS[column or self.column], content.size, list(content.objects), content.length]))
+        name, base = (
+            f"costs-{os.getpid()}-{next(_numbers)}",
+            f"costs-{os.getpid()}-base-{content.size}-{len(content.objects)}",
+        )
+        self.ceph.in_pool(
+            POOL,
+            CREATE,
+            json.dumps(
+                [
+                    name,
+                    base,
+                    COLUMNS[column or self.column],
+                    content.size,
+                    list(content.objects),
+                    content.length,
+                ]
+            ),
+        )
         return name
 
     def shared_image(self, content):

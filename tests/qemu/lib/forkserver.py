@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Runs Ceph's tools and Python scripts of a tree through tests/backends/forkserver.
 
-Each command is a new process with its own connection to the cluster. Only the loading of the libraries is shared, which is half of the CPU time
-of a short command. The programs under test never start this way.
+Each command is a new process with its own connection to the cluster. Only the loading of the libraries is
+shared, which is half of the CPU time of a short command. The programs under test never start this way.
 """
 
 import collections
@@ -36,7 +36,8 @@ def _start_server(suite, program, variables):
 
 
 class Process:
-    """A command of one of PROGRAMS, which starts at once. `files` are its standard input, output and error."""
+    """A command of one of PROGRAMS, which starts at once. `files` are its standard input, output and
+    error."""
 
     def __init__(self, suite, cwd, variables, argv, files):
         self._argv, self.returncode = argv, None
@@ -45,7 +46,11 @@ class Process:
             self._server = self._idle.pop()
         except IndexError:
             self._server = _start_server(suite, argv[0], variables)
-        socket.send_fds(self._server, [b"".join(os.fsencode(word) + b"\0" for word in (cwd, *argv))], [file.fileno() for file in files])
+        socket.send_fds(
+            self._server,
+            [b"".join(os.fsencode(word) + b"\0" for word in (cwd, *argv))],
+            [file.fileno() for file in files],
+        )
         self._pid = self._reply()
 
     def _reply(self):
@@ -85,7 +90,9 @@ def pipe():
 def run(suite, variables, argv, stdin, timeout):
     """As subprocess.run with captured output; `stdin` are bytes."""
     with contextlib.ExitStack() as stack:
-        files = [stack.enter_context(open(os.memfd_create(name), "r+b")) for name in ("stdin", "stdout", "stderr")]
+        files = [
+            stack.enter_context(open(os.memfd_create(name), "r+b")) for name in ("stdin", "stdout", "stderr")
+        ]
         files[0].write(stdin)
         files[0].seek(0)
         process = Process(suite, BUILD, variables, argv, files)

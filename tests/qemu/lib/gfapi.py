@@ -59,7 +59,9 @@ def main(host, port, volume, command, path, argument=""):
             with open(argument, "rb") as source:
                 while data := source.read(1 << 16):
                     place = ctypes.c_size_t(len(data)), ctypes.c_int64(source.tell() - len(data))
-                    if data != bytes(len(data)) and api.glfs_pwrite(file, data, *place, 0, None, None) != len(data):
+                    if data != bytes(len(data)) and api.glfs_pwrite(file, data, *place, 0, None, None) != len(
+                        data
+                    ):
                         checked(-1)
                 # QEMU's driver reads only whole sectors.
                 if api.glfs_ftruncate(file, ctypes.c_int64(-(-source.tell() // 512) * 512), None, None):

@@ -22,8 +22,16 @@ class Gluster:
         self.missing = None
 
     def _call(self, *args, timeout=180):
-        done = subprocess.run([SCRIPT, *args], env=self._env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                              stderr=subprocess.PIPE, timeout=timeout, check=False, start_new_session=True)
+        done = subprocess.run(
+            [SCRIPT, *args],
+            env=self._env,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            timeout=timeout,
+            check=False,
+            start_new_session=True,
+        )
         check_server(done, "gluster.sh", *args, fault=Environment)
         return done.stdout.decode()
 
@@ -68,7 +76,9 @@ class Gluster:
     def is_healed(self, volume):
         """The three bricks are all there and have the same data."""
         found = self.cli("volume", "heal", volume, "info")
-        counts = [line.split(":")[1].strip() for line in found.splitlines() if line.startswith("Number of entries")]
+        counts = [
+            line.split(":")[1].strip() for line in found.splitlines() if line.startswith("Number of entries")
+        ]
         return len(counts) == 3 and all(count == "0" for count in counts)
 
     def stop_glusterd(self):
@@ -85,7 +95,14 @@ class Gluster:
 
     def node(self, volume, path, name="g", **more):
         """Arguments of blockdev-add."""
-        return {"driver": "gluster", "node-name": name, "volume": volume, "path": path, "server": [self.server()], **more}
+        return {
+            "driver": "gluster",
+            "node-name": name,
+            "volume": volume,
+            "path": path,
+            "server": [self.server()],
+            **more,
+        }
 
     def on_brick(self, volume, path, index=0):
         """The file on a brick, where its size and existence can be seen past any client."""

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A guest that is this test: its memory is a file which others can change at any time, and its disk is a virtio-blk device."""
+"""A guest that is this test: its memory is a file which others can change at any time, and its disk is a
+virtio-blk device."""
 
 import mmap
 import os
@@ -36,8 +37,15 @@ class Guest(Machine):
         firmware = halting_firmware(os.path.join(self.work, f"bios{self.tag}"))
         words = list(super()._words(name))
         words[words.index("none")] = "pc,memory-backend=ram"
-        return (*words, "-m", str(RAM >> 20), "-bios", firmware, "-object",
-                f"memory-backend-file,id=ram,size={RAM},mem-path={self.ram},share=on")
+        return (
+            *words,
+            "-m",
+            str(RAM >> 20),
+            "-bios",
+            firmware,
+            "-object",
+            f"memory-backend-file,id=ram,size={RAM},mem-path={self.ram},share=on",
+        )
 
     def set_timeout(self, seconds):
         """How long an access to a port may take."""
@@ -59,7 +67,16 @@ class Guest(Machine):
 
     def plug(self, node):
         """Attach a node as the guest's disk, and start the driver."""
-        self.raw("device_add", {"driver": "virtio-blk-pci", "id": "disk", "drive": node, "addr": f"{SLOT:02x}", "disable-modern": True})
+        self.raw(
+            "device_add",
+            {
+                "driver": "virtio-blk-pci",
+                "id": "disk",
+                "drive": node,
+                "addr": f"{SLOT:02x}",
+                "disable-modern": True,
+            },
+        )
         with open(self.ram, "r+b") as file:
             self.memory = mmap.mmap(file.fileno(), RAM)
         self._config(0x10, PORTS)
@@ -88,7 +105,9 @@ class Guest(Machine):
 
     def _transfer(self, kind, offset, length, flags):
         struct.pack_into("<IIQ", self.memory, HEADER, kind, 0, offset // 512)
-        for index, entry in enumerate(((HEADER, 16, NEXT, 1), (BUFFER, length, NEXT | flags, 2), (STATUS, 1, WRITABLE, 0))):
+        for index, entry in enumerate(
+            ((HEADER, 16, NEXT, 1), (BUFFER, length, NEXT | flags, 2), (STATUS, 1, WRITABLE, 0))
+        ):
             struct.pack_into("<QIHH", self.memory, QUEUE + 16 * index, *entry)
         self.memory[STATUS] = 0xFF
         struct.pack_into("<H", self.memory, self._available + 4 + 2 * (self._count % self._size), 0)
@@ -103,7 +122,9 @@ class Guest(Machine):
 
     def scribbler(self, length):
         """A process that overwrites the guest's buffer all the time."""
-        process = spawn([sys.executable, "-B", "-c", SCRIBBLE, self.ram, str(BUFFER), str(length)], stdout=-1, stdin=-3)
+        process = spawn(
+            [sys.executable, "-B", "-c", SCRIBBLE, self.ram, str(BUFFER), str(length)], stdout=-1, stdin=-3
+        )
         if process.stdout.readline() != b"ready\n":
             raise RuntimeError("the hostile process did not start")
         return process

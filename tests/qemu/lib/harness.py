@@ -20,7 +20,8 @@ class Failure(Exception):
 
 
 class Environment(Exception):
-    """A known fault of the environment, which says nothing about our drivers. No other failure gets a second try."""
+    """A known fault of the environment, which says nothing about our drivers. No other failure gets a second
+    try."""
 
 
 class Skip(Exception):
@@ -28,15 +29,17 @@ class Skip(Exception):
 
 
 def driver_of(topic):
-    """The driver that a topic tests: quorum_NAME is of quorum, rbd_NAME of rbd and so on, every other one of gluster."""
+    """The driver that a topic tests: quorum_NAME is of quorum, rbd_NAME of rbd and so on, every other one of
+    gluster."""
     driver = topic.split("_", 1)[0]
     return driver if driver in ("quorum", "rbd", "replication") else "gluster"
 
 
 def test(core=False, alone=False, needs_gluster=None):
-    """Register a test. `core`: `make check` runs it, and not only `make check-all`; `alone`: nothing else may use its servers
-    at the same time, as it measures or as it changes volumes: then the library also has something to say to clients
-    of other volumes; `needs_gluster`: it uses the Gluster; default: if it is a test of that driver."""
+    """Register a test. `core`: `make check` runs it, and not only `make check-all`; `alone`: nothing else may
+    use its servers at the same time, as it measures or as it changes volumes: then the library also has
+    something to say to clients of other volumes; `needs_gluster`: it uses the Gluster; default: if it is a
+    test of that driver."""
 
     def register(function):
         topic = function.__module__.removeprefix("test_")
@@ -51,9 +54,10 @@ def test(core=False, alone=False, needs_gluster=None):
 
 
 def cases(topic, rows, core=False, alone=False, only_in=None):
-    """Register one test for each row: a title, a function and the function's further arguments. `only_in`: the one cell that runs them,
-    unless their topic is asked for."""
+    """Register one test for each row: a title, a function and the function's further arguments. `only_in`:
+    the one cell that runs them, unless their topic is asked for."""
     for title, function, *arguments in rows:
+
         def run(t, function=function, arguments=tuple(arguments)):
             function(t, *arguments)
 
@@ -82,7 +86,8 @@ def check_latency(condition, text):
 
 
 def wait_for(condition, seconds, what, pause=0.02):
-    """Poll until condition() gives something true, and return that. An expensive condition wants LONG_PAUSE."""
+    """Poll until condition() gives something true, and return that. An expensive condition wants
+    LONG_PAUSE."""
     end = time.monotonic() + seconds
     while True:
         value = condition()
@@ -94,7 +99,8 @@ def wait_for(condition, seconds, what, pause=0.02):
 
 
 def memory_folder(t):
-    """A folder in memory where there is room, for files whose speed matters; the runner removes it after the test."""
+    """A folder in memory where there is room, for files whose speed matters; the runner removes it after the
+    test."""
     shared = "/dev/shm"
     try:
         room = os.statvfs(shared)
@@ -119,14 +125,19 @@ def read_only(t, volume, url):
     t.gluster.volume_set(volume, "features.read-only", "on")
     try:
         # The bricks learn of it a moment later.
-        wait_for(lambda: t.cell.run("qemu-io", "-f", "raw", "-c", "write 0 512", url).status, 20, "the volume becoming read-only")
+        wait_for(
+            lambda: t.cell.run("qemu-io", "-f", "raw", "-c", "write 0 512", url).status,
+            20,
+            "the volume becoming read-only",
+        )
         yield
     finally:
         t.gluster.volume_set(volume, "features.read-only", "off")
 
 
 def check_server(done, *words, fault=RuntimeError):
-    """Raise `fault` if a server's script or tool has failed. Exit status 77 says that no server can run here."""
+    """Raise `fault` if a server's script or tool has failed. Exit status 77 says that no server can run
+    here."""
     error = (done.stderr or b"").decode(errors="replace")
     if done.returncode == 77:
         raise Skip(error.strip().rsplit("\n", 1)[-1].removeprefix("error: "))
@@ -138,7 +149,13 @@ class Context:
     """Given to each test as `t`."""
 
     def __init__(self, cell, gluster, work, name, clusters=None):
-        self.cell, self.stock, self.gluster, self.work, self.clusters = cell, cell.stock(), gluster, work, clusters
+        self.cell, self.stock, self.gluster, self.work, self.clusters = (
+            cell,
+            cell.stock(),
+            gluster,
+            work,
+            clusters,
+        )
         self.c_drivers = cell.with_c_drivers()
         self.id = name
         self.notes, self.folders = [], []
@@ -169,7 +186,17 @@ class Context:
         """Do something on a volume without any QEMU."""
         script = os.path.join(os.path.dirname(os.path.abspath(__file__)), "gfapi.py")
         tree = self.cell.stock()
-        done = tree.run("python3", "-B", script, self.gluster.host, str(self.gluster.port), volume, command, path, str(argument))
+        done = tree.run(
+            "python3",
+            "-B",
+            script,
+            self.gluster.host,
+            str(self.gluster.port),
+            volume,
+            command,
+            path,
+            str(argument),
+        )
         check(done.status == 0, done)
         return done.out
 
@@ -194,7 +221,9 @@ class Context:
 
     def io(self, url, *commands, options=("-f", "raw"), **more):
         """qemu-io with some commands, all of which must succeed."""
-        done = self.ok("qemu-io", *options, *(word for command in commands for word in ("-c", command)), url, **more)
+        done = self.ok(
+            "qemu-io", *options, *(word for command in commands for word in ("-c", command)), url, **more
+        )
         for bad in ("failed", "verification"):
             check(bad not in done.out, done)
         return done

@@ -15,8 +15,9 @@ class Namespace:
     """A network namespace, which lasts until close()."""
 
     def __init__(self):
-        self._holder = spawn(["unshare", "--net", "sh", "-c", "echo; exec cat"], stdin=subprocess.PIPE,
-                             stdout=subprocess.PIPE)
+        self._holder = spawn(
+            ["unshare", "--net", "sh", "-c", "echo; exec cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
         if not self._holder.stdout.readline():
             raise Skip("network namespaces are not available")
         self.pid = self._holder.pid
@@ -40,9 +41,18 @@ class Host:
         self._t, self._network, self._boots = t, network, 0
         self.name, self._address, self._mac = "abc"[number], f"10.0.0.{number + 1}", f"2:0:0:0:0:{number + 1}"
         self._namespace = self._server = self.link = None
-        path, = raw_files(t, 1, size, self.name)
+        (path,) = raw_files(t, 1, size, self.name)
         if program == "nbdkit":
-            self._command = program, "-f", "-i", self._address, "--filter=cache", "file", path, "cache=writeback"
+            self._command = (
+                program,
+                "-f",
+                "-i",
+                self._address,
+                "--filter=cache",
+                "file",
+                path,
+                "cache=writeback",
+            )
         else:
             t.img("create", "-q", "-f", "qcow2", "-o", "cluster_size=4096", path, str(size))
             self._command = program, "-t", "--shared=0", "-b", self._address, "-f", "qcow2", path
@@ -55,11 +65,16 @@ class Host:
             return
         self._boots += 1
         self._namespace, self.link = Namespace(), f"{self.name}{self._boots}"
-        self._network.ip(f"link add {self.link} type veth peer name eth0 netns {self._namespace.pid}",
-                         f"link set {self.link} master switch up")
-        self._namespace.ip(f"link set eth0 address {self._mac} up", f"address add {self._address}/24 dev eth0")
+        self._network.ip(
+            f"link add {self.link} type veth peer name eth0 netns {self._namespace.pid}",
+            f"link set {self.link} master switch up",
+        )
+        self._namespace.ip(
+            f"link set eth0 address {self._mac} up", f"address add {self._address}/24 dev eth0"
+        )
         self._server = self._t.stock.behind(*self._namespace.prefix).start(
-            *self._command, cwd=self._t.work, variables={"TMPDIR": self._t.work}, stderr=subprocess.DEVNULL)
+            *self._command, cwd=self._t.work, variables={"TMPDIR": self._t.work}, stderr=subprocess.DEVNULL
+        )
         wait_for(self._namespace.has_listener, 60, self._command[0])
 
     def freeze(self):
@@ -74,8 +89,12 @@ class Host:
             self._namespace = None
 
     def node(self):
-        return {"driver": "nbd", "node-name": self.name, "open-timeout": 5,
-                "server": {"type": "inet", "host": self._address, "port": "10809"}}
+        return {
+            "driver": "nbd",
+            "node-name": self.name,
+            "open-timeout": 5,
+            "server": {"type": "inet", "host": self._address, "port": "10809"},
+        }
 
 
 def cut_power(network, hosts):
@@ -86,15 +105,21 @@ def cut_power(network, hosts):
 
 @contextlib.contextmanager
 def data_centre(t, count, program, size):
-    """The Namespace of the clients, and running Hosts. The test's cell starts its programs in that namespace."""
+    """The Namespace of the clients, and running Hosts. The test's cell starts its programs in that
+    namespace."""
     if program == "nbdkit":
         install(t, "nbdkit")
     with contextlib.ExitStack() as stack:
         network = stack.enter_context(contextlib.closing(Namespace()))
         # The spare port keeps the carrier up while all hosts are down.
-        network.ip("link add switch address 2:0:0:0:0:ff type bridge", "link add spare type veth peer name end",
-                   "link set spare master switch up", "link set end up", "link set switch up",
-                   "address add 10.0.0.100/24 dev switch")
+        network.ip(
+            "link add switch address 2:0:0:0:0:ff type bridge",
+            "link add spare type veth peer name end",
+            "link set spare master switch up",
+            "link set end up",
+            "link set switch up",
+            "address add 10.0.0.100/24 dev switch",
+        )
         hosts = [Host(t, network, number, program, size) for number in range(count)]
         for host in hosts:
             stack.callback(host.kill)

@@ -7,21 +7,31 @@ import subprocess
 
 
 def limited_cell(cell):
-    """The cell, with processes of a user of their own, as root has no limit of threads. They may still use root's files."""
+    """The cell, with processes of a user of their own, as root has no limit of threads. They may still use
+    root's files."""
     user = random.SystemRandom().randrange(1 << 20, 1 << 30)
     # QEMU looks for modules with access(2), which ignores a user's capabilities without this securebit.
-    return cell.behind("setpriv", f"--reuid={user}", "--securebits=+no_setuid_fixup", "--inh-caps=+dac_override", "--ambient-caps=+dac_override")
+    return cell.behind(
+        "setpriv",
+        f"--reuid={user}",
+        "--securebits=+no_setuid_fixup",
+        "--inh-caps=+dac_override",
+        "--ambient-caps=+dac_override",
+    )
 
 
 def set_limit(daemon, kind, limit):
     """Lowers a soft limit. The process's own user needs no capability for that."""
     with open(f"/proc/{daemon.pid}/status", encoding="utf-8") as status:
         user = next(line.split()[1] for line in status if line.startswith("Uid:"))
-    subprocess.run(["setpriv", f"--reuid={user}", "prlimit", f"--pid={daemon.pid}", f"--{kind}={limit}:"], check=True)
+    subprocess.run(
+        ["setpriv", f"--reuid={user}", "prlimit", f"--pid={daemon.pid}", f"--{kind}={limit}:"], check=True
+    )
 
 
 def leave_threads(daemon, count):
-    """For a process of limited_cell(). With a count of 0 no thread starts even after another one has ended."""
+    """For a process of limited_cell(). With a count of 0 no thread starts even after another one has
+    ended."""
     set_limit(daemon, "nproc", len(daemon.threads()) + count if count else 1)
 
 

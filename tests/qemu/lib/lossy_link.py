@@ -40,7 +40,10 @@ class LossyLink:
                     threading.Thread(target=_forward, args=pair, daemon=True).start()
 
     def node(self):
-        return {**self._node, "server": {**self._node["server"], "port": str(self._listener.getsockname()[1])}}
+        return {
+            **self._node,
+            "server": {**self._node["server"], "port": str(self._listener.getsockname()[1])},
+        }
 
     def cut(self):
         """Drops all packets of the latest connection."""

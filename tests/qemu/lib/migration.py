@@ -10,7 +10,10 @@ def wait_status(daemon, wanted):
         status = daemon.wait_event("MIGRATION")["status"]
         if status == wanted:
             return
-        check(status not in ("failed", "cancelled", "completed"), f"the migration is {status}: {daemon.output()}")
+        check(
+            status not in ("failed", "cancelled", "completed"),
+            f"the migration is {status}: {daemon.output()}",
+        )
 
 
 class Move:
@@ -18,10 +21,19 @@ class Move:
 
     def __init__(self, source, target, *capabilities):
         self._source, self._target = source, target
-        for daemon, names in ((source, ("events", "pause-before-switchover", *capabilities)), (target, ("events", *capabilities))):
-            daemon.raw("migrate-set-capabilities", {"capabilities": [{"capability": name, "state": True} for name in names]})
+        for daemon, names in (
+            (source, ("events", "pause-before-switchover", *capabilities)),
+            (target, ("events", *capabilities)),
+        ):
+            daemon.raw(
+                "migrate-set-capabilities",
+                {"capabilities": [{"capability": name, "state": True} for name in names]},
+            )
         address = f"unix:move{target.tag}"
-        target.raw("migrate-incoming", {"uri": address, **({"exit-on-error": False} if target.cell.version >= (9, 1) else {})})
+        target.raw(
+            "migrate-incoming",
+            {"uri": address, **({"exit-on-error": False} if target.cell.version >= (9, 1) else {})},
+        )
         source.raw("migrate", {"uri": address})
         wait_status(source, "pre-switchover")
 

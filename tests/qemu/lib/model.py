@@ -16,7 +16,9 @@ def compare(expected, found, what):
         raise Failure(f"{what}: {len(found)} bytes instead of {len(expected)}")
     first = next(i for i, (a, b) in enumerate(zip(expected, found)) if a != b)
     count = sum(a != b for a, b in zip(expected, found))
-    raise Failure(f"{what}: {count} bytes differ, the first one at {first}: {found[first]:#x}, not {expected[first]:#x}")
+    raise Failure(
+        f"{what}: {count} bytes differ, the first one at {first}: {found[first]:#x}, not {expected[first]:#x}"
+    )
 
 
 class Model:
@@ -40,8 +42,8 @@ class Model:
                 return offset, length
 
     def run(self, client, requests, depth=8, limit=256 << 10, until=None):
-        """Send a mix with up to `depth` requests in flight, and check every reply; the slowest reply in seconds. With
-        `until`, a function, it goes on beyond `requests` until that says True."""
+        """Send a mix with up to `depth` requests in flight, and check every reply; the slowest reply in
+        seconds. With `until`, a function, it goes on beyond `requests` until that says True."""
         pending, slowest, sent = {}, 0.0, 0
         trimmed = []
 
@@ -53,11 +55,13 @@ class Model:
             if code:
                 raise Failure(f"{kind} of {length} bytes at {offset} failed with error {code}")
             if kind == "read":
-                compare(bytes(self.data[offset:offset + length]), data, f"read of {length} bytes at {offset}")
+                compare(
+                    bytes(self.data[offset : offset + length]), data, f"read of {length} bytes at {offset}"
+                )
             elif kind == "trim":
                 trimmed.append((offset, length))
             elif new is not None:
-                self.data[offset:offset + length] = new
+                self.data[offset : offset + length] = new
 
         while sent < requests or (until is not None and not until()):
             while client.in_flight >= depth:
@@ -74,7 +78,9 @@ class Model:
                 handle = client.submit(nbd.READ, offset, length)
             elif kind == "write":
                 new = self.random.randbytes(length)
-                handle = client.submit(nbd.WRITE, offset, data=new, flags=nbd.FUA if self.random.random() < 0.03 else 0)
+                handle = client.submit(
+                    nbd.WRITE, offset, data=new, flags=nbd.FUA if self.random.random() < 0.03 else 0
+                )
             elif kind == "zero":
                 new = bytes(length)
                 handle = client.submit(nbd.ZEROES, offset, length, flags=self.random.choice((0, nbd.NO_HOLE)))
@@ -95,10 +101,12 @@ class Model:
         """A trimmed range has no promised content: what is there now becomes the model's."""
         for offset, length in trimmed:
             now = client.read(offset, length)
-            old = self.data[offset:offset + length]
+            old = self.data[offset : offset + length]
             if now not in (old, bytes(length)) and any(new not in (was, 0) for new, was in zip(now, old)):
-                raise Failure(f"after a trim of {length} bytes at {offset} there is neither old data nor zeroes")
-            self.data[offset:offset + length] = now
+                raise Failure(
+                    f"after a trim of {length} bytes at {offset} there is neither old data nor zeroes"
+                )
+            self.data[offset : offset + length] = now
         trimmed.clear()
 
     def check_all(self, client, what="the whole image"):
@@ -108,7 +116,8 @@ class Model:
 def overlap(client, seed, rounds, size=24 << 10):
     """Unaligned writes, zeroes and reads that overlap each other, 24 at a time, in the first `size` bytes.
 
-    The writes of one round agree on each byte, so their order doesn't matter, and a read gives the old or the new one.
+    The writes of one round agree on each byte, so their order doesn't matter, and a read gives the old or the
+    new one.
     """
     randomly = random.Random(seed)
     old = randomly.randbytes(size)
@@ -118,7 +127,9 @@ def overlap(client, seed, rounds, size=24 << 10):
         new = randomly.randbytes(hole) + bytes(9000) + randomly.randbytes(size - 9000 - hole)
         expected, reads = bytearray(old), {}
         for kind in randomly.choices((nbd.WRITE, nbd.ZEROES, nbd.READ), (3, 1, 3), k=24):
-            begin, end = sorted(randomly.sample(range(hole, hole + 9000) if kind == nbd.ZEROES else range(size), 2))
+            begin, end = sorted(
+                randomly.sample(range(hole, hole + 9000) if kind == nbd.ZEROES else range(size), 2)
+            )
             end = min(end, begin + randomly.choice((100, 5000, size)))
             handle = client.submit(kind, begin, end - begin, new[begin:end] if kind == nbd.WRITE else b"")
             if kind == nbd.READ:
@@ -137,7 +148,8 @@ def overlap(client, seed, rounds, size=24 << 10):
 
 
 class Load:
-    """A random mix from a thread of its own for as long as the block runs; a reply that is wrong or an error fails the block."""
+    """A random mix from a thread of its own for as long as the block runs; a reply that is wrong or an error
+    fails the block."""
 
     def __init__(self, model, client):
         self._model, self._client = model, client

@@ -32,7 +32,7 @@ class Client:
         self._ahead = bytearray()
         if self._take(16) != b"NBDMAGICIHAVEOPT":
             raise RuntimeError("not an NBD server")
-        flags, = struct.unpack(">H", self._take(2))
+        (flags,) = struct.unpack(">H", self._take(2))
         self._socket.sendall(struct.pack(">I", flags & 3))
         self._negotiate(export.encode(), flags)
 
@@ -62,7 +62,8 @@ class Client:
         return bytes(data)
 
     def _send(self, data):
-        """Send, and take in meanwhile what comes: a server may first want to be rid of its replies, in a drain above all."""
+        """Send, and take in meanwhile what comes: a server may first want to be rid of its replies, in a
+        drain above all."""
         view = memoryview(data)
         while len(view):
             readable, writable, _ = select.select([self._socket], [self._socket], [], self._timeout)
@@ -74,7 +75,7 @@ class Client:
                     raise ConnectionError("the NBD server closed the connection")
                 self._ahead += got
             if writable:
-                view = view[self._socket.send(view):]
+                view = view[self._socket.send(view) :]
 
     @property
     def in_flight(self):
@@ -159,7 +160,7 @@ class StatusClient(Client):
             if kind == 5:
                 extents += list(struct.iter_unpack(">II", data[4:]))
             elif kind & 0x8000:
-                error, = struct.unpack_from(">I", data)
+                (error,) = struct.unpack_from(">I", data)
             if done & 1:
                 break
         if error:
@@ -168,7 +169,8 @@ class StatusClient(Client):
 
 
 class StructuredClient(StatusClient):
-    """A connection whose reads have structured replies, as those of QEMU and libnbd. The server asks for the block status of each read."""
+    """A connection whose reads have structured replies, as those of QEMU and libnbd. The server asks for the
+    block status of each read."""
 
     def receive(self):
         """As Client.receive, but without the data."""
@@ -179,7 +181,7 @@ class StructuredClient(StatusClient):
                 raise RuntimeError("a malformed NBD reply")
             data = self._take(length)
             if kind & 0x8000:
-                code, = struct.unpack_from(">I", data)
+                (code,) = struct.unpack_from(">I", data)
             if done & 1 or code:
                 del self._lengths[handle]
                 return handle, code, b""

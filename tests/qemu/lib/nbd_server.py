@@ -33,20 +33,45 @@ errno = "5"
 class Server:
     """A qemu-nbd with an image that begins with `content`; use as a context.
 
-    With a qcow2 image kill() loses the clusters that were allocated since the last flush, as a host that loses power does. With a
-    `cluster_size`, a write of zeroes allocates no cluster.
+    With a qcow2 image kill() loses the clusters that were allocated since the last flush, as a host that
+    loses power does. With a `cluster_size`, a write of zeroes allocates no cluster.
     """
 
-    def __init__(self, t, name, size, content=b"", discard="unmap", image_format="raw", is_unix=False, cluster_size=None):
+    def __init__(
+        self,
+        t,
+        name,
+        size,
+        content=b"",
+        discard="unmap",
+        image_format="raw",
+        is_unix=False,
+        cluster_size=None,
+    ):
         self._socket = f"{name}.socket" if is_unix else None
-        self._t, self._name, self._discard, self._port, self._format = t, name, discard, free_port(), image_format
+        self._t, self._name, self._discard, self._port, self._format = (
+            t,
+            name,
+            discard,
+            free_port(),
+            image_format,
+        )
         self._options = ("--detect-zeroes=unmap",) if cluster_size else ()
-        self.path, = raw_files(t, 1, size, name)
+        (self.path,) = raw_files(t, 1, size, name)
         with open(self.path, "r+b") as file:
             file.write(content)
         if image_format != "raw":
             raw, self.path = self.path, f"{self.path}.{image_format}"
-            t.img("convert", "-f", "raw", "-O", image_format, *(("-o", f"cluster_size={cluster_size}") if cluster_size else ()), raw, self.path)
+            t.img(
+                "convert",
+                "-f",
+                "raw",
+                "-O",
+                image_format,
+                *(("-o", f"cluster_size={cluster_size}") if cluster_size else ()),
+                raw,
+                self.path,
+            )
         self.start()
 
     def start(self, bad_sector=None, is_lasting=False):
@@ -59,9 +84,22 @@ class Server:
                 text = BAD_SECTOR.format(bad_sector)
                 file.write(text.split("[set-state]")[0] if is_lasting else text)
             image[-1] = f"blkdebug:{rules}:{self.path}"
-        address = ("-k", f"/proc/self/cwd/{self._socket}") if self._socket else ("-b", "127.0.0.1", "-p", str(self._port))
-        self._process = self._t.cell.start("qemu-nbd", "-t", "--shared=0", *address, f"--discard={self._discard}", *self._options, *image,
-                                           cwd=self._t.work, stderr=subprocess.DEVNULL)
+        address = (
+            ("-k", f"/proc/self/cwd/{self._socket}")
+            if self._socket
+            else ("-b", "127.0.0.1", "-p", str(self._port))
+        )
+        self._process = self._t.cell.start(
+            "qemu-nbd",
+            "-t",
+            "--shared=0",
+            *address,
+            f"--discard={self._discard}",
+            *self._options,
+            *image,
+            cwd=self._t.work,
+            stderr=subprocess.DEVNULL,
+        )
         if self._socket:
             connect_unix(self._t.work, self._socket, 60).close()
         else:
@@ -99,8 +137,12 @@ class Server:
 
     def node(self):
         inet = {"type": "inet", "host": "127.0.0.1", "port": str(self._port)}
-        return {"driver": "nbd", "node-name": self._name, "discard": "unmap",
-                "server": {"type": "unix", "path": self._socket} if self._socket else inet}
+        return {
+            "driver": "nbd",
+            "node-name": self._name,
+            "discard": "unmap",
+            "server": {"type": "unix", "path": self._socket} if self._socket else inet,
+        }
 
     def __enter__(self):
         return self

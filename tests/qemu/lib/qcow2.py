@@ -10,8 +10,8 @@ OFFSET = 0x00FFFFFFFFFFFE00
 def corrupt(path, cluster=0):
     """Have a cluster's data, of which there must be some, begin in the middle of a cluster.
 
-    qcow2 finds that out when the cluster is read or written to. Such a request is an I/O error, and from then on the node has no
-    image any more: all others are told that there is no medium.
+    qcow2 finds that out when the cluster is read or written to. Such a request is an I/O error, and from then
+    on the node has no image any more: all others are told that there is no medium.
     """
     with open(path, "r+b") as file:
 

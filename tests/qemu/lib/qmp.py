@@ -59,7 +59,8 @@ class Daemon:
                     raise
 
     def _settle(self):
-        """A monitor to which somebody connects while it starts may greet twice, and forget that it was talked to before."""
+        """A monitor to which somebody connects while it starts may greet twice, and forget that it was talked
+        to before."""
         try:
             self.command("query-jobs")
         except QmpError:
@@ -75,8 +76,16 @@ class Daemon:
         name = f"qmp{self.tag}"
         self.errors = os.path.join(work, f"qsd{self.tag}.err")
         with open(self.errors, "wb") as errors:
-            self.process = cell.start(self.program, *self._words(name), *args, cwd=work, variables=variables,
-                                      stdin=subprocess.DEVNULL, stdout=errors, stderr=errors)
+            self.process = cell.start(
+                self.program,
+                *self._words(name),
+                *args,
+                cwd=work,
+                variables=variables,
+                stdin=subprocess.DEVNULL,
+                stdout=errors,
+                stderr=errors,
+            )
         self.pid = self.process.pid
         try:
             self._socket = connect_unix(work, name)
@@ -127,7 +136,9 @@ class Daemon:
             if "error" in message:
                 if self.cell.version < (8, 0) and message["error"]["desc"].startswith("JSON parse error"):
                     # About once in 10,000 commands, with any driver.
-                    raise Environment(f"the monitor of QEMU 7.2 has misread a valid command: {message['error']['desc']}")
+                    raise Environment(
+                        f"the monitor of QEMU 7.2 has misread a valid command: {message['error']['desc']}"
+                    )
                 raise QmpError(message["error"]["desc"])
             if "return" in message:
                 return message["return"]
@@ -145,9 +156,15 @@ class Daemon:
         name = name or node
         path = f"nbd{self.tag}-{name}"
         if not any(event == "nbd" for event in self.events):
-            self.raw("nbd-server-start", {"addr": {"type": "unix", "data": {"path": f"nbd{self.tag}"}}, "max-connections": 0})
+            self.raw(
+                "nbd-server-start",
+                {"addr": {"type": "unix", "data": {"path": f"nbd{self.tag}"}}, "max-connections": 0},
+            )
             self.events.append("nbd")
-        self.raw("block-export-add", {"type": "nbd", "id": path, "node-name": node, "name": name, "writable": writable})
+        self.raw(
+            "block-export-add",
+            {"type": "nbd", "id": path, "node-name": node, "name": name, "writable": writable},
+        )
         return f"nbd{self.tag}"
 
     def take_events(self, *names):
@@ -192,7 +209,9 @@ class Daemon:
             time.sleep(0.005)
 
     def create(self, location, size, **more):
-        return self.job("blockdev-create", {"options": {"driver": "gluster", "location": location, "size": size, **more}})
+        return self.job(
+            "blockdev-create", {"options": {"driver": "gluster", "location": location, "size": size, **more}}
+        )
 
     def quit(self, timeout=30):
         """End it in the usual way; its exit status."""
@@ -234,7 +253,9 @@ class Daemon:
                     if comm.read().strip() != name:
                         continue
                 with open(f"/proc/{self.pid}/task/{task}/status", encoding="utf-8") as status:
-                    return next(int(line.split()[1]) for line in status if line.startswith("voluntary_ctxt_switches"))
+                    return next(
+                        int(line.split()[1]) for line in status if line.startswith("voluntary_ctxt_switches")
+                    )
             except OSError:
                 pass
         return None
@@ -256,7 +277,8 @@ _qtest_by_cell = {}
 
 
 def has_qtest(cell):
-    """Whether the emulator has the accelerator qtest, whose clock a test can set. The distribution's lack it."""
+    """Whether the emulator has the accelerator qtest, whose clock a test can set. The distribution's lack
+    it."""
     key = cell.suite or cell.folder
     if key not in _qtest_by_cell:
         _qtest_by_cell[key] = _starts_with_qtest(cell)
@@ -279,16 +301,31 @@ def halting_firmware(path):
 class Machine(Daemon):
     """qemu-system-x86_64 without a machine, whose clock only goes on when it is told to.
 
-    QEMU sends no more than one event of a kind per second, and here a second passes between any two requests. Without the accelerator
-    qtest the clock is the real one, and a test that sets it is skipped.
+    QEMU sends no more than one event of a kind per second, and here a second passes between any two requests.
+    Without the accelerator qtest the clock is the real one, and a test that sets it is skipped.
     """
 
     program = "qemu-system-x86_64"
 
     def _words(self, name):
         accelerator = "qtest" if has_qtest(self.cell) else "tcg"
-        return ("-M", "none", "-nodefaults", "-display", "none", "-accel", accelerator, "-qtest", f"unix:{name}-clock,server=on,wait=off",
-                "-qtest-log", "none", "-chardev", f"socket,id=m,path={name},server=on,wait=off", "-qmp", "chardev:m")
+        return (
+            "-M",
+            "none",
+            "-nodefaults",
+            "-display",
+            "none",
+            "-accel",
+            accelerator,
+            "-qtest",
+            f"unix:{name}-clock,server=on,wait=off",
+            "-qtest-log",
+            "none",
+            "-chardev",
+            f"socket,id=m,path={name},server=on,wait=off",
+            "-qmp",
+            "chardev:m",
+        )
 
     def _start(self, cell, work, args, variables):
         super()._start(cell, work, args, variables)
@@ -316,7 +353,8 @@ class Machine(Daemon):
 
 
 def migrate(source, target):
-    """Migrates to a Machine that was started with `-incoming defer`, and waits until the source has handed over."""
+    """Migrates to a Machine that was started with `-incoming defer`, and waits until the source has handed
+    over."""
     address = f"unix:move{target.tag}"
     target.raw("migrate-incoming", {"uri": address})
     source.raw("migrate", {"uri": address})
@@ -327,4 +365,6 @@ def migrate(source, target):
     wait_for(ended, 60, "the end of the migration")
     found = source.command("query-migrate")
     check(found["status"] == "completed", f"{found}\n{source.output()}")
-    wait_for(lambda: source.command("query-status")["status"] == "postmigrate", 60, "what follows the migration")
+    wait_for(
+        lambda: source.command("query-status")["status"] == "postmigrate", 60, "what follows the migration"
+    )

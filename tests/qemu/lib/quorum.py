@@ -14,7 +14,8 @@ ERRNO = {"eio": errno.EIO, "enospc": errno.ENOSPC, "enotsup": errno.ENOTSUP}
 
 
 def is_self():
-    """Whether the C driver is compared with itself, which shows that a test is about the drivers and about nothing else."""
+    """Whether the C driver is compared with itself, which shows that a test is about the drivers and about
+    nothing else."""
     return os.environ.get("QBR_QUORUM_OURS") == "c"
 
 
@@ -47,15 +48,27 @@ def raw_files(t, count, size=1 << 20, name="child"):
 
 
 def raw_children(t, count, size=1 << 20, name="child", **more):
-    return [file_node(path, **{"node-name": f"c{number}", **more}) for number, path in enumerate(raw_files(t, count, size, name))]
+    return [
+        file_node(path, **{"node-name": f"c{number}", **more})
+        for number, path in enumerate(raw_files(t, count, size, name))
+    ]
 
 
 def edges(daemon):
-    """The block graph below the nodes: (parent, name of the edge, child, permissions, shared ones), sorted."""
+    """The block graph below the nodes: (parent, name of the edge, child, permissions, shared ones),
+    sorted."""
     graph = daemon.command("x-debug-query-block-graph")
     names = {node["id"]: node["name"] for node in graph["nodes"]}
-    return sorted((names[edge["parent"]], edge["name"], names[edge["child"]], sorted(edge["perm"]), sorted(edge["shared-perm"]))
-                  for edge in graph["edges"])
+    return sorted(
+        (
+            names[edge["parent"]],
+            edge["name"],
+            names[edge["child"]],
+            sorted(edge["perm"]),
+            sorted(edge["shared-perm"]),
+        )
+        for edge in graph["edges"]
+    )
 
 
 def file_node(path, **more):
@@ -72,14 +85,24 @@ def error_rule(iotype, code, **more):
 
 
 def quorum_node(children, threshold, name="q", **more):
-    return {"driver": "quorum", "node-name": name, "vote-threshold": threshold, "children": children, "discard": "unmap", **more}
+    return {
+        "driver": "quorum",
+        "node-name": name,
+        "vote-threshold": threshold,
+        "children": children,
+        "discard": "unmap",
+        **more,
+    }
 
 
 def rules_file(path, rules):
     """blkdebug's configuration: (iotype, name of the error, sector) of each request that is to fail."""
     with open(path, "w", encoding="ascii") as file:
         for iotype, code, sector in rules:
-            file.write(f'[inject-error]\nevent = "none"\niotype = "{iotype}"\nerrno = "{ERRNO[code]}"\nsector = "{sector}"\n\n')
+            file.write(
+                f'[inject-error]\nevent = "none"\niotype = "{iotype}"\nerrno = "{ERRNO[code]}"\nsector = '
+                f'"{sector}"\n\n'
+            )
 
 
 def plain_events(events):
@@ -97,7 +120,10 @@ def bad(node, kind, sector, count, code=None):
 
 def failure(sector, count, reference="q"):
     """QUORUM_FAILURE in that form."""
-    return ("QUORUM_FAILURE", *sorted({"reference": reference, "sector-num": sector, "sectors-count": count}.items()))
+    return (
+        "QUORUM_FAILURE",
+        *sorted({"reference": reference, "sector-num": sector, "sectors-count": count}.items()),
+    )
 
 
 def answer(call, *args, **more):

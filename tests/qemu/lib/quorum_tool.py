@@ -15,17 +15,24 @@ TOOL = os.path.join(TOP, "packaging", "tools", "main")
 def _environment(cell):
     if is_self():
         raise Skip("the C driver knows no superblocks")
-    # A tool that is killed leaves its temporary directory. This name of the test's directory is short enough for sockets.
-    return {"TMPDIR": "/proc/self/cwd"} | ({} if cell.suite else {"PATH": f"{cell.folder}:{os.environ['PATH']}"})
+    # A tool that is killed leaves its temporary directory. This name of the test's directory is short enough
+    # for sockets.
+    return {"TMPDIR": "/proc/self/cwd"} | (
+        {} if cell.suite else {"PATH": f"{cell.folder}:{os.environ['PATH']}"}
+    )
 
 
 def is_open_to_others(t):
     """Whether other users can run QEMU with the checkout's drivers."""
-    return not t.cell.run("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "test", "-r", t.cell.folder).status
+    return not t.cell.run(
+        "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "test", "-r", t.cell.folder
+    ).status
 
 
 def start_tool(t, *arguments, **popen):
-    return t.cell.start("python3", "-B", TOOL, "quorum", *arguments, cwd=t.work, variables=_environment(t.cell), **popen)
+    return t.cell.start(
+        "python3", "-B", TOOL, "quorum", *arguments, cwd=t.work, variables=_environment(t.cell), **popen
+    )
 
 
 def tool(t, *arguments, status=0, cell=None):

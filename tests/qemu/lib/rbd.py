@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The clusters of one run, and what tests of rbd do with images: make them with librbd's tools, read them through either driver."""
+"""The clusters of one run, and what tests of rbd do with images: make them with librbd's tools, read them
+through either driver."""
 
 import json
 import os
@@ -11,10 +12,18 @@ from .harness import Skip, check
 from .nbd import Client
 from .qmp import Daemon
 
-# What images of the tests have, unless a test says otherwise; None: what `rbd create` gives by default. QBR_RBD_FEATURES=layering for
-# images without a lock.
+# What images of the tests have, unless a test says otherwise; None: what `rbd create` gives by default.
+# QBR_RBD_FEATURES=layering for images without a lock.
 FEATURES = tuple(os.environ.get("QBR_RBD_FEATURES", "").replace(",", " ").split()) or None
-BITS = {"layering": 1, "striping": 2, "exclusive-lock": 4, "object-map": 8, "fast-diff": 16, "deep-flatten": 32, "journaling": 64}
+BITS = {
+    "layering": 1,
+    "striping": 2,
+    "exclusive-lock": 4,
+    "object-map": 8,
+    "fast-diff": 16,
+    "deep-flatten": 32,
+    "journaling": 64,
+}
 POOL, DATA_POOL, ERASURE_POOL, SPACE, MIRRORED_POOL = "rbd", "data", "erasure", "space", "both"
 MIB = 1 << 20
 # Bytes. A memstore keeps the images of all earlier tests, which take more than 10 GiB in the table of costs.
@@ -22,7 +31,8 @@ CLUSTER_MEMORY = 2048 * MIB
 
 
 class Clusters:
-    """Each cluster is started when a test first wants it: a plain one, fast; and a killable one, whose daemons can be killed."""
+    """Each cluster is started when a test first wants it: a plain one, fast; and a killable one, whose
+    daemons can be killed."""
 
     def __init__(self, name, suite):
         self._name, self._suite, self._lock, self._running = name, suite, threading.Lock(), {}
@@ -39,7 +49,9 @@ class Clusters:
                 ceph.start()
                 if FEATURES is not None:
                     path = os.path.join(os.path.dirname(ceph.env["CEPH_CONF"]), "clients.conf")
-                    ceph.conf = ceph.with_settings(path, rbd_default_features=sum(BITS[name] for name in FEATURES))
+                    ceph.conf = ceph.with_settings(
+                        path, rbd_default_features=sum(BITS[name] for name in FEATURES)
+                    )
                 if kind == "wide":
                     # Each OSD is to be the primary of several placement groups.
                     ceph.command("osd pool create", pool=POOL, pg_num=64, pgp_num=64)
@@ -64,7 +76,8 @@ class Clusters:
         return self._get("wide", osds=4)
 
     def fragile(self, pools):
-        """A cluster for outages, with a manager. Each of `pools` has one of its two replicas, so `min_size` 2 stops it."""
+        """A cluster for outages, with a manager. Each of `pools` has one of its two replicas, so `min_size` 2
+        stops it."""
         ceph = self._get("fragile", mgr=True)
         with self._lock:
             for pool in set(pools) - self._fragile_pools:
@@ -82,7 +95,8 @@ class Clusters:
         return near, far
 
     def limit_memory(self):
-        """Later tests get new clusters in place of those that have grown too large. No test may be running."""
+        """Later tests get new clusters in place of those that have grown too large. No test may be
+        running."""
         for kind in {"plain", "wide"} & set(self._running):
             if self._running[kind].resident_bytes() > CLUSTER_MEMORY:
                 self._running.pop(kind).destroy()
@@ -119,7 +133,15 @@ def spec(t, name="a", pool=POOL):
 def make(t, name="a", size=16 * MIB, *options, pool=POOL, ceph=None, wanted=FEATURES):
     """Make an image with librbd's tool."""
     format1 = "--image-format" in options and "1" in options
-    (ceph or plain(t)).rbd("create", "--no-progress", *([] if format1 else features(wanted)), "-s", f"{size}B", *options, spec(t, name, pool))
+    (ceph or plain(t)).rbd(
+        "create",
+        "--no-progress",
+        *([] if format1 else features(wanted)),
+        "-s",
+        f"{size}B",
+        *options,
+        spec(t, name, pool),
+    )
     return url(t, name, pool, ceph)
 
 
@@ -130,7 +152,9 @@ def url(t, name="a", pool=POOL, ceph=None, **options):
 def node(t, name="a", node="r", pool=POOL, ceph=None, **more):
     """Arguments of blockdev-add."""
     pool, _, space = pool.partition("/")
-    return (ceph or plain(t)).node(t.image(name), pool, node, **({"namespace": space} if space else {})) | more
+    return (ceph or plain(t)).node(
+        t.image(name), pool, node, **({"namespace": space} if space else {})
+    ) | more
 
 
 def exported(t, name="a", pool=POOL, ceph=None):
@@ -160,7 +184,8 @@ def listing(pool, ceph):
 
 
 def some_bytes(size, seed=1):
-    """The bytes of random.Random(seed).randbytes(size). One long call would hold Python's global lock, and stall the guests of other tests."""
+    """The bytes of random.Random(seed).randbytes(size). One long call would hold Python's global lock, and
+    stall the guests of other tests."""
     chance, piece = random.Random(seed), 64 << 10
     return b"".join(chance.randbytes(min(piece, size - at)) for at in range(0, size, piece))
 
@@ -170,7 +195,19 @@ def fill(t, data, *args, where="a", pool=POOL, ceph=None, cell=None):
     path = t.path("fill")
     with open(path, "wb") as file:
         file.write(data)
-    done = (cell or t.cell).run("qemu-img", "convert", "-n", "-f", "raw", "-O", "raw", *args, path, url(t, where, pool, ceph), cwd=t.work)
+    done = (cell or t.cell).run(
+        "qemu-img",
+        "convert",
+        "-n",
+        "-f",
+        "raw",
+        "-O",
+        "raw",
+        *args,
+        path,
+        url(t, where, pool, ceph),
+        cwd=t.work,
+    )
     check(done.status == 0, done)
 
 
@@ -195,23 +232,30 @@ def both_with_old_settings(t, *args):
     """As `both`. With Ceph 20 the C driver refuses auth_supported, and then gets the setting's newer name."""
     ours, c = both(t, *args)
     if "invalid conf option auth_supported" in c.err:
-        c = c_cell(t).run("qemu-img", *(arg.replace("auth_supported", "auth_client_required") for arg in args), cwd=t.work)
+        c = c_cell(t).run(
+            "qemu-img", *(arg.replace("auth_supported", "auth_client_required") for arg in args), cwd=t.work
+        )
     return ours, c
 
 
 def both_fail(t, *args, names=(), reason=None, **more):
-    """Refused by both, in an orderly way and, if there is one, for the same reason at the end of the message; ours says `names`."""
+    """Refused by both, in an orderly way and, if there is one, for the same reason at the end of the message;
+    ours says `names`."""
     ours, c = both(t, *args, **more)
     check(ours.status == 1 and c.status == 1, f"ours:\n{ours}\nC driver:\n{c}")
     for word in names:
         check(word in ours.err, f"{word!r} is not in our message: {ours}")
     if reason:
-        check(ours.err.rstrip().endswith(reason) and reason in c.err, f"{reason!r} is expected\nours:\n{ours}\nC driver:\n{c}")
+        check(
+            ours.err.rstrip().endswith(reason) and reason in c.err,
+            f"{reason!r} is expected\nours:\n{ours}\nC driver:\n{c}",
+        )
     return ours, c
 
 
 def file_name(found):
-    """What `qemu-img info --output=json` says the image is called: the options of the rbd node, or a plain name."""
+    """What `qemu-img info --output=json` says the image is called: the options of the rbd node, or a plain
+    name."""
     text = json.loads(found)["filename"]
     if not text.startswith("json:"):
         return text
@@ -225,14 +269,18 @@ def image_json(options):
 
 def io(t, image, *commands, options=("-f", "raw"), cell=None):
     """qemu-io with some commands, all of which must succeed."""
-    done = (cell or t.cell).run("qemu-io", *options, *(word for command in commands for word in ("-c", command)), image, cwd=t.work)
+    done = (cell or t.cell).run(
+        "qemu-io", *options, *(word for command in commands for word in ("-c", command)), image, cwd=t.work
+    )
     check(done.status == 0 and "failed" not in done.out and "verification" not in done.out, done)
     return done.out
 
 
 def create(daemon, location, size, **more):
     """Run blockdev-create; the error text, or None."""
-    return daemon.job("blockdev-create", {"options": {"driver": "rbd", "location": location, "size": size, **more}})
+    return daemon.job(
+        "blockdev-create", {"options": {"driver": "rbd", "location": location, "size": size, **more}}
+    )
 
 
 class Served:
@@ -244,10 +292,17 @@ class Served:
         self.aborts = export and cell.version < (8, 0)
         self.daemon = Daemon(cell, t.work, *daemon_args)
         try:
-            self.daemon.add(node(t, *args, **({} if writable else {"read-only": True}), **{"discard": "unmap", **options}))
+            self.daemon.add(
+                node(t, *args, **({} if writable else {"read-only": True}), **{"discard": "unmap", **options})
+            )
             if export:
-                self.daemon.raw("nbd-server-start", {"addr": {"type": "unix", "data": {"path": f"nbd{self.daemon.tag}"}}})
-                self.daemon.raw("block-export-add", {"type": "nbd", "id": "e", "node-name": "r", "name": "r", "writable": writable, **export})
+                self.daemon.raw(
+                    "nbd-server-start", {"addr": {"type": "unix", "data": {"path": f"nbd{self.daemon.tag}"}}}
+                )
+                self.daemon.raw(
+                    "block-export-add",
+                    {"type": "nbd", "id": "e", "node-name": "r", "name": "r", "writable": writable, **export},
+                )
                 socket = f"nbd{self.daemon.tag}"
             else:
                 socket = self.daemon.export("r", writable=writable)
@@ -271,5 +326,3 @@ class Served:
         if not self.aborts and kind is None:
             status = self.daemon.quit()
             check(status == 0, f"exit status {status}: {self.daemon.output()}")
-
-

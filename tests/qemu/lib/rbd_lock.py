@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Two clients that both want to write to one image, and the proof that never both did.
 
-There are two of them. Every write carries who sent it, which one it was and when, so that the bytes at the end say whose write came
-last. And the cluster says in a log what it has done, and for whom: whoever changes data must have had the lock all the while.
+There are two of them. Every write carries who sent it, which one it was and when, so that the bytes at the
+end say whose write came last. And the cluster says in a log what it has done, and for whom: whoever changes
+data must have had the lock all the while.
 """
 
 import contextlib
@@ -70,8 +71,11 @@ def stamp_of(data):
     magic, owner, number = STAMP.unpack_from(data)
     if not any(data):
         return None
-    check(magic.rstrip(b"\0") == MAGIC and data[:STAMP.size] * (BLOCK // STAMP.size) == data[:BLOCK // STAMP.size * STAMP.size],
-          "a block was written in part")
+    check(
+        magic.rstrip(b"\0") == MAGIC
+        and data[: STAMP.size] * (BLOCK // STAMP.size) == data[: BLOCK // STAMP.size * STAMP.size],
+        "a block was written in part",
+    )
     return owner, number
 
 
@@ -80,7 +84,9 @@ class Party:
 
     def __init__(self, t, stack, number, c=False, **options):
         self.number, self.name = number, f"{'librbd' if c else 'ours'} {number}"
-        self.daemon, self.client = self._serve(t, c_cell(t) if c else t.cell, {"ceph": locks(t), "cache": {"direct": True}} | options)
+        self.daemon, self.client = self._serve(
+            t, c_cell(t) if c else t.cell, {"ceph": locks(t), "cache": {"direct": True}} | options
+        )
         self.writes, self.errors = [], []
         # Whether it tries again and again while the image is inactive.
         self.patient = False
@@ -152,7 +158,11 @@ class Party:
     def wait_writes(self, count=20, seconds=70):
         """Wait until so many more were acknowledged."""
         goal = self.acked() + count
-        wait_for(lambda: self.acked() >= goal or self.failed(), seconds, f"{self.name}: {count} more writes ({self.daemon.output()})")
+        wait_for(
+            lambda: self.acked() >= goal or self.failed(),
+            seconds,
+            f"{self.name}: {count} more writes ({self.daemon.output()})",
+        )
         check(not self.failed(), f"{self.name} fails with {self.failed()}: {self.daemon.output()}")
         return self
 
@@ -178,7 +188,9 @@ class Party:
 
     def own(self, data=None):
         """The stamps of its own blocks, as this party or `data` has them."""
-        read = (lambda at: self.client.read(at, BLOCK)) if data is None else (lambda at: data[at:at + BLOCK])
+        read = (
+            (lambda at: self.client.read(at, BLOCK)) if data is None else (lambda at: data[at : at + BLOCK])
+        )
         return [stamp_of(read(place(self._offset + block))) for block in range(OWN)]
 
     def quit(self):
@@ -209,7 +221,17 @@ class Scene:
     def __init__(self, t, *options, wanted=DEFAULT):
         self.t, self.ceph, self.parties, self.stack = t, locks(t), [], contextlib.ExitStack()
         self.spec = spec(t)
-        self.ceph.rbd("create", "--no-progress", *features(wanted), "-s", f"{SIZE}B", "--object-size", f"{OBJECT}B", *options, self.spec)
+        self.ceph.rbd(
+            "create",
+            "--no-progress",
+            *features(wanted),
+            "-s",
+            f"{SIZE}B",
+            "--object-size",
+            f"{OBJECT}B",
+            *options,
+            self.spec,
+        )
         self.log = os.path.join(os.path.dirname(self.ceph.env["CEPH_CONF"]), "log", "osd.0.log")
         # The log is written a moment later: what the tool has done to make the image is of no interest.
         self.begin, self.holder = os.path.getsize(self.log), None
@@ -262,7 +284,9 @@ class Scene:
 
     def lockers(self):
         """[(locker, cookie, address)] of whoever has the lock."""
-        return [(one["locker"], one["id"], one["address"]) for one in self.ceph.rbd_json("lock", "ls", self.spec)]
+        return [
+            (one["locker"], one["id"], one["address"]) for one in self.ceph.rbd_json("lock", "ls", self.spec)
+        ]
 
     def owner(self):
         (owner,) = self.lockers()
@@ -299,19 +323,29 @@ class Scene:
             if stamp is None:
                 check(not acked, f"{party.name}: acknowledged write {acked} is lost")
             else:
-                check(stamp[0] == party.number and stamp[1] in possible, f"{party.name}: instead of acknowledged write {acked} there is {stamp}")
+                check(
+                    stamp[0] == party.number and stamp[1] in possible,
+                    f"{party.name}: instead of acknowledged write {acked} there is {stamp}",
+                )
 
     def _check_shared(self, stamp):
         """The last one, as far as the times of the writers tell."""
         writes = [write for party in self.parties for write in party.writes if write.block == 0]
         if stamp is None:
-            check(not any(write.acked for write in writes), "the acknowledged writes to the shared block are lost")
+            check(
+                not any(write.acked for write in writes),
+                "the acknowledged writes to the shared block are lost",
+            )
             return
         (found,) = [write for write in writes if (write.owner, write.number) == stamp]
 
         def later(other):
             # One that was never acknowledged can't come behind the first one of another owner.
-            return other.acked and (other.sent > found.acked if found.acked else other.owner != found.owner and other.sent > found.sent)
+            return other.acked and (
+                other.sent > found.acked
+                if found.acked
+                else other.owner != found.owner and other.sent > found.sent
+            )
 
         newer = next(filter(later, writes), None)
         check(newer is None, f"{found} has come behind {newer}")
@@ -326,11 +360,15 @@ def check_map(t, ceph, image):
         check(not ceph.rbd_json("info", image + one)["flags"], f"the object map of {image}{one} is wrong")
 
 
-EVENT = re.compile(r" seq: (\d+), time: \S+ event: (\w+), op: osd_op\((client\.\d+)\.\d+:(\d+) \S+ \S+?:::(\S+?):head \[(.*?)\] snapc .*?\) ?$")
+EVENT = re.compile(
+    r" seq: (\d+), time: \S+ event: (\w+), op: osd_op\((client\.\d+)\.\d+:(\d+) \S+ \S+?:::(\S+?):head "
+    r"\[(.*?)\] snapc .*?\) ?$"
+)
 
 
 def events(scene):
-    """(event, number, client, object, operations) of the image's objects, in the order of the cluster's log."""
+    """(event, number, client, object, operations) of the image's objects, in the order of the cluster's
+    log."""
     for line in scene.logged().decode(errors="replace").splitlines():
         if "process ceph-osd, pid" in line:
             yield "begin", 0, "", "", "", False
@@ -362,14 +400,21 @@ def check_log(scene):
                 holder = None
             elif "lock.break_lock" in operations and event == "op_commit":
                 holder = None
-        elif f".{scene.id}." in name + "." and name.startswith(("rbd_data.", "rbd_object_map.")) and writes and "lock." not in operations.replace(
-                "lock.assert_locked", ""):
+        elif (
+            f".{scene.id}." in name + "."
+            and name.startswith(("rbd_data.", "rbd_object_map."))
+            and writes
+            and "lock." not in operations.replace("lock.assert_locked", "")
+        ):
             if holder == "?":
                 holder = client
             if event == "started":
                 begun[number] = client, f"{name} [{operations}]", holder
             elif event == "op_commit":
-                check(holder == client, f"{client} has changed {name} [{operations}] while {holder} had the lock")
+                check(
+                    holder == client,
+                    f"{client} has changed {name} [{operations}] while {holder} had the lock",
+                )
                 _, what, then = begun.pop(number, (client, operations, None))
                 check(then == client, f"{client} has begun with {what} while {then} had the lock")
                 changes += 1
@@ -377,5 +422,11 @@ def check_log(scene):
                 begun.pop(number, None)
     scene.owners = owners
     wrote = sum(party.acked() for party in scene.parties)
-    check(kills or changes >= wrote, f"the log of the cluster has {changes} changes, but {wrote} writes were acknowledged")
-    scene.t.note(f"{wrote} writes, {changes} changes in the cluster's log, the lock went to {len(owners)} owners one after the other")
+    check(
+        kills or changes >= wrote,
+        f"the log of the cluster has {changes} changes, but {wrote} writes were acknowledged",
+    )
+    scene.t.note(
+        f"{wrote} writes, {changes} changes in the cluster's log, the lock went to {len(owners)} owners one "
+        "after the other"
+    )

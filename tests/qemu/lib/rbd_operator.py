@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What tests of maintenance share: a busy guest that checks its data, a client on librbd, and the rbd tool as a process."""
+"""What tests of maintenance share: a busy guest that checks its data, a client on librbd, and the rbd tool as
+a process."""
 
 import contextlib
 import json
@@ -22,7 +23,10 @@ OBJECT, BLOCK = 64 << 10, 4096
 LIBRBD_TIMEOUT = 300
 PASSPHRASE = "correct horse"
 # Options of Served for an image that lib/librbd_client.py has encrypted.
-WITH_KEY = {"daemon_args": ("--object", f"secret,id=k,data={PASSPHRASE}"), "encrypt": {"format": "luks", "key-secret": "k"}}
+WITH_KEY = {
+    "daemon_args": ("--object", f"secret,id=k,data={PASSPHRASE}"),
+    "encrypt": {"format": "luks", "key-secret": "k"},
+}
 
 
 @contextlib.contextmanager
@@ -51,7 +55,9 @@ def librbd(t, ceph=None, pool=POOL):
 
 def far_away(t, seconds):
     """The cell, with that round trip to the cluster."""
-    return t.cell.behind("env", f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}", f"LATENCY_US={int(seconds * 1e6)}")
+    return t.cell.behind(
+        "env", f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}", f"LATENCY_US={int(seconds * 1e6)}"
+    )
 
 
 class Tool:
@@ -97,7 +103,8 @@ def percentages(text):
 
 
 class Guest:
-    """Writes, zeroes, reads or flushes every 20 ms, in the blocks from `start` on that hold `content`; use as a context.
+    """Writes, zeroes, reads or flushes every 20 ms, in the blocks from `start` on that hold `content`; use as
+    a context.
 
     It has written and flushed once when the context begins, so it owns the lock and its writes are cached.
     """
@@ -106,8 +113,9 @@ class Guest:
 
     def __init__(self, client, start, content, seed=1):
         self._client, self._start, self._random = client, start, random.Random(seed)
-        # Of each block its bytes; and the checksums that it has had, each with the number of the request that wrote it.
-        self._blocks = [content[at:at + BLOCK] for at in range(0, len(content), BLOCK)]
+        # Of each block its bytes; and the checksums that it has had, each with the number of the request that
+        # wrote it.
+        self._blocks = [content[at : at + BLOCK] for at in range(0, len(content), BLOCK)]
         self._versions = [[(0, zlib.crc32(block))] for block in self._blocks]
         self._stop, self._thread = threading.Event(), threading.Thread(target=self._run, daemon=True)
         self._trouble = None
@@ -134,7 +142,11 @@ class Guest:
     def _run(self):
         try:
             while not self._stop.wait(self.PACE):
-                self._request("read" if self.only_reads else ("write", "read", "zero", "write", "flush")[self.requests % 5])
+                self._request(
+                    "read"
+                    if self.only_reads
+                    else ("write", "read", "zero", "write", "flush")[self.requests % 5]
+                )
         except (Failure, OSError) as error:
             self._trouble = error
 
@@ -152,7 +164,13 @@ class Guest:
                 data = self._client.read(offset, BLOCK)
                 check(data == self._blocks[number], f"the guest reads wrong data at {offset}")
             else:
-                data = self._blocks[number] if self.changes_nothing else bytes(BLOCK) if kind == "zero" else self._random.randbytes(BLOCK)
+                data = (
+                    self._blocks[number]
+                    if self.changes_nothing
+                    else bytes(BLOCK)
+                    if kind == "zero"
+                    else self._random.randbytes(BLOCK)
+                )
                 if any(data):
                     self._client.write(offset, data)
                 else:
@@ -174,8 +192,16 @@ class Guest:
         return b"".join(self._blocks)
 
     def check_snapshot(self, checksums, first, last):
-        """The blocks with these checksums must be what the guest had at one moment, between its requests `first` and `last`."""
-        def at(moment):
-            return [next(checksum for since, checksum in reversed(versions) if since <= moment) for versions in self._versions]
+        """The blocks with these checksums must be what the guest had at one moment, between its requests
+        `first` and `last`."""
 
-        check(any(at(moment) == checksums for moment in range(first, last + 2)), "the guest's disk was never as the snapshot is")
+        def at(moment):
+            return [
+                next(checksum for since, checksum in reversed(versions) if since <= moment)
+                for versions in self._versions
+            ]
+
+        check(
+            any(at(moment) == checksums for moment in range(first, last + 2)),
+            "the guest's disk was never as the snapshot is",
+        )

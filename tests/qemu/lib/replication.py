@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Two QEMU processes, one the primary and one the secondary of a replication, and a model of what their disks must hold."""
+"""Two QEMU processes, one the primary and one the secondary of a replication, and a model of what their disks
+must hold."""
 
 import os
 import random
@@ -59,11 +60,21 @@ def file_of(path):
 
 def failing(file):
     """A file that takes no writes."""
-    return {"driver": "blkdebug", "image": file, "inject-error": [{"event": "none", "iotype": "write", "errno": 5}]}
+    return {
+        "driver": "blkdebug",
+        "image": file,
+        "inject-error": [{"event": "none", "iotype": "write", "errno": 5}],
+    }
 
 
 def quorum_over(child, name):
-    return {"driver": "quorum", "node-name": name, "read-pattern": "fifo", "vote-threshold": 1, "children": [child]}
+    return {
+        "driver": "quorum",
+        "node-name": name,
+        "read-pattern": "fifo",
+        "vote-threshold": 1,
+        "children": [child],
+    }
 
 
 def status(machine):
@@ -102,21 +113,51 @@ def is_read_only(machine, node):
 
 
 class Secondary:
-    """A secondary: the disk "disk", exported; "hidden" and "active" over it; the replication "r"; the quorum "top", exported."""
+    """A secondary: the disk "disk", exported; "hidden" and "active" over it; the replication "r"; the quorum
+    "top", exported."""
 
     def __init__(self, t, content, tag="", machine=None, **more):
         self.t = t
         self.machine = machine = machine or Machine(t.cell, t.work)
         self.disk = raw_image(t, f"secondary{tag}", content)
         file = file_of(self.disk)
-        machine.add({"driver": "raw", "node-name": "disk", "file": failing(file) if more.get("fails") else file, "discard": "unmap"})
+        machine.add(
+            {
+                "driver": "raw",
+                "node-name": "disk",
+                "file": failing(file) if more.get("fails") else file,
+                "discard": "unmap",
+            }
+        )
         self.socket = machine.export("disk")
-        machine.add({"driver": "qcow2", "node-name": "hidden", "file": file_of(image(t, f"hidden{tag}", len(content))), "backing": "disk",
-                     **more.get("hidden", {})})
-        machine.add({"driver": "qcow2", "node-name": "active", "file": file_of(image(t, f"active{tag}", len(content))), "backing": "hidden",
-                     "discard": "unmap"})
-        machine.add({"driver": "replication", "node-name": "r", "mode": "secondary", "top-id": more.get("top_id", "top"),
-                     "file": "active", "discard": "unmap"})
+        machine.add(
+            {
+                "driver": "qcow2",
+                "node-name": "hidden",
+                "file": file_of(image(t, f"hidden{tag}", len(content))),
+                "backing": "disk",
+                **more.get("hidden", {}),
+            }
+        )
+        machine.add(
+            {
+                "driver": "qcow2",
+                "node-name": "active",
+                "file": file_of(image(t, f"active{tag}", len(content))),
+                "backing": "hidden",
+                "discard": "unmap",
+            }
+        )
+        machine.add(
+            {
+                "driver": "replication",
+                "node-name": "r",
+                "mode": "secondary",
+                "top-id": more.get("top_id", "top"),
+                "file": "active",
+                "discard": "unmap",
+            }
+        )
         machine.add({**quorum_over("r", "top"), "discard": "unmap"})
         machine.export("top")
 
@@ -136,19 +177,33 @@ class Secondary:
 
 
 class Primary:
-    """A primary: the quorum "q" over "local" and, once connected, the replication "p" to the secondary's disk; "q" is exported."""
+    """A primary: the quorum "q" over "local" and, once connected, the replication "p" to the secondary's
+    disk; "q" is exported."""
 
     def __init__(self, t, content, tag="", fails=False, machine=None):
         self.t = t
         self.machine = machine = machine or Machine(t.cell, t.work)
         file = file_of(raw_image(t, f"primary{tag}", content))
-        machine.add({"driver": "raw", "node-name": "local", "file": failing(file) if fails else file, "discard": "unmap"})
+        machine.add(
+            {
+                "driver": "raw",
+                "node-name": "local",
+                "file": failing(file) if fails else file,
+                "discard": "unmap",
+            }
+        )
         machine.add({**quorum_over("local", "q"), "discard": "unmap"})
         self.socket = machine.export("q")
 
     def connect(self, secondary, is_plain=False):
-        """Add the secondary's disk as the child "p"; with `is_plain` that is the NBD client itself, without a replication node."""
-        node = {"driver": "nbd", "export": "disk", "discard": "unmap", "server": {"type": "unix", "path": self.t.path(secondary.socket)}}
+        """Add the secondary's disk as the child "p"; with `is_plain` that is the NBD client itself, without a
+        replication node."""
+        node = {
+            "driver": "nbd",
+            "export": "disk",
+            "discard": "unmap",
+            "server": {"type": "unix", "path": self.t.path(secondary.socket)},
+        }
         if not is_plain:
             node = {"driver": "replication", "mode": "primary", "discard": "unmap", "file": node}
         self.machine.add({**node, "node-name": "p"})
@@ -163,7 +218,8 @@ class Primary:
 
 
 class Load:
-    """A guest that changes a disk all the time, in a thread of its own: `content` follows it. Use as a context."""
+    """A guest that changes a disk all the time, in a thread of its own: `content` follows it. Use as a
+    context."""
 
     def __init__(self, client, content, seed):
         self._client, self.content, self._random = client, content, random.Random(seed)
@@ -232,7 +288,8 @@ class Content:
         return other
 
     def change(self, client, also=(), randomly=None):
-        """One random write, or write of zeroes, through a client; `also` are other contents that follow it."""
+        """One random write, or write of zeroes, through a client; `also` are other contents that follow
+        it."""
         randomly = randomly or self.random
         blocks = randomly.randint(1, 16)
         at = randomly.randrange(SIZE // BLOCK - blocks) * BLOCK
@@ -243,11 +300,11 @@ class Content:
             data = randomly.randbytes(blocks * BLOCK)
             client.write(at, data)
         for content in (self, *also):
-            content.bytes[at:at + len(data)] = data
+            content.bytes[at : at + len(data)] = data
 
     def compare(self, client, what):
         found = client.read_all()
         if found != self.bytes:
             at = next(at for at in range(SIZE) if found[at] != self.bytes[at])
-            wrong = sum(found[at:at + BLOCK] != self.bytes[at:at + BLOCK] for at in range(0, SIZE, BLOCK))
+            wrong = sum(found[at : at + BLOCK] != self.bytes[at : at + BLOCK] for at in range(0, SIZE, BLOCK))
             check(False, f"{what}: {wrong} blocks are not as the model has them, the first at {at}")

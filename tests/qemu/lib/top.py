@@ -22,8 +22,12 @@ WATCHED = int(os.environ.get("QBR_CAUSE_SECONDS", 12))
 
 def command(*words):
     """The output of the command. A QEMU that was built from source can belong to the developer."""
-    done = subprocess.run([sys.executable, "-B", os.path.join(TOP, "packaging", "tools", "main"), *words, "--any-binary"],
-                          capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-B", os.path.join(TOP, "packaging", "tools", "main"), *words, "--any-binary"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     # 3: another process of this host can't be read.
     check(done.returncode in (0, 3), done.stderr)
     return done.stdout
@@ -31,7 +35,9 @@ def command(*words):
 
 def disks(pid):
     """Node name -> what `top --json` has of it."""
-    return {disk["node"]: disk for disk in json.loads(command("top", "--json"))["disks"] if disk["pid"] == pid}
+    return {
+        disk["node"]: disk for disk in json.loads(command("top", "--json"))["disks"] if disk["pid"] == pid
+    }
 
 
 def last_events(pid, count=20):
@@ -41,19 +47,31 @@ def last_events(pid, count=20):
     with contextlib.suppress(Exception):
         for node in list(disks(pid))[:4]:
             events = json.loads(command("disk", "--json", f"{pid}/{node}"))["events"]
-            lines += [f"node '{node}' of process {pid}: {event['seconds_ago']:.3f} s ago: {event['text']}" for event in events[-count:]]
+            lines += [
+                f"node '{node}' of process {pid}: {event['seconds_ago']:.3f} s ago: {event['text']}"
+                for event in events[-count:]
+            ]
     return lines
 
 
 def of_image(ending):
     """What `top --json` has of the disk whose image has this ending, or None."""
-    return next((disk for disk in json.loads(command("top", "--json", ending))["disks"] if disk["image"].endswith(ending)), None)
+    return next(
+        (
+            disk
+            for disk in json.loads(command("top", "--json", ending))["disks"]
+            if disk["image"].endswith(ending)
+        ),
+        None,
+    )
 
 
 def check_cause(t, sample, right):
-    """Watches a trouble that has just begun. `sample` returns the disk, and `right` is a regular expression, or None if no cause is right.
+    """Watches a trouble that has just begun. `sample` returns the disk, and `right` is a regular expression,
+    or None if no cause is right.
 
-    Every sample has the right cause or none. The right one comes before the deadline, and the last sample has it too.
+    Every sample has the right cause or none. The right one comes before the deadline, and the last sample has
+    it too.
     """
     begin, seen = time.monotonic(), []
     while time.monotonic() < begin + WATCHED:
@@ -67,7 +85,12 @@ def check_cause(t, sample, right):
     first = next((seconds for seconds, _, is_right in seen if is_right), math.inf)
     if right and (first > DEADLINE or not seen[-1][2]):
         check_latency(False, f"{seen}\n{details(disk)}")
-    t.note(", ".join(f"{next(samples)[0]:.0f} s: {text}" for text, samples in itertools.groupby(seen, lambda one: one[1])))
+    t.note(
+        ", ".join(
+            f"{next(samples)[0]:.0f} s: {text}"
+            for text, samples in itertools.groupby(seen, lambda one: one[1])
+        )
+    )
 
 
 def details(disk):

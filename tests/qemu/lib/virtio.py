@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A disk with several queues, each served by a thread of QEMU's, with many requests in flight; the guest is this test."""
+"""A disk with several queues, each served by a thread of QEMU's, with many requests in flight; the guest is
+this test."""
 
 import mmap
 import random
@@ -26,14 +27,20 @@ class Request:
     """One request of a queue."""
 
     def __init__(self, kind, offset, length=0, data=b"", unmap=False):
-        self.kind, self.offset, self.length, self.data, self.unmap = kind, offset, length or len(data), data, unmap
+        self.kind, self.offset, self.length, self.data, self.unmap = (
+            kind,
+            offset,
+            length or len(data),
+            data,
+            unmap,
+        )
 
 
 def pausing_options(cell):
     """The options of a Disk at whose errors QEMU pauses the VM.
 
-    Unlike a real guest, a test can notify its disk while the VM is paused. In QEMU 7.2 that starts the ioeventfd handler early, and `cont`
-    restarts the failed requests only when it starts that handler itself.
+    Unlike a real guest, a test can notify its disk while the VM is paused. In QEMU 7.2 that starts the
+    ioeventfd handler early, and `cont` restarts the failed requests only when it starts that handler itself.
     """
     return {"ioeventfd": cell.version >= (8, 0)}
 
@@ -47,8 +54,15 @@ class Disk:
         self._free = [list(range(slots)) for _ in range(queues)]
         self._requests = {}
         address = SLOT + number
-        self._device = {"driver": "virtio-blk-pci", "id": f"disk{number}", "drive": node, "addr": f"{address:02x}", "disable-modern": True,
-                        "num-queues": queues, **dict(options)}
+        self._device = {
+            "driver": "virtio-blk-pci",
+            "id": f"disk{number}",
+            "drive": node,
+            "addr": f"{address:02x}",
+            "disable-modern": True,
+            "num-queues": queues,
+            **dict(options),
+        }
         if iothreads and guest.cell.version < (9, 0):
             self._device["iothread"] = iothreads[0]
         elif iothreads:
@@ -70,7 +84,7 @@ class Disk:
             self._out("w", 14, queue)
             self._size = guest.ask(f"inw {self._ports + 12:#x}")
             check(3 * slots <= self._size <= 1024, f"a queue has {self._size} entries")
-            guest.memory[self._ring(queue):self._ring(queue) + RING] = bytes(RING)
+            guest.memory[self._ring(queue) : self._ring(queue) + RING] = bytes(RING)
             self._out("l", 8, self._ring(queue) >> 12)
             struct.pack_into("<H", guest.memory, self._ring(queue) + 16 * self._size, NO_INTERRUPT)
         self._out("b", 18, 7)
@@ -104,21 +118,39 @@ class Disk:
     def submit(self, queue, requests, tell=True):
         """Put as many of these requests into a queue as there is room for, and tell the disk; how many."""
         memory, ring, put = self._guest.memory, self._ring(queue), 0
-        for request in requests[:len(self._free[queue])]:
+        for request in requests[: len(self._free[queue])]:
             slot = self._free[queue].pop()
             number = self._first + queue * self._slots + slot
             header, buffer = HEADERS + number * HEADER, BUFFERS + number * BUFFER
             data, length, flags = request.data, request.length, NEXT
             if request.kind in (DISCARD, ZEROES):
-                data, length = struct.pack("<QII", request.offset // 512, request.length // 512, UNMAP if request.unmap else 0), 16
+                data, length = (
+                    struct.pack(
+                        "<QII", request.offset // 512, request.length // 512, UNMAP if request.unmap else 0
+                    ),
+                    16,
+                )
             elif request.kind == READ:
                 flags |= WRITABLE
-            memory[buffer:buffer + len(data)] = data
-            struct.pack_into("<IIQ", memory, header, request.kind, 0, request.offset // 512 if request.kind in (READ, WRITE) else 0)
+            memory[buffer : buffer + len(data)] = data
+            struct.pack_into(
+                "<IIQ",
+                memory,
+                header,
+                request.kind,
+                0,
+                request.offset // 512 if request.kind in (READ, WRITE) else 0,
+            )
             memory[header + 16] = 0xFF
-            for index, entry in enumerate(((header, 16, NEXT), (buffer, length, flags), (header + 16, 1, WRITABLE))):
-                struct.pack_into("<QIHH", memory, ring + 16 * (3 * slot + index), *entry, 3 * slot + index + 1)
-            struct.pack_into("<H", memory, ring + 16 * self._size + 4 + 2 * (self._available[queue] % self._size), 3 * slot)
+            for index, entry in enumerate(
+                ((header, 16, NEXT), (buffer, length, flags), (header + 16, 1, WRITABLE))
+            ):
+                struct.pack_into(
+                    "<QIHH", memory, ring + 16 * (3 * slot + index), *entry, 3 * slot + index + 1
+                )
+            struct.pack_into(
+                "<H", memory, ring + 16 * self._size + 4 + 2 * (self._available[queue] % self._size), 3 * slot
+            )
             self._available[queue] = (self._available[queue] + 1) & 0xFFFF
             self._requests[queue, slot] = request
             put += 1
@@ -129,7 +161,8 @@ class Disk:
         return put
 
     def done(self, queue):
-        """The requests of a queue that have ended since the last time: (request, virtio's status, what was read)."""
+        """The requests of a queue that have ended since the last time: (request, virtio's status, what was
+        read)."""
         memory, used = self._guest.memory, self._used(queue)
         while self._seen[queue] != self._guest.indexes[used // 2 + 1]:
             (head,) = struct.unpack_from("<I", memory, used + 4 + 8 * (self._seen[queue] % self._size))
@@ -139,7 +172,7 @@ class Disk:
             request = self._requests.pop((queue, slot))
             self._free[queue].append(slot)
             buffer = BUFFERS + number * BUFFER
-            data = memory[buffer:buffer + request.length] if request.kind == READ else b""
+            data = memory[buffer : buffer + request.length] if request.kind == READ else b""
             yield request, memory[HEADERS + number * HEADER + 16], data
 
 
@@ -148,7 +181,13 @@ class QueueGuest(Guest):
 
     def __init__(self, cell, work, iothreads, *args, **more):
         self.iothreads = [f"io{number}" for number in range(iothreads)]
-        super().__init__(cell, work, *(word for name in self.iothreads for word in ("-object", f"iothread,id={name}")), *args, **more)
+        super().__init__(
+            cell,
+            work,
+            *(word for name in self.iothreads for word in ("-object", f"iothread,id={name}")),
+            *args,
+            **more,
+        )
         with open(self.ram, "r+b") as file:
             self.memory = mmap.mmap(file.fileno(), RAM)
         # Numbers that the threads of QEMU look at all the time; struct.pack_into() puts a zero there first.
@@ -175,8 +214,9 @@ class QueueGuest(Guest):
 
 
 def run(disks, next_requests, seconds=60):
-    """Keep all queues of these disks full: `next_requests(disk, queue, count)` gives up to so many requests for a queue, which may be none.
-    Ends when nothing is in flight and nothing comes any more. Yields what is done: (disk, request, status, data)."""
+    """Keep all queues of these disks full: `next_requests(disk, queue, count)` gives up to so many requests
+    for a queue, which may be none. Ends when nothing is in flight and nothing comes any more. Yields what is
+    done: (disk, request, status, data)."""
     end = time.monotonic() + seconds
     while True:
         idle = True
@@ -191,12 +231,14 @@ def run(disks, next_requests, seconds=60):
         if idle and not any(disk.in_flight() for disk in disks):
             return
         if time.monotonic() > end:
-            raise TimeoutError(f"the disk does not answer: {[disk.in_flight() for disk in disks]} requests in flight")
+            raise TimeoutError(
+                f"the disk does not answer: {[disk.in_flight() for disk in disks]} requests in flight"
+            )
 
 
 class Mix:
-    """Random requests to an area of units, and what they make of it. A unit belongs to one queue, and has one request at a time; what units
-    have in common, such as an object, all queues change at once."""
+    """Random requests to an area of units, and what they make of it. A unit belongs to one queue, and has one
+    request at a time; what units have in common, such as an object, all queues change at once."""
 
     def __init__(self, seed, units, size=UNIT, place=None, kinds="wwwwrrrzuZ"):
         self._random, self._units, self._size, self._kinds = random.Random(seed), units, size, kinds
@@ -241,7 +283,7 @@ class Mix:
         begin, old = request.offset - self._place(unit), self.data[unit]
         new = request.data or bytes(request.length)
         # A discard may leave what is there, where it isn't a whole object.
-        self.data[unit] = old[:begin] + new + old[begin + request.length:]
+        self.data[unit] = old[:begin] + new + old[begin + request.length :]
 
     def image(self, size):
         """The whole image, if nobody else writes to it."""
@@ -258,20 +300,25 @@ class Mix:
     def put(self, whole):
         """Into these bytes of the image."""
         for unit, data in self.data.items():
-            whole[self._place(unit):self._place(unit) + self._size] = data
+            whole[self._place(unit) : self._place(unit) + self._size] = data
 
 
 def storm(mixes, requests):
     """So many requests to each disk; `mixes`: {disk: its mix}."""
     for mix in mixes.values():
         mix.left = requests
-    for disk, *done in run(list(mixes), lambda disk, queue, room: mixes[disk].take(disk.queues(), queue, room)):
+    for disk, *done in run(
+        list(mixes), lambda disk, queue, room: mixes[disk].take(disk.queues(), queue, room)
+    ):
         mixes[disk].finish(*done)
 
 
 def migrate_busy_guest(t, node):
     """Migrates a VM with iothreads and with requests in its queues. The node's first MiB has to be zeroes."""
-    with QueueGuest(t.cell, t.work, 2) as source, QueueGuest(t.cell, t.work, 2, "-incoming", "defer") as target:
+    with (
+        QueueGuest(t.cell, t.work, 2) as source,
+        QueueGuest(t.cell, t.work, 2, "-incoming", "defer") as target,
+    ):
         source.add(node)
         target.add(node)
         disk, mix = source.disk(node["node-name"], queues=2), Mix(1, 64)

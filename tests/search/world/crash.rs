@@ -27,7 +27,8 @@ impl World<'_> {
         let section = self.ledger.first_unreconciled(range(sector))?;
         let sources: Set = section.sources.iter().map(|source| 1 << source.0).sum();
         if section.sources.len() < 2 {
-            // The driver reads nothing here. After a restart the guest's read fails, and another disk may be in the member's place.
+            // The driver reads nothing here. After a restart the guest's read fails, and another disk may be
+            // in the member's place.
             let disk = section.sources.first().map(|source| &self.outside.disks[source.0 as usize]);
             let data = disk.filter(|disk| !disk.has_restarted).map(|disk| disk.cache[sector]);
             return Some(Some(Operation::Voted { sector, data }));
@@ -55,7 +56,8 @@ impl World<'_> {
         Some(Some(Operation::Voted { sector, data: Some(data) }))
     }
 
-    /// The guest may read `data` from now on, so it has to stay. Only a complete member lets the superblocks say so.
+    /// The guest may read `data` from now on, so it has to stay. Only a complete member lets the superblocks
+    /// say so.
     pub(super) fn end_vote(&mut self, sector: usize, data: Option<Version>) {
         if self.ask(|set, ledger| set.overrates(ledger, range(sector))) == Some(true) && !self.settle() {
             return;

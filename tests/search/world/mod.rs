@@ -3,7 +3,8 @@
 
 //! The real ledger, model disks with volatile caches, and what the driver does between them.
 //!
-//! The data of a sector is a version number: a later write has a greater one, and 0 is any data that is older than the last flush.
+//! The data of a sector is a version number: a later write has a greater one, and 0 is any data that is older
+//! than the last flush.
 
 mod crash;
 mod kept;
@@ -27,10 +28,12 @@ pub const KEEPS_DATA: &str = "no write destroys the last copy of flushed data";
 pub const COPIES_NEW_DATA: &str = "no copy writes old data";
 pub const READS_NEW_DATA: &str = "no read returns data older than the last acknowledged write";
 pub const RESTORES_WELL: &str = "one of the plain children that become sources again has the flushed data";
-pub const HEALS: &str = "children that work become equal, plain ones if need be after the guest has rewritten what was reported lost";
+pub const HEALS: &str = "children that work become equal, plain ones if need be after the guest has \
+                         rewritten what was reported lost";
 pub const KNOWS_ROLES: &str = "each child has a role, and works only if the role allows it";
 pub const SPARES_OTHERS: &str =
-    "a member among plain children, a blank disk, or the loser of a split brain is not used without the operator's word";
+    "a member among plain children, a blank disk, or the loser of a split brain is not used without the \
+     operator's word";
 
 const CHILDREN: usize = 3;
 const SECTORS: usize = 2;
@@ -65,14 +68,15 @@ pub struct Setup {
     pub rules: Rules,
     /// How many operations may be in flight while others begin and end.
     pub overlap: usize,
-    /// Whether the last child is stale from an earlier open, unknown to the ledger. Then only [`KEEPS_DATA`] is promised, and only while
-    /// writes succeed and the operator gives up no good child.
+    /// Whether the last child is stale from an earlier open, unknown to the ledger. Then only [`KEEPS_DATA`]
+    /// is promised, and only while writes succeed and the operator gives up no good child.
     pub has_forgotten: bool,
     /// Whether all events are searched. Without them the search gets much deeper: the operator
     /// does nothing, and a child that has failed works again at once, which allows all that it could do
     /// otherwise.
     pub has_all_events: bool,
-    /// Whether the children are members of a set. Then all events are the operator's backups, blank disks and choices of a winner.
+    /// Whether the children are members of a set. Then all events are the operator's backups, blank disks and
+    /// choices of a winner.
     pub has_superblocks: bool,
     /// Whether QEMU lives for ever, and no record fails. Then the search of a set gets deeper.
     pub is_immortal: bool,
@@ -119,7 +123,8 @@ struct Disk {
     is_silent: bool,
     /// It is a member of some set, among plain children.
     is_labelled: bool,
-    /// The write that a silent disk may still carry out. After the end of the process it arrives before the next connection, or never.
+    /// The write that a silent disk may still carry out. After the end of the process it arrives before the
+    /// next connection, or never.
     late_write: Option<(usize, Version)>,
 }
 
@@ -130,7 +135,8 @@ struct Promise {
     acknowledged: Version,
 }
 
-/// What the children do with an operation. The others carry it out, unless they have restarted or get no operations.
+/// What the children do with an operation. The others carry it out, unless they have restarted or get no
+/// operations.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Fate {
     /// These children fail it without losing their caches.
@@ -157,7 +163,8 @@ pub enum Request {
     FlushChild {
         child: usize,
     },
-    /// By the resync, or before a read. With `is_applied` its fate is that of the rewrite, and otherwise that of the read.
+    /// By the resync, or before a read. With `is_applied` its fate is that of the rewrite, and otherwise that
+    /// of the read.
     Reconcile {
         sector: usize,
     },
@@ -169,7 +176,8 @@ pub enum Request {
     },
 }
 
-/// An operation in flight. It takes its time from the ledger, reaches the disks, and tells the ledger, in separate steps.
+/// An operation in flight. It takes its time from the ledger, reaches the disks, and tells the ledger, in
+/// separate steps.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Operation {
     Write {
@@ -221,12 +229,14 @@ enum Operation {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// An operation from its beginning to its end. A copy's fate is that of its read for the sources, and of its write for the target.
+    /// An operation from its beginning to its end. A copy's fate is that of its read for the sources, and of
+    /// its write for the target.
     Run(Request, Fate),
     Begin(Request),
     /// The next step of an operation in flight.
     Step(usize, Fate),
-    /// The child's server restarts, and loses these sectors of its cache. With `is_noticed` a read fails at once.
+    /// The child's server restarts, and loses these sectors of its cache. With `is_noticed` a read fails at
+    /// once.
     Restart {
         child: usize,
         loses: Set,
@@ -325,8 +335,17 @@ impl<'a> World<'a> {
         }
         let promises = [Promise { flushed: 1, acknowledged: 1 }; SECTORS];
         let (roster, operations, kept) = Default::default();
-        let outside =
-            Outside { roster, disks, promises, operations, kept, copied: 0, lost: 0, set: None, broken: None };
+        let outside = Outside {
+            roster,
+            disks,
+            promises,
+            operations,
+            kept,
+            copied: 0,
+            lost: 0,
+            set: None,
+            broken: None,
+        };
         let mut world = Self { setup, ledger: Ledger::new(setup.rules), outside, fault: None };
         for child in 0..setup.children {
             world.attach(child, Origin::Open);
@@ -397,7 +416,8 @@ impl<'a> World<'a> {
         }
         actions.push(Action::Probe);
         for request in requests {
-            // `reads_new_data` tries all reads that end at once, in each state. They only differ in the restarts that they notice.
+            // `reads_new_data` tries all reads that end at once, in each state. They only differ in the
+            // restarts that they notice.
             let fates = if matches!(request, Request::Read { .. }) {
                 vec![Fate::default()]
             } else {
@@ -878,7 +898,9 @@ impl<'a> World<'a> {
             for operation in operations {
                 match operation {
                     Operation::Flush { covers, .. } => promised.push(&mut covers[sector]),
-                    Operation::Read { section, oldest, .. } if section.range == range(sector) => promised.push(oldest),
+                    Operation::Read { section, oldest, .. } if section.range == range(sector) => {
+                        promised.push(oldest)
+                    }
                     _ => {}
                 }
             }
@@ -886,7 +908,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// The data that wins among the children that have `answered`, and whether it may be returned, repaired with, and copied.
+    /// The data that wins among the children that have `answered`, and whether it may be returned, repaired
+    /// with, and copied.
     fn elect(&self, section: &Section, answered: Set) -> Option<(Version, [bool; 3])> {
         let sector = section.range.offset() as usize;
         let children = self.children().into_iter().filter(|child| has(answered, *child));
@@ -992,7 +1015,8 @@ impl<'a> World<'a> {
 
 /// The properties of a state.
 impl World<'_> {
-    /// Whether a disk, which may be removed, has the flushed data of each sector or newer data, durably and in its cache.
+    /// Whether a disk, which may be removed, has the flushed data of each sector or newer data, durably and
+    /// in its cache.
     pub fn keeps_data(&self) -> bool {
         (0..self.setup.sectors).all(|sector| {
             let has_it = |disk: &Disk| {
@@ -1016,7 +1040,8 @@ impl World<'_> {
             })
     }
 
-    /// Whether the resync makes the children equal once no fault happens any more, and reads and flushes succeed then.
+    /// Whether the resync makes the children equal once no fault happens any more, and reads and flushes
+    /// succeed then.
     pub fn heals(mut self) -> bool {
         if !self.outside.operations.is_empty() || self.setup.has_forgotten || self.is_down() {
             return true;

@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Children with superblocks: the real assembly and membership, model headers, and what the driver does between them.
+//! Children with superblocks: the real assembly and membership, model headers, and what the driver does
+//! between them.
 //!
-//! A process may die within any write of a record, with any members written or torn, and before any other step.
+//! A process may die within any write of a record, with any members written or torn, and before any other
+//! step.
 
 use std::sync::Arc;
 
@@ -202,7 +204,8 @@ impl World<'_> {
             }
             SetAction::Restore => {
                 let (child, disk, headers) = self.superblocks().backup.take()?;
-                // The limit of the manual: a copy can't be told from the member unless a superblock was written since.
+                // The limit of the manual: a copy can't be told from the member unless a superblock was
+                // written since.
                 require(events(&headers) < self.superblocks().stored[child])?;
                 self.exchange(child, disk, headers)?;
                 self.superblocks().restored |= 1 << child;
@@ -400,7 +403,8 @@ impl World<'_> {
         Some(())
     }
 
-    /// The limit of the manual: an older copy is recognised only if the others know of a superblock that was written since.
+    /// The limit of the manual: an older copy is recognised only if the others know of a superblock that was
+    /// written since.
     fn can_recognise_copies(&mut self, children: &[usize]) -> bool {
         let Superblocks { headers, restored, stored, .. } = &*self.superblocks();
         let records = children
@@ -494,7 +498,8 @@ impl World<'_> {
         self.note_finding(child, Finding::Member);
     }
 
-    /// The operator puts another disk under a child's address, but not in the place of the last copy of some data.
+    /// The operator puts another disk under a child's address, but not in the place of the last copy of some
+    /// data.
     fn exchange(&mut self, child: usize, disk: Disk, headers: Headers) -> Option<()> {
         require(self.superblocks().headers[child].is_some() && self.superblocks().strangers == 0)?;
         require(!self.outside.disks[child].is_silent)?;

@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What `check` asks Ceph's own libraries: the images of a pool, their properties, and the user's permission to blocklist.
+"""What `check` asks Ceph's own libraries: the images of a pool, their properties, and the user's permission
+to blocklist.
 
-librbd opens images read-only, which takes neither a watch nor a lock. It runs in a child process, as a damaged header can abort it.
-Root imports this module too, so only a process that uses the libraries loads them.
+librbd opens images read-only, which takes neither a watch nor a lock. It runs in a child process, as a
+damaged header can abort it. Root imports this module too, so only a process that uses the libraries loads
+them.
 """
 
 import concurrent.futures
@@ -33,7 +35,8 @@ CLIENT_ONLY = ("rados_osd_op_timeout", "rbd_default_format")
 TIMEOUTS = ("rados_osd_op_timeout", "rados_mon_op_timeout")
 # A check must not write to the log files of VMs, or take their admin socket.
 QUIET = {"admin_socket": "", "log_file": ""}
-# `profile rbd` allows addresses of this form. The monitor checks the permission first, and then finds that this is no address.
+# `profile rbd` allows addresses of this form. The monitor checks the permission first, and then finds that
+# this is no address.
 NO_ADDRESS = "qemu-block-rs-check/0"
 
 
@@ -69,13 +72,17 @@ def _load() -> None:
 
 
 def file_settings(conf: str, user: str) -> dict[str, str]:
-    """Where a configuration has the key of a user, and where this Ceph has its plugins by default. Doesn't connect. Raises Failure."""
+    """Where a configuration has the key of a user, and where this Ceph has its plugins by default. Doesn't
+    connect. Raises Failure."""
     _load()
     try:
         cluster = rados.Rados(rados_id=user)
         plugins = cluster.conf_get("plugin_dir")
         cluster.conf_read_file(conf)
-        return {"usual_plugin_dir": plugins, **{name: cluster.conf_get(name) or "" for name in ("key", "keyfile", "keyring")}}
+        return {
+            "usual_plugin_dir": plugins,
+            **{name: cluster.conf_get(name) or "" for name in ("key", "keyfile", "keyring")},
+        }
     except rados.Error as error:
         raise Failure(reason(error)) from None
 
@@ -86,8 +93,10 @@ class Connection:
     def __init__(self, client: Client, timeout: int) -> None:
         settings = {**QUIET, "client_mount_timeout": str(timeout)}
         if client.monitors:
-            settings["mon_host"] = ",".join((f"[{host}]" if ":" in host else host) + ("" if port == "0" else f":{port}")
-                                            for host, port in client.monitors)
+            settings["mon_host"] = ",".join(
+                (f"[{host}]" if ":" in host else host) + ("" if port == "0" else f":{port}")
+                for host, port in client.monitors
+            )
         if client.key:
             settings["key"] = client.key
         self._cluster = rados.Rados(rados_id=client.user)
@@ -116,7 +125,9 @@ class Connection:
         if -code in (errno.EACCES, errno.EPERM):
             return False
         if NO_ADDRESS not in text:
-            raise Failure(f"the monitor doesn't say whether the user may blocklist: {text or os.strerror(-code)}")
+            raise Failure(
+                f"the monitor doesn't say whether the user may blocklist: {text or os.strerror(-code)}"
+            )
         return True
 
     def namespaces(self, pool: str) -> list[str]:
@@ -140,12 +151,20 @@ class Connection:
                 is_clone = bool(image.parent_id())
             except rbd.ImageNotFound:
                 is_clone = False
-            return Properties(features={name for name in FEATURES if bits & getattr(rbd, f"RBD_FEATURE_{name.upper()}")},
-                              is_clone=is_clone,
-                              snapshots=[entry["name"] for entry in snapshots if entry["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_USER],
-                              has_mirror_snapshots=any(entry["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_MIRROR for entry in snapshots),
-                              has_user_lock=bool(lock) and lock["tag"] != "internal",
-                              settings=self._settings | self._pool_settings(pool) | settings_of(image.config_list()))
+            return Properties(
+                features={name for name in FEATURES if bits & getattr(rbd, f"RBD_FEATURE_{name.upper()}")},
+                is_clone=is_clone,
+                snapshots=[
+                    entry["name"]
+                    for entry in snapshots
+                    if entry["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_USER
+                ],
+                has_mirror_snapshots=any(
+                    entry["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_MIRROR for entry in snapshots
+                ),
+                has_user_lock=bool(lock) and lock["tag"] != "internal",
+                settings=self._settings | self._pool_settings(pool) | settings_of(image.config_list()),
+            )
 
 
 def settings_of(entries: Iterable[dict[str, Any]]) -> dict[str, Setting]:
@@ -183,7 +202,9 @@ class Ceph:
 
     def ask(self, client: Client, method: Callable[..., Result], *arguments: str) -> Result:
         """The result of a method of Connection. Raises Failure."""
-        self._child = self._child or concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork"), _begin)
+        self._child = self._child or concurrent.futures.ProcessPoolExecutor(
+            1, multiprocessing.get_context("fork"), _begin
+        )
         try:
             return self._child.submit(_call, client, self._timeout, method, arguments).result()
         except concurrent.futures.BrokenExecutor:

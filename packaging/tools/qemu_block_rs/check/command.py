@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """qemu-block-rs check: whether pools or VMs are ready for our rbd driver. docs/checking.md has the details.
 
-The caller's process only lists the VMs, and prints the report. Each configuration of Ceph gets a Check in a process of its own, without privileges.
+The caller's process only lists the VMs, and prints the report. Each configuration of Ceph gets a Check in a
+process of its own, without privileges.
 """
 
 import argparse
@@ -53,11 +54,17 @@ class Report:
         self._findings: dict[Finding, list[Subject]] = {}
 
     def add(self, finding: Finding, subject: Subject, text: object = None) -> None:
-        self._findings.setdefault(dataclasses.replace(finding, text=str(text or finding.text)), []).append(subject)
+        self._findings.setdefault(dataclasses.replace(finding, text=str(text or finding.text)), []).append(
+            subject
+        )
 
     def add_error(self, error: Exception) -> None:
         """An exception has ended the check, or a part of it."""
-        self.add(kinds.NOT_CHECKED, {"host": os.uname().nodename}, error if isinstance(error, Failure) else repr(error))
+        self.add(
+            kinds.NOT_CHECKED,
+            {"host": os.uname().nodename},
+            error if isinstance(error, Failure) else repr(error),
+        )
 
     def merge(self, result: Result) -> None:
         """Adds the result() of another report."""
@@ -70,13 +77,23 @@ class Report:
             subjects += [subject for subject in new if subject not in subjects]
 
     def result(self) -> Result:
-        findings = sorted(self._findings, key=lambda finding: (list(STATES).index(finding.state), finding.kind))
-        return {"state": findings[0].state if findings else "ok", "images": self.images, "snapshots": self.snapshots, "users": self.users,
-                "findings": [{**dataclasses.asdict(finding), "subjects": self._findings[finding]} for finding in findings]}
+        findings = sorted(
+            self._findings, key=lambda finding: (list(STATES).index(finding.state), finding.kind)
+        )
+        return {
+            "state": findings[0].state if findings else "ok",
+            "images": self.images,
+            "snapshots": self.snapshots,
+            "users": self.users,
+            "findings": [
+                {**dataclasses.asdict(finding), "subjects": self._findings[finding]} for finding in findings
+            ],
+        }
 
 
 class Check(contextlib.ExitStack):
-    """The check of the disks that have one configuration of Ceph, with its child processes. Use as a context."""
+    """The check of the disks that have one configuration of Ceph, with its child processes. Use as a
+    context."""
 
     def __init__(self, options: argparse.Namespace, access: ceph_keys.Access) -> None:
         super().__init__()
@@ -86,10 +103,13 @@ class Check(contextlib.ExitStack):
         self._readers: list[drivers.Driver] = []
 
     def _start(self, module: drivers.Module, **settings: str) -> drivers.Driver:
-        return self.enter_context(contextlib.closing(drivers.Driver(module, self.options.timeout, **settings)))
+        return self.enter_context(
+            contextlib.closing(drivers.Driver(module, self.options.timeout, **settings))
+        )
 
     def run(self, modules: list[drivers.Module], disks: list[Disk]) -> Iterator[tuple[int, int]]:
-        """Checks these disks of VMs, or else the pools. `modules`: ours, and QEMU's for a comparison. Yields how many disks are done, of how many."""
+        """Checks these disks of VMs, or else the pools. `modules`: ours, and QEMU's for a comparison. Yields
+        how many disks are done, of how many."""
         os.environ["CEPH_ARGS"] = " ".join([os.environ.get("CEPH_ARGS", ""), *self._access.arguments]).strip()
         conf = self.enter_context(ceph_keys.copy_of(self._access))
         clients = {client: client._replace(conf=conf, key=key) for client, key in self._access.keys.items()}
@@ -124,7 +144,10 @@ class Check(contextlib.ExitStack):
                 self._may_blocklist[client] = None
                 hint = "" if client.key else "; without a key in Ceph's configuration, give --keyring"
                 if not client.key and self._access.user not in (0, os.geteuid()):
-                    hint = f"; {privileges.name_of(self._access.user)} can change {self._access.path}, so keyrings were read with no more rights"
+                    hint = (
+                        f"; {privileges.name_of(self._access.user)} can change {self._access.path}, so "
+                        "keyrings were read with no more rights"
+                    )
                 if not (client.monitors or self._access.path):
                     hint = f"; without /etc/ceph/ceph.conf, give --conf{hint}"
                 self.report.add(kinds.NOT_CHECKED, subject, f"can't connect to the cluster: {failure}{hint}")
@@ -142,11 +165,18 @@ class Check(contextlib.ExitStack):
             # The list grows by the pool's other namespaces. A user may be allowed to read only some.
             for namespace in namespaces:
                 try:
-                    yield from (Disk(client, pool, namespace, image) for image in self._ceph.ask(client, Connection.images, pool, namespace))
+                    yield from (
+                        Disk(client, pool, namespace, image)
+                        for image in self._ceph.ask(client, Connection.images, pool, namespace)
+                    )
                     if not has_namespace and not namespace:
                         namespaces += self._ceph.ask(client, Connection.namespaces, pool)
                 except Failure as failure:
-                    self.report.add(kinds.NOT_CHECKED, {"pool": f"{pool}/{namespace}".removesuffix("/")}, f"can't list the images: {failure}")
+                    self.report.add(
+                        kinds.NOT_CHECKED,
+                        {"pool": f"{pool}/{namespace}".removesuffix("/")},
+                        f"can't list the images: {failure}",
+                    )
 
     def _reachable(self, disks: list[Disk]) -> Iterator[Disk]:
         for disk in disks:
@@ -173,7 +203,11 @@ class Check(contextlib.ExitStack):
             node = self._open(disk)
             if not isinstance(node, str):
                 self.report.add(kinds.READ_ONLY, subject, refusal)
-        if isinstance(node, str) and not disk.vm and disk.image not in self._ceph.ask(disk.client, Connection.images, disk.pool, disk.namespace):
+        if (
+            isinstance(node, str)
+            and not disk.vm
+            and disk.image not in self._ceph.ask(disk.client, Connection.images, disk.pool, disk.namespace)
+        ):
             # Somebody has removed the image since the pool was listed.
             return
         self.report.images += 1
@@ -194,22 +228,37 @@ class Check(contextlib.ExitStack):
             self._compare(disk, image)
 
     def _compare(self, disk: Disk, image: Properties) -> None:
-        snapshots = [disk.snapshot] if disk.snapshot else image.snapshots[0 if self.options.compare == "all" else -1:]
-        if snapshots and kinds.is_override(image, "rbd_atime_update_interval") and kinds.is_on(image, "rbd_atime_update_interval"):
-            raise Failure("no snapshot was compared: the pool or the image sets rbd_atime_update_interval, so a read would change the header")
+        snapshots = (
+            [disk.snapshot]
+            if disk.snapshot
+            else image.snapshots[0 if self.options.compare == "all" else -1 :]
+        )
+        if (
+            snapshots
+            and kinds.is_override(image, "rbd_atime_update_interval")
+            and kinds.is_on(image, "rbd_atime_update_interval")
+        ):
+            raise Failure(
+                "no snapshot was compared: the pool or the image sets rbd_atime_update_interval, so a read "
+                "would change the header"
+            )
         for name in snapshots:
             self._driver.release()
             snapshot = disk._replace(snapshot=name, is_writable=False, direct_modes=(True,))
             try:
                 ours, qemus = (reader.export(snapshot) for reader in self._readers)
                 # A limit is no request to the cluster, so nothing else ends the wait for it.
-                mismatch = drivers.compare(ours, qemus, self.options.timeout if kinds.has_read_limit(image) else None)
+                mismatch = drivers.compare(
+                    ours, qemus, self.options.timeout if kinds.has_read_limit(image) else None
+                )
             except drivers.TooSlow as failure:
                 for reader in self._readers:
                     reader.restart()
                 raise Failure(f"not all snapshots were compared: {failure}") from None
             except Failure as failure:
-                self.report.add(kinds.NOT_CHECKED, snapshot.subject(), f"the snapshot was not compared: {failure}")
+                self.report.add(
+                    kinds.NOT_CHECKED, snapshot.subject(), f"the snapshot was not compared: {failure}"
+                )
             else:
                 self.report.snapshots += 1
                 if mismatch:
@@ -218,7 +267,9 @@ class Check(contextlib.ExitStack):
                 reader.release()
 
 
-def checked(options: argparse.Namespace, modules: list[drivers.Module], disks: list[Disk], access: ceph_keys.Access) -> Generator[Result, None, None]:
+def checked(
+    options: argparse.Namespace, modules: list[drivers.Module], disks: list[Disk], access: ceph_keys.Access
+) -> Generator[Result, None, None]:
     """The unprivileged process. Yields the progress of its Check, and then the result."""
     check = Check(options, access)
     try:
@@ -229,11 +280,20 @@ def checked(options: argparse.Namespace, modules: list[drivers.Module], disks: l
     yield {"result": check.report.result()}
 
 
-def check_configuration(options: argparse.Namespace, modules: list[drivers.Module], report: Report, conf: str | None, clients: Iterable[Client],
-                        disks: list[Disk]) -> None:
+def check_configuration(
+    options: argparse.Namespace,
+    modules: list[drivers.Module],
+    report: Report,
+    conf: str | None,
+    clients: Iterable[Client],
+    disks: list[Disk],
+) -> None:
     """Checks the disks of VMs, or else the pools, with the configuration file `conf` of these clients."""
-    messages = privileges.stream(functools.partial(checked, options, modules, disks), keep=[module.descriptor for module in modules],
-                                 collect=lambda: [ceph_keys.collect(conf, clients, options.keyring)])
+    messages = privileges.stream(
+        functools.partial(checked, options, modules, disks),
+        keep=[module.descriptor for module in modules],
+        collect=lambda: [ceph_keys.collect(conf, clients, options.keyring)],
+    )
     progress: Progress | None = None
     try:
         with contextlib.closing(messages), contextlib.ExitStack() as stack:
@@ -241,7 +301,9 @@ def check_configuration(options: argparse.Namespace, modules: list[drivers.Modul
                 if "result" in message:
                     report.merge(message["result"])
                     continue
-                progress = progress or stack.enter_context(Progress(f"checking {counted(int(message['of']), 'image')}"))
+                progress = progress or stack.enter_context(
+                    Progress(f"checking {counted(int(message['of']), 'image')}")
+                )
                 progress.show(100 * message["done"] / message["of"] if message["of"] else 100)
     except Failure as failure:
         for subject in [disk.subject() for disk in disks] or [{"user": f"client.{options.id}"}]:
@@ -286,21 +348,38 @@ def check_all(options: argparse.Namespace, report: Report) -> None:
 def subject_text(subject: Subject) -> str:
     if "disk" in subject:
         return f"{subject['vm']} {subject['disk']}: {subject['image']}"
-    return f"{subject['vm']} (process {subject['pid']})" if "pid" in subject else str(next(iter(subject.values())))
+    return (
+        f"{subject['vm']} (process {subject['pid']})"
+        if "pid" in subject
+        else str(next(iter(subject.values())))
+    )
 
 
 def lines(result: Result) -> Iterator[str]:
     """The report as text."""
     compared = f", {counted(result['snapshots'], 'snapshot')} compared" if result["snapshots"] else ""
     yield f"{result['state'].upper()}: {counted(result['images'], 'image')} checked{compared}"
-    yield from (f"{user['user']} may {'' if user['may_blocklist'] else 'not '}blocklist." for user in result["users"])
+    yield from (
+        f"{user['user']} may {'' if user['may_blocklist'] else 'not '}blocklist." for user in result["users"]
+    )
     for finding in result["findings"]:
         subjects = finding["subjects"]
         shown = subjects if finding["state"] == "critical" else subjects[:MAX_SHOWN]
         yield ""
         label = "note" if finding["state"] == "ok" else finding["state"]
-        yield from textwrap.wrap(escaped(f"{label} [{finding['kind']}]: {finding['text']}"), 120, subsequent_indent="  ", break_on_hyphens=False)
-        yield from textwrap.wrap(finding["advice"], 120, initial_indent="  What to do: ", subsequent_indent="  ", break_on_hyphens=False)
+        yield from textwrap.wrap(
+            escaped(f"{label} [{finding['kind']}]: {finding['text']}"),
+            120,
+            subsequent_indent="  ",
+            break_on_hyphens=False,
+        )
+        yield from textwrap.wrap(
+            finding["advice"],
+            120,
+            initial_indent="  What to do: ",
+            subsequent_indent="  ",
+            break_on_hyphens=False,
+        )
         yield from (f"    {subject_text(subject)}" for subject in shown)
         if len(shown) < len(subjects):
             yield f"    and {len(subjects) - len(shown)} more; --json lists all"
@@ -319,18 +398,50 @@ def absolute(path: str) -> str:
 
 
 def parse(words: list[str]) -> argparse.Namespace:
-    parser = Parser(prog="qemu-block-rs check", epilog="Exit status: 0 ok, 1 warning, 2 critical, 3 incomplete.",
-                    description="Finds the images that our rbd driver refuses, the settings that it doesn't follow, and what behaves differently. "
-                    "Works before the switch. Writes nothing, and takes no lock.")
-    parser.add_argument("pools", nargs="*", metavar="POOL[/NAMESPACE]", help="a pool with all its namespaces, or one namespace; POOL/ is the default one")
-    parser.add_argument("--vms", action="store_true", help="check the disks of all domains of libvirt, each with its own Ceph user")
+    parser = Parser(
+        prog="qemu-block-rs check",
+        epilog="Exit status: 0 ok, 1 warning, 2 critical, 3 incomplete.",
+        description=(
+            "Finds the images that our rbd driver refuses, the settings that it doesn't follow, and what "
+            "behaves differently. Works before the switch. Writes nothing, and takes no lock."
+        ),
+    )
+    parser.add_argument(
+        "pools",
+        nargs="*",
+        metavar="POOL[/NAMESPACE]",
+        help="a pool with all its namespaces, or one namespace; POOL/ is the default one",
+    )
+    parser.add_argument(
+        "--vms",
+        action="store_true",
+        help="check the disks of all domains of libvirt, each with its own Ceph user",
+    )
     parser.add_argument("--id", metavar="USER", help="for pools: the Ceph user of the VMs, without 'client.'")
     parser.add_argument("--conf", type=absolute, metavar="FILE", help="for pools: Ceph's configuration file")
-    parser.add_argument("--keyring", type=absolute, metavar="FILE", help="the keys, if neither Ceph's configuration nor libvirt gives them")
-    parser.add_argument("--compare", choices=("newest", "all"), help="read these snapshots of each image with both drivers, and compare")
-    parser.add_argument("--timeout", type=int, default=30, metavar="SECONDS",
-                        help="for each request to the cluster, and for comparing a snapshot that has a QoS limit (default: 30)")
-    parser.add_argument("--modules", metavar="DIRECTORY", help="take our block-rbd.so from here, and not from the package")
+    parser.add_argument(
+        "--keyring",
+        type=absolute,
+        metavar="FILE",
+        help="the keys, if neither Ceph's configuration nor libvirt gives them",
+    )
+    parser.add_argument(
+        "--compare",
+        choices=("newest", "all"),
+        help="read these snapshots of each image with both drivers, and compare",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=int,
+        default=30,
+        metavar="SECONDS",
+        help=(
+            "for each request to the cluster, and for comparing a snapshot that has a QoS limit (default: 30)"
+        ),
+    )
+    parser.add_argument(
+        "--modules", metavar="DIRECTORY", help="take our block-rbd.so from here, and not from the package"
+    )
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_intermixed_args(words)
     if options.vms == bool(options.pools):

@@ -55,7 +55,9 @@ class Disk(NamedTuple):
     is_shared: bool = False
 
     def subject(self) -> Subject:
-        image = "/".join(filter(None, (self.pool, self.namespace, self.image))) + (f"@{self.snapshot}" if self.snapshot else "")
+        image = "/".join(filter(None, (self.pool, self.namespace, self.image))) + (
+            f"@{self.snapshot}" if self.snapshot else ""
+        )
         return {"image": image, "vm": self.vm, "disk": self.target} if self.vm else {"image": image}
 
 
@@ -81,10 +83,23 @@ Item = Disk | Unchecked | OnGluster | UnknownChain
 
 def virsh(*words: str) -> str:
     """What virsh prints."""
-    command = ["virsh", "--quiet", "--connect", os.environ.get("LIBVIRT_DEFAULT_URI", "qemu:///system"), *words]
+    command = [
+        "virsh",
+        "--quiet",
+        "--connect",
+        os.environ.get("LIBVIRT_DEFAULT_URI", "qemu:///system"),
+        *words,
+    ]
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False,
-                              env={**os.environ, "LC_ALL": "C.UTF-8", "LANGUAGE": ""})
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            env={**os.environ, "LC_ALL": "C.UTF-8", "LANGUAGE": ""},
+        )
     except FileNotFoundError:
         raise Failure("--vms needs libvirt's virsh; without libvirt, check the pools") from None
     if done.returncode:
@@ -99,10 +114,13 @@ def attribute(element: Element, path: str, name: str) -> str:
 
 
 def secret_value(uuid: str, usage: str) -> str | None:
-    """The key in a secret of libvirt, which has this UUID or else this usage; None if libvirt keeps it private."""
+    """The key in a secret of libvirt, which has this UUID or else this usage; None if libvirt keeps it
+    private."""
     try:
         listed = (line.split(maxsplit=2) for line in virsh("secret-list").split("\n"))
-        found = uuid or next((words[0] for words in listed if [word.strip() for word in words[1:]] == ["ceph", usage]), "")
+        found = uuid or next(
+            (words[0] for words in listed if [word.strip() for word in words[1:]] == ["ceph", usage]), ""
+        )
         return virsh("secret-get-value", "--secret", found).strip()
     except Failure:
         return None
@@ -120,7 +138,8 @@ def client_of(layer: Element) -> Client:
 
 
 def items_of_device(vm: str, device: Element) -> Iterator[Item]:
-    """The images of a <disk> or an <nvram>: also backing images, data files, and the target of a block copy."""
+    """The images of a <disk> or an <nvram>: also backing images, data files, and the target of a block
+    copy."""
     target, cache = attribute(device, "target", "dev") or device.tag, attribute(device, "driver", "cache")
     is_shareable = device.find("shareable") is not None
     read_only = {layer for backing in device.iterfind("backingStore") for layer in backing.iter()}
@@ -133,20 +152,46 @@ def items_of_device(vm: str, device: Element) -> Iterator[Item]:
             namespace, _, image = rest.rpartition("/")
             snapshot = attribute(layer, "source/snapshot", "name") or None
             is_writable = layer not in read_only and device.find("readonly") is None and not snapshot
-            disk = Disk(client_of(layer), pool, namespace, image, snapshot, is_writable, (cache in DIRECT_MODES if cache else is_shareable,),
-                        vm, target, is_shareable)
+            disk = Disk(
+                client_of(layer),
+                pool,
+                namespace,
+                image,
+                snapshot,
+                is_writable,
+                (cache in DIRECT_MODES if cache else is_shareable,),
+                vm,
+                target,
+                is_shareable,
+            )
             yield disk
-            if "librbd" in (attribute(layer, "source/encryption", "engine"), attribute(layer, "encryption", "engine")):
-                yield Unchecked(disk.subject(), "the disk has librbd's encryption, and its passphrase was not tried; start the VM as a canary")
+            if "librbd" in (
+                attribute(layer, "source/encryption", "engine"),
+                attribute(layer, "encryption", "engine"),
+            ):
+                yield Unchecked(
+                    disk.subject(),
+                    "the disk has librbd's encryption, and its passphrase was not tried; start the VM as a "
+                    "canary",
+                )
 
 
 def items_of_definition(vm: str, domain: Element) -> Iterator[Item]:
     for device in domain.findall("devices/disk") + domain.findall("os/nvram"):
         yield from items_of_device(vm, device)
-    if any(re.search(r"\brbd\b", word.get("value", "")) for word in domain.iterfind(f"{QEMU}commandline/{QEMU}arg")):
+    if any(
+        re.search(r"\brbd\b", word.get("value", ""))
+        for word in domain.iterfind(f"{QEMU}commandline/{QEMU}arg")
+    ):
         yield Unchecked({"vm": vm}, "the domain's qemu:commandline names rbd; check the pools of those disks")
-    if any(variable.get("name", "").startswith("CEPH_") for variable in domain.iterfind(f"{QEMU}commandline/{QEMU}env")):
-        yield Unchecked({"vm": vm}, "the domain's qemu:commandline sets a variable of Ceph; check its pools with that variable set")
+    if any(
+        variable.get("name", "").startswith("CEPH_")
+        for variable in domain.iterfind(f"{QEMU}commandline/{QEMU}env")
+    ):
+        yield Unchecked(
+            {"vm": vm},
+            "the domain's qemu:commandline sets a variable of Ceph; check its pools with that variable set",
+        )
 
 
 def unknown_chains(vm: str, domain: Element) -> Iterator[UnknownChain]:
@@ -159,44 +204,67 @@ def unknown_chains(vm: str, domain: Element) -> Iterator[UnknownChain]:
 
 def with_sharing(disks: list[Disk]) -> list[Disk]:
     """An image that two VMs of this host write is shared, also without <shareable/>."""
+
     def place(disk: Disk) -> object:
         return disk.client.conf, disk.client.monitors, disk.pool, disk.namespace, disk.image
 
-    writers = collections.Counter(image for image, _ in {(place(disk), disk.vm) for disk in disks if disk.is_writable})
+    writers = collections.Counter(
+        image for image, _ in {(place(disk), disk.vm) for disk in disks if disk.is_writable}
+    )
     return [disk._replace(is_shared=disk.is_shared or writers[place(disk)] > 1) for disk in disks]
 
 
 def unknown_nodes(vm: str, images: set[str | int]) -> Iterator[Unchecked]:
-    """The rbd nodes that libvirt has not created for one of these images. QEMU doesn't tell all their options, so they can't be tried."""
-    answer = virsh("qemu-monitor-command", "--domain", vm, json.dumps({"execute": "query-named-block-nodes", "arguments": {"flat": True}}))
+    """The rbd nodes that libvirt has not created for one of these images. QEMU doesn't tell all their
+    options, so they can't be tried."""
+    answer = virsh(
+        "qemu-monitor-command",
+        "--domain",
+        vm,
+        json.dumps({"execute": "query-named-block-nodes", "arguments": {"flat": True}}),
+    )
     for node in json.loads(answer)["return"]:
         # Any other name can have a key.
         options = json.loads(node["file"].removeprefix("json:")) if node["file"].startswith("json:{") else {}
         image = "/".join(filter(None, map(options.get, ("pool", "namespace", "image")))) or "?"
         if node["drv"] == "rbd" and not (node["node-name"].startswith("libvirt-") and image in images):
-            yield Unchecked({"image": image, "vm": vm, "disk": node["node-name"]}, "the VM has this rbd node, but its domain doesn't; check its pool")
+            yield Unchecked(
+                {"image": image, "vm": vm, "disk": node["node-name"]},
+                "the VM has this rbd node, but its domain doesn't; check its pool",
+            )
 
 
 class Libvirt:
     """`names`: the running domains. `shut_off`: the others."""
 
     def __init__(self) -> None:
-        self.names, self.shut_off = ([name for name in text.split("\n") if name] for text in (virsh("list", "--name"), virsh("list", "--name", "--inactive")))
+        self.names, self.shut_off = (
+            [name for name in text.split("\n") if name]
+            for text in (virsh("list", "--name"), virsh("list", "--name", "--inactive"))
+        )
         running, self._unfinished = processes.running(processes.with_modules)
-        self._with_rbd = [process for process in running if "rbd" in (process.modules or ()) and process.program not in SHORT_LIVED]
+        self._with_rbd = [
+            process
+            for process in running
+            if "rbd" in (process.modules or ()) and process.program not in SHORT_LIVED
+        ]
 
     def items(self, vm: str) -> list[Item]:
-        """What a domain has now, with hot-plugged disks, and what it gets at its next start. Raises Failure."""
+        """What a domain has now, with hot-plugged disks, and what it gets at its next start. Raises
+        Failure."""
         if vm in self.shut_off:
             domain = ElementTree.fromstring(virsh("dumpxml", "--domain", vm, "--inactive"))
             return [*items_of_definition(vm, domain), *unknown_chains(vm, domain)]
-        live, following = (list(items_of_definition(vm, ElementTree.fromstring(text)))
-                           for text in (virsh("dumpxml", "--domain", vm), virsh("dumpxml", "--domain", vm, "--inactive")))
+        live, following = (
+            list(items_of_definition(vm, ElementTree.fromstring(text)))
+            for text in (virsh("dumpxml", "--domain", vm), virsh("dumpxml", "--domain", vm, "--inactive"))
+        )
         items = live + [item for item in following if item not in live]
         images = {item._replace(snapshot=None).subject()["image"] for item in live if isinstance(item, Disk)}
         # A process's name ends at the first comma.
         is_unexplained = not images and any(one.name == vm.partition(",")[0] for one in self._with_rbd)
-        # libvirt marks a domain as tainted when its monitor is asked. So that is done only if the domain can have other nodes than its disks.
+        # libvirt marks a domain as tainted when its monitor is asked. So that is done only if the domain can
+        # have other nodes than its disks.
         if is_unexplained or "tainted: custom" in virsh("dominfo", "--domain", vm):
             items += unknown_nodes(vm, images)
         return items
@@ -205,6 +273,8 @@ class Libvirt:
         """The VMs and storage daemons that have loaded an rbd driver, and that libvirt doesn't know."""
         known = {name.partition(",")[0] for name in self.names}
         for process in (process for process in self._with_rbd if process.name not in known):
-            yield Unchecked({"vm": process.name or process.program or "", "pid": process.pid},
-                            "the process has loaded an rbd driver, but libvirt doesn't know it; check its pools")
+            yield Unchecked(
+                {"vm": process.name or process.program or "", "pid": process.pid},
+                "the process has loaded an rbd driver, but libvirt doesn't know it; check its pools",
+            )
         yield from (Unchecked({"host": os.uname().nodename}, reason) for reason in self._unfinished)

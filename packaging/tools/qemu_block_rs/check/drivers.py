@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What `check` asks the real rbd drivers, in storage daemons of its own: whether an image opens, with which warnings, and its bytes.
+"""What `check` asks the real rbd drivers, in storage daemons of its own: whether an image opens, with which
+warnings, and its bytes.
 
-Our driver acquires the lock at the first request, and changes nothing before. So a writable node that gets no request shows what a VM
-would meet. QEMU's own driver may read while it opens an image, and that can take the lock: it only ever gets snapshots.
+Our driver acquires the lock at the first request, and changes nothing before. So a writable node that gets no
+request shows what a VM would meet. QEMU's own driver may read while it opens an image, and that can take the
+lock: it only ever gets snapshots.
 """
 
 import contextlib
@@ -49,10 +51,17 @@ def opened(path: str) -> Module:
 
 
 def our_module(directory: str | None) -> Module:
-    """Our Module: in `directory`, or else the package's for the installed QEMU, whether or not that is selected."""
-    path = os.path.join(directory, MODULE) if directory else installation.module_for(installation.installed_stamp(), "rbd")
+    """Our Module: in `directory`, or else the package's for the installed QEMU, whether or not that is
+    selected."""
+    path = (
+        os.path.join(directory, MODULE)
+        if directory
+        else installation.module_for(installation.installed_stamp(), "rbd")
+    )
     if not path:
-        raise Failure("there is no rbd module of qemu-block-rs for the installed QEMU; see 'qemu-block-rs status'")
+        raise Failure(
+            "there is no rbd module of qemu-block-rs for the installed QEMU; see 'qemu-block-rs status'"
+        )
     if not installation.binary_at(path).is_ours:
         raise Failure(f"{path} is no module of qemu-block-rs")
     return opened(path)
@@ -72,7 +81,11 @@ class Driver:
 
     def __init__(self, module: Module, timeout: int, **settings: str) -> None:
         self._module = module
-        self._settings = {**QUIET, **dict.fromkeys((*TIMEOUTS, "client_mount_timeout"), str(timeout)), **settings}
+        self._settings = {
+            **QUIET,
+            **dict.fromkeys((*TIMEOUTS, "client_mount_timeout"), str(timeout)),
+            **settings,
+        }
         self._stack, self._numbers = contextlib.ExitStack(), itertools.count()
         try:
             self._start()
@@ -88,16 +101,33 @@ class Driver:
         self._socket = {"type": "unix", "path": os.path.join(directory, "nbd")}
         self._secrets: dict[Client, str | None] = {}
         self._last: str | None = None
-        arguments = [os.environ.get("CEPH_ARGS", ""), *(f"--{name}={value}" for name, value in self._settings.items())]
-        qemu = Qemu(QEMU_MODULE_DIR=directory, QBR_RBD_SHARE_CONNECTIONS="1", CEPH_ARGS=" ".join(arguments).strip())
+        arguments = [
+            os.environ.get("CEPH_ARGS", ""),
+            *(f"--{name}={value}" for name, value in self._settings.items()),
+        ]
+        qemu = Qemu(
+            QEMU_MODULE_DIR=directory, QBR_RBD_SHARE_CONNECTIONS="1", CEPH_ARGS=" ".join(arguments).strip()
+        )
         server = ["--nbd-server", image_options({"addr": self._socket})]
-        self._monitor = self._stack.enter_context(qemu.monitor(server, log, pass_fds=[self._module.descriptor]))
-        # QEMU silently takes another module if it doesn't find this one. A node that can't be opened loads the module, and touches no image.
+        self._monitor = self._stack.enter_context(
+            qemu.monitor(server, log, pass_fds=[self._module.descriptor])
+        )
+        # QEMU silently takes another module if it doesn't find this one. A node that can't be opened loads
+        # the module, and touches no image.
         try:
-            self._monitor.command("blockdev-add", {"driver": "rbd", "node-name": "none", "pool": "-", "image": "-", "conf": f"{directory}/none"})
+            self._monitor.command(
+                "blockdev-add",
+                {
+                    "driver": "rbd",
+                    "node-name": "none",
+                    "pool": "-",
+                    "image": "-",
+                    "conf": f"{directory}/none",
+                },
+            )
         except CommandError as error:
             loaded = (processes.loaded_modules(self._monitor.pid) or {}).get("rbd")
-            if not loaded or loaded.path != self._module.path[:processes.MAX_TEXT]:
+            if not loaded or loaded.path != self._module.path[: processes.MAX_TEXT]:
                 raise Failure(f"QEMU doesn't load {self._module.path}: {error}") from None
 
     def close(self) -> None:
@@ -121,28 +151,58 @@ class Driver:
         if client not in self._secrets:
             self._secrets[client] = client.key and f"key{len(self._secrets)}"
             if client.key:
-                self._command("object-add", {"qom-type": "secret", "id": self._secrets[client], "format": "base64", "data": client.key})
-        return {"user": client.user, "conf": client.conf, "key-secret": self._secrets[client],
-                "server": [{"host": host, "port": port} for host, port in client.monitors]}
+                self._command(
+                    "object-add",
+                    {
+                        "qom-type": "secret",
+                        "id": self._secrets[client],
+                        "format": "base64",
+                        "data": client.key,
+                    },
+                )
+        return {
+            "user": client.user,
+            "conf": client.conf,
+            "key-secret": self._secrets[client],
+            "server": [{"host": host, "port": port} for host, port in client.monitors],
+        }
 
     def open(self, disk: Disk) -> Node:
-        """Opens the disk in each of its cache modes, and returns the Node. Raises CommandError if the driver refuses.
+        """Opens the disk in each of its cache modes, and returns the Node. Raises CommandError if the driver
+        refuses.
 
         The node stays until the next one is open, which can then share its connection.
         """
         name = f"node{next(self._numbers)}"
         self._log.seek(0, os.SEEK_END)
-        options: Options = {"driver": "rbd", "node-name": name, "pool": disk.pool, "namespace": disk.namespace, "image": disk.image,
-                            "snapshot": disk.snapshot, "read-only": not disk.is_writable, **self._client_options(disk.client)}
-        first, *others = ({**{key: value for key, value in options.items() if value}, "cache": {"direct": direct}} for direct in disk.direct_modes)
+        options: Options = {
+            "driver": "rbd",
+            "node-name": name,
+            "pool": disk.pool,
+            "namespace": disk.namespace,
+            "image": disk.image,
+            "snapshot": disk.snapshot,
+            "read-only": not disk.is_writable,
+            **self._client_options(disk.client),
+        }
+        first, *others = (
+            {**{key: value for key, value in options.items() if value}, "cache": {"direct": direct}}
+            for direct in disk.direct_modes
+        )
         self._command("blockdev-add", first)
         self.release()
         self._last = name
         for other in others if disk.is_writable else ():
             self._command("blockdev-reopen", {"options": [other]})
-        (image,) = (node["image"] for node in self._command("query-named-block-nodes", {"flat": True}) if node["node-name"] == name)
+        (image,) = (
+            node["image"]
+            for node in self._command("query-named-block-nodes", {"flat": True})
+            if node["node-name"] == name
+        )
         is_encrypted = "encryption-format" in image.get("format-specific", {}).get("data", {})
-        return Node(name, list(dict.fromkeys(WARNING.findall(self._log.read()))), image["virtual-size"], is_encrypted)
+        return Node(
+            name, list(dict.fromkeys(WARNING.findall(self._log.read()))), image["virtual-size"], is_encrypted
+        )
 
     def release(self) -> None:
         """Closes the last node, which ends its watch."""
@@ -163,10 +223,12 @@ class Driver:
 
 
 def compare(first: tuple[int, str], second: tuple[int, str], seconds: int | None = None) -> str | None:
-    """How two results of Driver.export() differ; None if they don't. Raises Failure, or TooSlow after so many `seconds`.
+    """How two results of Driver.export() differ; None if they don't. Raises Failure, or TooSlow after so many
+    `seconds`.
 
-    An NBD server sends zeroes, without reading, where the block status reports zeroes. So a wrong status shows as wrong bytes, as it
-    would in a backup. That one driver reports data where the other one knows of zeroes is no difference.
+    An NBD server sends zeroes, without reading, where the block status reports zeroes. So a wrong status
+    shows as wrong bytes, as it would in a backup. That one driver reports data where the other one knows of
+    zeroes is no difference.
     """
     if first[0] != second[0]:
         return f"the size is {first[0]} bytes with qemu-block-rs, and {second[0]} with QEMU's driver"
@@ -174,7 +236,9 @@ def compare(first: tuple[int, str], second: tuple[int, str], seconds: int | None
         try:
             out, error = process.communicate(timeout=seconds)
         except subprocess.TimeoutExpired:
-            raise TooSlow(f"the image has a QoS limit, and was not read within --timeout, {seconds} s") from None
+            raise TooSlow(
+                f"the image has a QoS limit, and was not read within --timeout, {seconds} s"
+            ) from None
     if process.returncode not in (0, 1):
         raise Failure(explain(error, []))
     return out.strip() if process.returncode else None

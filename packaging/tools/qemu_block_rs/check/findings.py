@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The kinds of findings of `check`, each with what to do; and when a row of docs/divergences.md applies to an image."""
+"""The kinds of findings of `check`, each with what to do; and when a row of docs/divergences.md applies to an
+image."""
 
 import re
 from collections.abc import Callable
@@ -12,7 +13,8 @@ from .drivers import Node
 
 @dataclass(frozen=True)
 class Finding:
-    """What the subjects of a finding share. `state`: what it makes of the result; "critical" only if a VM won't start or work after the switch."""
+    """What the subjects of a finding share. `state`: what it makes of the result; "critical" only if a VM
+    won't start or work after the switch."""
 
     kind: str
     state: str
@@ -22,13 +24,37 @@ class Finding:
 
 # Those without a text get the text of each case.
 REFUSED = Finding("refused", "critical", "", "Remove that cause, or keep the VM on QEMU's driver.")
-MISMATCH = Finding("mismatch", "critical", "", "Don't switch, and report this. 'rbd object-map check' shows whether the snapshot's object map is wrong.")
+MISMATCH = Finding(
+    "mismatch",
+    "critical",
+    "",
+    "Don't switch, and report this. 'rbd object-map check' shows whether the snapshot's object map is wrong.",
+)
 NOT_CHECKED = Finding("not-checked", "unknown", "", "Remove that cause, and check again.")
-READ_ONLY = Finding("read-only", "ok", "", "Remove that cause before a VM writes to the image. QEMU's driver can't write to it either.")
-SETTING = Finding("setting", "warning", "", "Remove the setting, or do without its effect. The VM starts, and logs this warning.")
-GLUSTER = Finding("gluster", "ok", "the image is on Gluster, and was not opened", "Read the section on gluster in divergences.md.")
-SHUT_OFF = Finding("shut-off", "ok", "the domain is shut off, so a backing file in this image's header was not checked",
-                   "If the image has a backing file on Ceph, check that pool.")
+READ_ONLY = Finding(
+    "read-only",
+    "ok",
+    "",
+    "Remove that cause before a VM writes to the image. QEMU's driver can't write to it either.",
+)
+SETTING = Finding(
+    "setting",
+    "warning",
+    "",
+    "Remove the setting, or do without its effect. The VM starts, and logs this warning.",
+)
+GLUSTER = Finding(
+    "gluster",
+    "ok",
+    "the image is on Gluster, and was not opened",
+    "Read the section on gluster in divergences.md.",
+)
+SHUT_OFF = Finding(
+    "shut-off",
+    "ok",
+    "the domain is shut off, so a backing file in this image's header was not checked",
+    "If the image has a backing file on Ceph, check that pool.",
+)
 BLOCKLIST_ADVICE = "Give the user the monitor capability 'profile rbd', with 'ceph auth caps'."
 
 
@@ -45,10 +71,13 @@ class Case:
         return self.disk.is_writable and "exclusive_lock" in self.image.features
 
     def has_map_option(self, option: str) -> bool:
-        return self.disk.is_writable and option in map(str.strip, value(self.image, "rbd_default_map_options").split(","))
+        return self.disk.is_writable and option in map(
+            str.strip, value(self.image, "rbd_default_map_options").split(",")
+        )
 
     def claims_lock(self) -> bool:
-        """Whether the VM needs the lock for itself, from its start on. The check's node has no writer, so its open doesn't show that."""
+        """Whether the VM needs the lock for itself, from its start on. The check's node has no writer, so its
+        open doesn't show that."""
         return self.takes_lock() and self.has_map_option("exclusive")
 
 
@@ -68,59 +97,141 @@ def is_override(image: Properties, name: str) -> bool:
 
 
 def reads_ahead(image: Properties) -> bool:
-    return is_on(image, "rbd_readahead_max_bytes") and (is_on(image, "rbd_cache") or not is_override(image, "rbd_cache"))
+    return is_on(image, "rbd_readahead_max_bytes") and (
+        is_on(image, "rbd_cache") or not is_override(image, "rbd_cache")
+    )
 
 
 def has_read_limit(image: Properties) -> bool:
     return any(is_on(image, f"rbd_qos_{name}_limit") for name in ("iops", "bps", "read_iops", "read_bps"))
 
 
-def difference(kind: str, applies: Callable[[Case], bool], text: str, advice: str, state: str = "ok") -> tuple[Finding, Callable[[Case], bool]]:
+def difference(
+    kind: str, applies: Callable[[Case], bool], text: str, advice: str, state: str = "ok"
+) -> tuple[Finding, Callable[[Case], bool]]:
     return Finding(kind, state, text, advice), applies
 
 
 DIFFERENCES = (
-    difference("one-writer", lambda case: case.claims_lock() and case.disk.is_shared,
-               "the disk is shared, but with 'exclusive' in rbd_default_map_options only one VM can start with it",
-               "Exempt the image: 'rbd config image set IMAGE rbd_default_map_options rw'.", "critical"),
-    difference("one-writer", lambda case: case.claims_lock() and case.image.has_user_lock,
-               "with 'exclusive' in rbd_default_map_options, a lock of 'rbd lock add' keeps the VM from starting",
-               "Run 'rbd lock remove' if nobody uses the image.", "critical"),
-    difference("no-blocklist", lambda case: case.takes_lock() and not case.may_blocklist and not is_on(case.image, "rbd_blocklist_on_break_lock"),
-               "the user may not blocklist, and our driver ignores rbd_blocklist_on_break_lock=false: after a crash the VM can't write",
-               BLOCKLIST_ADVICE, "critical"),
-    difference("no-blocklist", lambda case: case.takes_lock() and not case.may_blocklist and is_on(case.image, "rbd_blocklist_on_break_lock"),
-               "the user may not blocklist, so after a crash the VM can't write, with either driver", BLOCKLIST_ADVICE, "warning"),
-    difference("parent-cache", lambda case: case.image.is_clone and is_on(case.image, "rbd_parent_cache_enabled")
-               and "parent_cache" not in value(case.image, "rbd_plugins"),
-               "rbd_parent_cache_enabled alone turns the parent cache on; librbd also needs rbd_plugins",
-               "Run ceph-immutable-object-cache on each host, or remove the setting.", "warning"),
-    difference("map-options", lambda case: case.has_map_option("exclusive") or case.has_map_option("abort_on_full"),
-               "'exclusive' and 'abort_on_full' in rbd_default_map_options count for VMs, too; librbd ignores them",
-               "Remove these words, unless you want one writer, or a pause in a full pool. Exempt images that several VMs share.", "warning"),
-    difference("format-1", lambda case: value(case.image, "rbd_default_format") == "1",
-               "with rbd_default_format=1 qemu-img creates images of format 1; with QEMU's driver it fails", "Remove the setting.", "warning"),
-    difference("pool-defaults", lambda case: any(name.startswith("rbd_default_") and level == "pool"
-                                                 for name, (_, level) in case.image.settings.items()),
-               "for a new image, an rbd_default_* setting in the file name wins over that of the pool",
-               "Look for such settings in the file names that your tools give to 'qemu-img create'."),
-    difference("read-ahead", lambda case: case.takes_lock() and reads_ahead(case.image),
-               "a VM that owns the exclusive lock reads ahead, in every cache mode",
-               "If a program changes the image without the lock, or you remove the locks of running VMs, set rbd_cache=false for the image or the pool."),
-    difference("no-lock", lambda case: case.disk.is_writable and "exclusive_lock" not in case.image.features,
-               "without exclusive-lock, writes pause during another client's snapshot, and a blocklisted VM doesn't continue after 'ceph osd blocklist rm'",
-               "Restart a VM that was blocklisted."),
-    difference("timeout", lambda case: case.disk.is_writable and is_on(case.image, "rados_osd_op_timeout"),
-               "with rados_osd_op_timeout, a live migration without exclusive-lock fails while a write that has timed out may still be done",
-               "Repeat the command when the cluster answers."),
-    difference("copyup", lambda case: case.disk.is_writable and case.image.is_clone and "fast_diff" in case.image.features and len(case.image.snapshots) > 1,
-               "the first write to an object of a clone takes one round trip for each of the clone's snapshots",
-               "Flatten a clone that has many snapshots, if its write latency matters."),
-    difference("mirror-snapshots", lambda case: case.disk.is_writable and case.image.has_mirror_snapshots,
-               "the guest's zeroes take space, so that rbd-mirror copies them", "Keep discard=ignore: rbd-mirror misses freed space with either driver."),
-    difference("migration", lambda case: case.disk.is_writable and "migrating" in case.image.features,
-               "until 'rbd migration execute', a rollback from QEMU fails with EBUSY", "Execute the migration before a rollback."),
-    difference("encryption", lambda case: case.node.is_encrypted,
-               "the image has a LUKS header, and its passphrase was not tried. With librbd's encryption, unwritten sectors read as zeroes, "
-               "and an interrupted flatten or resize fails with ECANCELED", "For librbd's encryption, install libcryptsetup12 on each host."),
+    difference(
+        "one-writer",
+        lambda case: case.claims_lock() and case.disk.is_shared,
+        "the disk is shared, but with 'exclusive' in rbd_default_map_options only one VM can start with it",
+        "Exempt the image: 'rbd config image set IMAGE rbd_default_map_options rw'.",
+        "critical",
+    ),
+    difference(
+        "one-writer",
+        lambda case: case.claims_lock() and case.image.has_user_lock,
+        "with 'exclusive' in rbd_default_map_options, a lock of 'rbd lock add' keeps the VM from starting",
+        "Run 'rbd lock remove' if nobody uses the image.",
+        "critical",
+    ),
+    difference(
+        "no-blocklist",
+        lambda case: (
+            case.takes_lock()
+            and not case.may_blocklist
+            and not is_on(case.image, "rbd_blocklist_on_break_lock")
+        ),
+        "the user may not blocklist, and our driver ignores rbd_blocklist_on_break_lock=false: after a "
+        "crash the VM can't write",
+        BLOCKLIST_ADVICE,
+        "critical",
+    ),
+    difference(
+        "no-blocklist",
+        lambda case: (
+            case.takes_lock() and not case.may_blocklist and is_on(case.image, "rbd_blocklist_on_break_lock")
+        ),
+        "the user may not blocklist, so after a crash the VM can't write, with either driver",
+        BLOCKLIST_ADVICE,
+        "warning",
+    ),
+    difference(
+        "parent-cache",
+        lambda case: (
+            case.image.is_clone
+            and is_on(case.image, "rbd_parent_cache_enabled")
+            and "parent_cache" not in value(case.image, "rbd_plugins")
+        ),
+        "rbd_parent_cache_enabled alone turns the parent cache on; librbd also needs rbd_plugins",
+        "Run ceph-immutable-object-cache on each host, or remove the setting.",
+        "warning",
+    ),
+    difference(
+        "map-options",
+        lambda case: case.has_map_option("exclusive") or case.has_map_option("abort_on_full"),
+        "'exclusive' and 'abort_on_full' in rbd_default_map_options count for VMs, too; librbd ignores them",
+        "Remove these words, unless you want one writer, or a pause in a full pool. Exempt images that "
+        "several VMs share.",
+        "warning",
+    ),
+    difference(
+        "format-1",
+        lambda case: value(case.image, "rbd_default_format") == "1",
+        "with rbd_default_format=1 qemu-img creates images of format 1; with QEMU's driver it fails",
+        "Remove the setting.",
+        "warning",
+    ),
+    difference(
+        "pool-defaults",
+        lambda case: any(
+            name.startswith("rbd_default_") and level == "pool"
+            for name, (_, level) in case.image.settings.items()
+        ),
+        "for a new image, an rbd_default_* setting in the file name wins over that of the pool",
+        "Look for such settings in the file names that your tools give to 'qemu-img create'.",
+    ),
+    difference(
+        "read-ahead",
+        lambda case: case.takes_lock() and reads_ahead(case.image),
+        "a VM that owns the exclusive lock reads ahead, in every cache mode",
+        "If a program changes the image without the lock, or you remove the locks of running VMs, set "
+        "rbd_cache=false for the image or the pool.",
+    ),
+    difference(
+        "no-lock",
+        lambda case: case.disk.is_writable and "exclusive_lock" not in case.image.features,
+        "without exclusive-lock, writes pause during another client's snapshot, and a blocklisted VM "
+        "doesn't continue after 'ceph osd blocklist rm'",
+        "Restart a VM that was blocklisted.",
+    ),
+    difference(
+        "timeout",
+        lambda case: case.disk.is_writable and is_on(case.image, "rados_osd_op_timeout"),
+        "with rados_osd_op_timeout, a live migration without exclusive-lock fails while a write that has "
+        "timed out may still be done",
+        "Repeat the command when the cluster answers.",
+    ),
+    difference(
+        "copyup",
+        lambda case: (
+            case.disk.is_writable
+            and case.image.is_clone
+            and "fast_diff" in case.image.features
+            and len(case.image.snapshots) > 1
+        ),
+        "the first write to an object of a clone takes one round trip for each of the clone's snapshots",
+        "Flatten a clone that has many snapshots, if its write latency matters.",
+    ),
+    difference(
+        "mirror-snapshots",
+        lambda case: case.disk.is_writable and case.image.has_mirror_snapshots,
+        "the guest's zeroes take space, so that rbd-mirror copies them",
+        "Keep discard=ignore: rbd-mirror misses freed space with either driver.",
+    ),
+    difference(
+        "migration",
+        lambda case: case.disk.is_writable and "migrating" in case.image.features,
+        "until 'rbd migration execute', a rollback from QEMU fails with EBUSY",
+        "Execute the migration before a rollback.",
+    ),
+    difference(
+        "encryption",
+        lambda case: case.node.is_encrypted,
+        "the image has a LUKS header, and its passphrase was not tried. With librbd's encryption, unwritten "
+        "sectors read as zeroes, and an interrupted flatten or resize fails with ECANCELED",
+        "For librbd's encryption, install libcryptsetup12 on each host.",
+    ),
 )

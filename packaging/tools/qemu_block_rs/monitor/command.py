@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""qemu-block-rs top, disk and metrics: the statistics of the disks of all running QEMUs. docs/monitoring.md has the details.
+"""qemu-block-rs top, disk and metrics: the statistics of the disks of all running QEMUs. docs/monitoring.md
+has the details.
 
 The caller's process copies the bytes and writes the output. A child without privileges makes the text.
 """
@@ -51,8 +52,12 @@ def problem(process: processes.Process) -> str | None:
     return None
 
 
-def collect(options: argparse.Namespace, pids: list[int] | None = None, with_events: bool = False) -> Collected:
-    running, unfinished = processes.running(functools.partial(pages.with_disks, with_events=with_events, any_binary=options.any_binary), pids)
+def collect(
+    options: argparse.Namespace, pids: list[int] | None = None, with_events: bool = False
+) -> Collected:
+    running, unfinished = processes.running(
+        functools.partial(pages.with_disks, with_events=with_events, any_binary=options.any_binary), pids
+    )
     return Collected(running, [*unfinished, *filter(None, map(problem, running))], domains.running())
 
 
@@ -77,6 +82,7 @@ def add_disks(survey: Survey, process: processes.Process, domain: domains.Domain
 
 def evaluate(function: Callable[[Survey], object], collected: Collected) -> Any:
     """What `function` makes of the disks, without privileges."""
+
     def run() -> object:
         survey = Survey([], collected.problems)
         for process in collected.running:
@@ -99,7 +105,11 @@ def as_json(value: object) -> list[str]:
 def selected(survey: Survey, pattern: str, order: str) -> Survey:
     # "db" must not match each "vdb".
     wanted = re.compile("(?<![A-Za-z])" * pattern[:1].isalpha() + re.escape(pattern))
-    disks = [disk for disk in survey.disks if any(wanted.search(text) for text in (disk.name, disk.image, screens.remarks(disk)))]
+    disks = [
+        disk
+        for disk in survey.disks
+        if any(wanted.search(text) for text in (disk.name, disk.image, screens.remarks(disk)))
+    ]
     return Survey(sorted(disks, key=screens.ORDERS[order], reverse=True), survey.problems)
 
 
@@ -110,7 +120,14 @@ def live_top(options: argparse.Namespace) -> int:
         while "q" not in keys:
             order = orders[(orders.index(order) + keys.count("s")) % len(orders)]
             size = shutil.get_terminal_size()
-            screen.show(lines_of(lambda survey: screens.screen(selected(survey, options.filter, order), options.filter, order, *size), collect(options)))
+            screen.show(
+                lines_of(
+                    lambda survey: screens.screen(
+                        selected(survey, options.filter, order), options.filter, order, *size
+                    ),
+                    collect(options),
+                )
+            )
             keys = screen.wait(options.interval or REFRESH_SECONDS)
     return 0
 
@@ -134,7 +151,13 @@ def top(options: argparse.Namespace) -> int:
 
 def names(disk: Disk) -> list[str | None]:
     parts = [disk.node, disk.target] if disk.target else [disk.node]
-    return [*(f"{vm}/{part}" for vm in (disk.vm, disk.pid) for part in parts), disk.vm, str(disk.pid), *parts, disk.image]
+    return [
+        *(f"{vm}/{part}" for vm in (disk.vm, disk.pid) for part in parts),
+        disk.vm,
+        str(disk.pid),
+        *parts,
+        disk.image,
+    ]
 
 
 def only_match(name: str, survey: Survey) -> tuple[int, str]:
@@ -163,7 +186,8 @@ def one_disk(options: argparse.Namespace) -> int:
 
 
 def replace_file(directory: int, name: str, text: str) -> None:
-    """A reader gets the old text or the new one. The node exporter ignores the temporary file. `directory`: a descriptor."""
+    """A reader gets the old text or the new one. The node exporter ignores the temporary file. `directory`: a
+    descriptor."""
     with contextlib.suppress(FileNotFoundError):
         if not stat.S_ISREG(os.lstat(name, dir_fd=directory).st_mode):
             raise OSError(errno.EINVAL, "it is not a regular file")
@@ -181,9 +205,14 @@ def replace_file(directory: int, name: str, text: str) -> None:
 
 def all_metrics(options: argparse.Namespace) -> int:
     collected = collect(options)
-    report, read = status.report_or_failure(), {process.pid for process in collected.running if not process.is_foreign}
+    report, read = (
+        status.report_or_failure(),
+        {process.pid for process in collected.running if not process.is_foreign},
+    )
     report["running"] = [entry for entry in report.get("running", ()) if entry["pid"] in read]
-    text = "\n".join(lines_of(lambda survey: metrics.text(survey, report, options.detailed).split("\n"), collected))
+    text = "\n".join(
+        lines_of(lambda survey: metrics.text(survey, report, options.detailed).split("\n"), collected)
+    )
     if options.output is None:
         print(text)
         return 0
@@ -197,6 +226,7 @@ def all_metrics(options: argparse.Namespace) -> int:
 
 def positive(kind: Callable[[str], float]) -> Callable[[str], float]:
     """For argparse, whose message has the function's name."""
+
     def positive_number(text: str) -> float:
         if not 0 < kind(text) < math.inf:
             raise ValueError
@@ -208,27 +238,93 @@ def positive(kind: Callable[[str], float]) -> Callable[[str], float]:
 def parser() -> argparse.ArgumentParser:
     whole = argparse.ArgumentParser(prog="qemu-block-rs")
     commands = whole.add_subparsers(required=True)
-    command = commands.add_parser("top", description="All disks of all VMs in the last ten seconds, the slowest first, and why each is slow.",
-                                  epilog=f"Keys: s changes the order, q quits. The exit status is {INCOMPLETE} if a printed table may lack disks.")
-    command.add_argument("filter", nargs="?", default="", metavar="FILTER", help="show only disks whose name, image or cause has a word that begins with this text")
-    command.add_argument("-d", "--interval", type=positive(float), metavar="SECONDS",
-                         help=f"the time between two tables (default: {REFRESH_SECONDS}); repeats also if the output is no terminal")
-    command.add_argument("-n", "--count", type=positive(int), metavar="N", help="print so many tables, each with all disks and columns")
-    command.add_argument("--once", dest="count", action="store_const", const=1, help="the same as --count 1; the default if the output is no terminal")
-    command.add_argument("-s", "--sort", choices=screens.ORDERS, default="latency", help="the order of the disks (default: %(default)s)")
-    command.add_argument("--json", action="store_true", help="print all figures as JSON, in one line for each table")
+    command = commands.add_parser(
+        "top",
+        description="All disks of all VMs in the last ten seconds, the slowest first, and why each is slow.",
+        epilog=(
+            f"Keys: s changes the order, q quits. The exit status is {INCOMPLETE} if a printed table may "
+            "lack disks."
+        ),
+    )
+    command.add_argument(
+        "filter",
+        nargs="?",
+        default="",
+        metavar="FILTER",
+        help="show only disks whose name, image or cause has a word that begins with this text",
+    )
+    command.add_argument(
+        "-d",
+        "--interval",
+        type=positive(float),
+        metavar="SECONDS",
+        help=(
+            f"the time between two tables (default: {REFRESH_SECONDS}); repeats also if the output is no "
+            "terminal"
+        ),
+    )
+    command.add_argument(
+        "-n",
+        "--count",
+        type=positive(int),
+        metavar="N",
+        help="print so many tables, each with all disks and columns",
+    )
+    command.add_argument(
+        "--once",
+        dest="count",
+        action="store_const",
+        const=1,
+        help="the same as --count 1; the default if the output is no terminal",
+    )
+    command.add_argument(
+        "-s",
+        "--sort",
+        choices=screens.ORDERS,
+        default="latency",
+        help="the order of the disks (default: %(default)s)",
+    )
+    command.add_argument(
+        "--json", action="store_true", help="print all figures as JSON, in one line for each table"
+    )
     command.set_defaults(run=top)
-    command = commands.add_parser("disk", description="One disk in full, with its slow operations and its events.")
-    command.add_argument("name", metavar="NAME", help="VM/DISK as `top` shows it, or PID/NODE; or a VM, PID, disk, node or image that only one disk has")
+    command = commands.add_parser(
+        "disk", description="One disk in full, with its slow operations and its events."
+    )
+    command.add_argument(
+        "name",
+        metavar="NAME",
+        help=(
+            "VM/DISK as `top` shows it, or PID/NODE; or a VM, PID, disk, node or image that only one disk has"
+        ),
+    )
     command.add_argument("--json", action="store_true", help="print JSON")
     command.set_defaults(run=one_disk)
-    command = commands.add_parser("metrics", description="The figures of `top` and the result of `status`, for Prometheus.")
-    command.add_argument("--output", metavar="FILE", help="replace this file atomically, for the node exporter's textfile collector")
-    command.add_argument("--detailed", type=int, default=metrics.DETAILED_DISKS, metavar="N",
-                         help="so many disks of each user get all series, the others only those for the alerts (default: %(default)s)")
+    command = commands.add_parser(
+        "metrics", description="The figures of `top` and the result of `status`, for Prometheus."
+    )
+    command.add_argument(
+        "--output",
+        metavar="FILE",
+        help="replace this file atomically, for the node exporter's textfile collector",
+    )
+    command.add_argument(
+        "--detailed",
+        type=int,
+        default=metrics.DETAILED_DISKS,
+        metavar="N",
+        help=(
+            "so many disks of each user get all series, the others only those for the alerts (default: "
+            "%(default)s)"
+        ),
+    )
     command.set_defaults(run=all_metrics)
     for command in commands.choices.values():
-        command.add_argument("--any-binary", action="store_true", help="also read QEMUs whose binary a user other than root or the caller can write")
+        command.add_argument(
+            "--any-binary",
+            action="store_true",
+            help="also read QEMUs whose binary a user other than root or the caller can write",
+        )
     return whole
 
 

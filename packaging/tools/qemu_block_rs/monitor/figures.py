@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The figures of a disk, from the bytes of its node. No I/O. docs/monitoring.md describes them as JSON; times are in seconds.
+"""The figures of a disk, from the bytes of its node. No I/O. docs/monitoring.md describes them as JSON; times
+are in seconds.
 
 The process is hostile. So every value is possible, and no value is an index or a length.
 """
@@ -56,7 +57,10 @@ class Counters:
     counts: dict[str, int]
 
     def all_requests(self) -> Timed:
-        return Timed(sum(kind.count for kind in self.requests.values()), sum(kind.seconds for kind in self.requests.values()))
+        return Timed(
+            sum(kind.count for kind in self.requests.values()),
+            sum(kind.seconds for kind in self.requests.values()),
+        )
 
     def errors(self) -> int:
         return sum(kind.errors for kind in self.requests.values())
@@ -72,7 +76,8 @@ class Counters:
 
 @dataclass
 class InFlight:
-    """The requests in flight. `ready_seconds`: the longest time for which one of them has been waiting for its event loop."""
+    """The requests in flight. `ready_seconds`: the longest time for which one of them has been waiting for
+    its event loop."""
 
     count: int
     oldest_seconds: float
@@ -84,7 +89,8 @@ class InFlight:
 
 @dataclass
 class Delays:
-    """The recent time that was lost on this host: in which the process did not run, and in which requests waited for their event loop."""
+    """The recent time that was lost on this host: in which the process did not run, and in which requests
+    waited for their event loop."""
 
     process_seconds: float
     event_loop_seconds: float
@@ -106,7 +112,8 @@ class Child:
 
 @dataclass
 class Operation:
-    """An operation of rbd. `osds`: those of its placement group, the primary first. `suspects`: those that the operation has needed."""
+    """An operation of rbd. `osds`: those of its placement group, the primary first. `suspects`: those that
+    the operation has needed."""
 
     seconds_ago: float
     seconds: float
@@ -224,14 +231,31 @@ class _Decoder:
     def growth(self, ticks: int) -> layout.Counters:
         """By how much the counters have grown in the current tick and so many before it."""
         snapshots = sorted(self.recent(self.raw.snapshots, ticks), key=lambda snapshot: int(snapshot.tick))
-        now, before = (array.array("Q", bytes(row.totals)) for row in (self.raw, snapshots[0] if snapshots else self.raw))
-        return layout.Counters.from_buffer_copy(array.array("Q", [max(0, new - old) for new, old in zip(now, before)]))
+        now, before = (
+            array.array("Q", bytes(row.totals)) for row in (self.raw, snapshots[0] if snapshots else self.raw)
+        )
+        return layout.Counters.from_buffer_copy(
+            array.array("Q", [max(0, new - old) for new, old in zip(now, before)])
+        )
 
     @staticmethod
     def counters(raw: layout.Counters, seconds: float) -> Counters:
-        requests = {name: Requests(count=sum(kind.buckets), seconds=kind.time / 1e9, errors=kind.errors, bytes=kind.bytes, histogram=kind.buckets[:])
-                    for name, kind in zip(OPERATIONS, raw.requests)}
-        return Counters(max(0.001, seconds), requests, {name: time / 1e9 for name, time in zip(WAITS, raw.waits)}, dict(zip(COUNTS, raw.counts)))
+        requests = {
+            name: Requests(
+                count=sum(kind.buckets),
+                seconds=kind.time / 1e9,
+                errors=kind.errors,
+                bytes=kind.bytes,
+                histogram=kind.buckets[:],
+            )
+            for name, kind in zip(OPERATIONS, raw.requests)
+        }
+        return Counters(
+            max(0.001, seconds),
+            requests,
+            {name: time / 1e9 for name, time in zip(WAITS, raw.waits)},
+            dict(zip(COUNTS, raw.counts)),
+        )
 
     def in_flight(self, ended: int) -> InFlight:
         """The slots have the oldest requests."""
@@ -242,43 +266,90 @@ class _Decoder:
             ages.append(self.age(slot >> 3))
             if wait := dict(enumerate(WAITS, 1)).get(slot & 7):
                 waits[wait] += ages[-1]
-        return InFlight(count=max(sum(self.raw.begun) - ended, len(ages)), oldest_seconds=max(ages, default=0), youngest_seconds=min(ages, default=0),
-                        ready_seconds=self.age(min(filter(None, self.raw.woken[:]), default=self.now)), seconds=sum(ages), wait_seconds=dict(waits))
+        return InFlight(
+            count=max(sum(self.raw.begun) - ended, len(ages)),
+            oldest_seconds=max(ages, default=0),
+            youngest_seconds=min(ages, default=0),
+            ready_seconds=self.age(min(filter(None, self.raw.woken[:]), default=self.now)),
+            seconds=sum(ages),
+            wait_seconds=dict(waits),
+        )
 
     def delays(self) -> Delays:
         rows, overdue = self.recent(self.raw.delays), self.age(self.raw.timer_due or self.now)
-        return Delays(process_seconds=sum(row.process for row in rows) / 1e9 + overdue, event_loop_seconds=sum(row.event_loop for row in rows) / 1e9,
-                      event_loop_ticks=sum(bool(row.event_loop) for row in rows))
+        return Delays(
+            process_seconds=sum(row.process for row in rows) / 1e9 + overdue,
+            event_loop_seconds=sum(row.event_loop for row in rows) / 1e9,
+            event_loop_ticks=sum(bool(row.event_loop) for row in rows),
+        )
 
     def children(self, growth: layout.Counters) -> list[Child]:
-        return [Child(node=_text(row.node), state=_text(row.state), missing_bytes=row.missing_bytes, in_flight=max(0, total.begun - total.ended),
-                      total=Timed(total.ended, total.time / 1e9), recent=Timed(recent.ended, recent.time / 1e9))
-                for row, total, recent in zip(self.raw.children, self.raw.totals.children, growth.children) if row.state]
+        return [
+            Child(
+                node=_text(row.node),
+                state=_text(row.state),
+                missing_bytes=row.missing_bytes,
+                in_flight=max(0, total.begun - total.ended),
+                total=Timed(total.ended, total.time / 1e9),
+                recent=Timed(recent.ended, recent.time / 1e9),
+            )
+            for row, total, recent in zip(self.raw.children, self.raw.totals.children, growth.children)
+            if row.state
+        ]
 
     def operations(self, rows: Iterable[layout.SlowRow]) -> list[Operation]:
         """The slowest first."""
+
         def osds(text: bytes) -> list[int]:
             return list(dict.fromkeys(int(osd) for osd in text.split(b",") if osd.isdigit()))
 
-        found = (Operation(seconds_ago=self.age(row.seen), seconds=row.latency / 1e9, kind=_text(row.kind), object=_text(row.object),
-                           placement_group=_text(row.group) or None, osds=osds(row.osds), suspects=osds(row.suspects)) for row in rows if row.seen)
+        found = (
+            Operation(
+                seconds_ago=self.age(row.seen),
+                seconds=row.latency / 1e9,
+                kind=_text(row.kind),
+                object=_text(row.object),
+                placement_group=_text(row.group) or None,
+                osds=osds(row.osds),
+                suspects=osds(row.suspects),
+            )
+            for row in rows
+            if row.seen
+        )
         return sorted(found, key=lambda operation: -operation.seconds)
 
     def events(self) -> list[Event]:
         rows, following = self.raw.events[:], self.raw.recorded % layout.EVENTS
-        return [Event(self.age(row.time), row.count, _text(row.text)) for row in rows[following:] + rows[:following] if row.count]
+        return [
+            Event(self.age(row.time), row.count, _text(row.text))
+            for row in rows[following:] + rows[:following]
+            if row.count
+        ]
 
 
 def decode(page: Page) -> Disk:
     decoder = _Decoder(page)
     raw, growth = decoder.raw, decoder.growth(RECENT_TICKS)
     total = decoder.counters(raw.totals, decoder.age(raw.opened))
-    return Disk(driver=_text(raw.driver), node=_text(raw.node), image=_text(raw.image), state=_text(raw.state), open_seconds=decoder.age(raw.opened),
-                closed=bool(raw.closed), blocklisted=bool(raw.blocklisted), failed={name: errno for name, errno in zip(OPERATIONS, raw.failed)
-                                                                                    if errno and name != "discard"},
-                total=total, recent=decoder.counters(growth, decoder.seconds(RECENT_TICKS)),
-                latest=decoder.counters(decoder.growth(LATEST_TICKS), decoder.seconds(LATEST_TICKS)),
-                in_flight=decoder.in_flight(total.all_requests().count), delays=decoder.delays(), dirty_bytes=raw.dirty_bytes,
-                slow_operations=decoder.operations(raw.slow), fast_operations=decoder.operations(raw.fast), degraded=bool(raw.degraded),
-                children=decoder.children(growth), checkpoint_seconds_ago=decoder.age(raw.checkpoint) if raw.checkpoint else None,
-                events=decoder.events() if page.events else None)
+    return Disk(
+        driver=_text(raw.driver),
+        node=_text(raw.node),
+        image=_text(raw.image),
+        state=_text(raw.state),
+        open_seconds=decoder.age(raw.opened),
+        closed=bool(raw.closed),
+        blocklisted=bool(raw.blocklisted),
+        failed={name: errno for name, errno in zip(OPERATIONS, raw.failed) if errno and name != "discard"},
+        total=total,
+        recent=decoder.counters(growth, decoder.seconds(RECENT_TICKS)),
+        latest=decoder.counters(decoder.growth(LATEST_TICKS), decoder.seconds(LATEST_TICKS)),
+        in_flight=decoder.in_flight(total.all_requests().count),
+        delays=decoder.delays(),
+        dirty_bytes=raw.dirty_bytes,
+        slow_operations=decoder.operations(raw.slow),
+        fast_operations=decoder.operations(raw.fast),
+        degraded=bool(raw.degraded),
+        children=decoder.children(growth),
+        checkpoint_seconds_ago=decoder.age(raw.checkpoint) if raw.checkpoint else None,
+        events=decoder.events() if page.events else None,
+    )

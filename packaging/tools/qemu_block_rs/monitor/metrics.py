@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The disks and the result of `status` in Prometheus' text format. No I/O.
 
-The node exporter drops a file with one wrong line. So no value of a hostile process may give a duplicate or a line that can't be parsed.
+The node exporter drops a file with one wrong line. So no value of a hostile process may give a duplicate or a
+line that can't be parsed.
 """
 
 import collections
@@ -16,21 +17,32 @@ from .figures import Disk, Survey
 PREFIX = "qemu_block_rs_"
 # Characters of a label.
 MAX_LABEL = 100
-# So many disks of a user have all their series by default, and HOST_FACTOR times as many of the host. The others have only these families.
+# So many disks of a user have all their series by default, and HOST_FACTOR times as many of the host. The
+# others have only these families.
 DETAILED_DISKS, HOST_FACTOR = 256, 4
 BRIEF = ("disk_info", "disk_failing", "oldest_request_age_seconds", "quorum_degraded")
 # Name: type and help.
 FAMILIES = {
     "disk_info": ("gauge", "A node of one of the four drivers, with its image and state."),
-    "disk_failing": ("gauge", "1 while the client is blocklisted or its last read, write or flush has failed, and for ten seconds after any failure."),
-    "disk_cause": ("gauge", "Why the disk fails, or was slow in the last ten seconds. Absent if nothing stands out."),
+    "disk_failing": (
+        "gauge",
+        "1 while the client is blocklisted or its last read, write or flush has failed, and for ten seconds "
+        "after any failure.",
+    ),
+    "disk_cause": (
+        "gauge",
+        "Why the disk fails, or was slow in the last ten seconds. Absent if nothing stands out.",
+    ),
     "requests_total": ("counter", "Requests that have ended."),
     "request_errors_total": ("counter", "Requests that have failed."),
     "request_bytes_total": ("counter", "Bytes of the requests that have succeeded."),
     "request_duration_seconds": ("histogram", "Latency of the requests that have ended."),
     "requests_in_flight": ("gauge", "Requests that have not ended."),
     "oldest_request_age_seconds": ("gauge", "Age of the oldest request in flight."),
-    "rbd_wait_seconds_total": ("counter", "Time that requests have waited for something other than their own operations."),
+    "rbd_wait_seconds_total": (
+        "counter",
+        "Time that requests have waited for something other than their own operations.",
+    ),
     "rbd_dirty_bytes": ("gauge", "Acknowledged writes that are not durable."),
     "rbd_cached_write_bytes_total": ("counter", "Writes that were acknowledged before they were durable."),
     "rbd_cache_hit_bytes_total": ("counter", "Reads that the write cache has served."),
@@ -40,7 +52,10 @@ FAMILIES = {
     "rbd_copyups_total": ("counter", "Objects that were copied up."),
     "rbd_lock_acquisitions_total": ("counter", "Acquisitions of the exclusive lock."),
     "rbd_restarts_total": ("counter", "Requests that have started again."),
-    "rbd_slow_operation_seconds": ("gauge", "The longest slow operation on the OSD that is named as the cause. Absent otherwise."),
+    "rbd_slow_operation_seconds": (
+        "gauge",
+        "The longest slow operation on the OSD that is named as the cause. Absent otherwise.",
+    ),
     "quorum_degraded": ("gauge", "1 if a child is missing or not in sync."),
     "quorum_child_info": ("gauge", "A child of a quorum, with its state."),
     "quorum_child_missing_bytes": ("gauge", "What a child lacks."),
@@ -48,7 +63,10 @@ FAMILIES = {
     "quorum_child_operation_seconds_total": ("counter", "Time of the operations on a child that have ended."),
     "replication_checkpoint_age_seconds": ("gauge", "Time since the last checkpoint."),
     "unread_processes": ("gauge", "QEMU processes whose disks are missing from these metrics."),
-    "brief_disks": ("gauge", "Disks beyond the limit of --detailed, which have only the series that the alerts need."),
+    "brief_disks": (
+        "gauge",
+        "Disks beyond the limit of --detailed, which have only the series that the alerts need.",
+    ),
     "status": ("gauge", "1 for the state that qemu-block-rs status reports."),
     "driver_info": ("gauge", "Who provides a driver to a QEMU that starts now."),
     "process_driver_info": ("gauge", "Who provides a driver that a running QEMU has loaded."),
@@ -60,6 +78,7 @@ Samples = Iterator[tuple[str, str, float]]
 
 def labels_text(**labels: object) -> str:
     """Prometheus treats an empty label as a missing one."""
+
     def quoted(value: object) -> str:
         return processes.escaped(str(value))[:MAX_LABEL].replace("\\", "\\\\").replace('"', '\\"')
 
@@ -67,10 +86,16 @@ def labels_text(**labels: object) -> str:
 
 
 def process_labels(names: dict[int, str]) -> dict[int, str]:
-    """Process id -> its labels, given its name. A process id would make new series at each restart, so a named VM gets it only beside a namesake."""
+    """Process id -> its labels, given its name. A process id would make new series at each restart, so a
+    named VM gets it only beside a namesake."""
     counts = collections.Counter(labels_text(vm=name) for name in names.values())
-    return {pid: labels_text(vm=name, pid=pid if counts[labels_text(vm=name)] > 1 or processes.PROGRAMS.fullmatch(name) else None)
-            for pid, name in names.items()}
+    return {
+        pid: labels_text(
+            vm=name,
+            pid=pid if counts[labels_text(vm=name)] > 1 or processes.PROGRAMS.fullmatch(name) else None,
+        )
+        for pid, name in names.items()
+    }
 
 
 def request_samples(disk: Disk) -> Samples:
@@ -122,7 +147,9 @@ def disk_samples(disk: Disk) -> Samples:
     if disk.cause:
         yield "disk_cause", labels_text(cause=disk.cause.kind, text=disk.cause.text), 1
     yield from request_samples(disk)
-    if of_driver := {"rbd": rbd_samples, "quorum": quorum_samples, "replication": replication_samples}.get(disk.driver):
+    if of_driver := {"rbd": rbd_samples, "quorum": quorum_samples, "replication": replication_samples}.get(
+        disk.driver
+    ):
         yield from of_driver(disk)
 
 
@@ -132,12 +159,20 @@ def status_samples(status: dict[str, Any]) -> Samples:
     if "rebuild_failed" in status:
         yield "rebuild_failed", "", int(status["rebuild_failed"])
     for driver, entry in status.get("drivers", {}).items():
-        yield "driver_info", labels_text(driver=driver, provider=entry["provider"], version=entry["version"], state=entry["state"]), 1
+        yield (
+            "driver_info",
+            labels_text(
+                driver=driver, provider=entry["provider"], version=entry["version"], state=entry["state"]
+            ),
+            1,
+        )
     running = [process for process in status.get("running", ()) if process["drivers"]]
     labels = process_labels({process["pid"]: process["name"] or process["program"] for process in running})
     for process in running:
         for driver, entry in process["drivers"].items():
-            more = labels_text(driver=driver, provider=entry["provider"], version=entry["version"], state=entry["state"])
+            more = labels_text(
+                driver=driver, provider=entry["provider"], version=entry["version"], state=entry["state"]
+            )
             yield "process_driver_info", labels[process["pid"]] + more, 1
 
 
@@ -148,7 +183,9 @@ def text(survey: Survey, status: dict[str, Any], detailed: int = DETAILED_DISKS)
     def add(samples: Iterable[tuple[str, str, float]], common: str = "") -> None:
         for name, labels, value in samples:
             labels = (common + labels)[1:]
-            series[name if name in series else name.rpartition("_")[0]].setdefault(f"{name}{{{labels}}}" if labels else name, value)
+            series[name if name in series else name.rpartition("_")[0]].setdefault(
+                f"{name}{{{labels}}}" if labels else name, value
+            )
 
     counts: collections.Counter[int] = collections.Counter()
     # The label `domain` tells a domain of libvirt from its namesakes.
@@ -159,9 +196,17 @@ def text(survey: Survey, status: dict[str, Any], detailed: int = DETAILED_DISKS)
         counts[disk.user] += is_detailed
         own = labels_text(node=disk.node, driver=disk.driver, domain=disk.domain, target_device=disk.target)
         with survey.isolated(disk.pid):
-            add((sample for sample in disk_samples(disk) if is_detailed or sample[0] in BRIEF),
-                labels.get(disk.pid, labels_text(vm=disk.vm)) + own)
-    add([("unread_processes", "", len(survey.problems)), ("brief_disks", "", len(survey.disks) - counts.total()), *status_samples(status)])
+            add(
+                (sample for sample in disk_samples(disk) if is_detailed or sample[0] in BRIEF),
+                labels.get(disk.pid, labels_text(vm=disk.vm)) + own,
+            )
+    add(
+        [
+            ("unread_processes", "", len(survey.problems)),
+            ("brief_disks", "", len(survey.disks) - counts.total()),
+            *status_samples(status),
+        ]
+    )
     lines = []
     for family, (kind, description) in FAMILIES.items():
         if series[family]:

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Copies the statistics that the nodes of a running QEMU publish, each in a memfd. Root runs this, so nothing is decoded here."""
+"""Copies the statistics that the nodes of a running QEMU publish, each in a memfd. Root runs this, so nothing
+is decoded here."""
 
 import itertools
 import os
@@ -14,13 +15,17 @@ from . import layout
 LINK, MAGIC = "/memfd:qemu-block-rs (deleted)", b"QBRSTATS"
 EVENTS = slice(layout.Layout.events.offset, layout.Layout.events.offset + layout.Layout.events.size)
 # Each version has appended fields to the one before. The first bytes of each, and its size.
-SIZES = {MAGIC + struct.pack("=Q", version): size for version, size in ((1, EVENTS.stop), (layout.VERSION, layout.SIZE))}
+SIZES = {
+    MAGIC + struct.pack("=Q", version): size
+    for version, size in ((1, EVENTS.stop), (layout.VERSION, layout.SIZE))
+}
 # Of one process.
 MAX_DESCRIPTORS = 1 << 16
 
 
 class Page(NamedTuple):
-    """The bytes of a node before its events, those of the events if they are wanted, and the rest. `now`: the process's CLOCK_MONOTONIC."""
+    """The bytes of a node before its events, those of the events if they are wanted, and the rest. `now`: the
+    process's CLOCK_MONOTONIC."""
 
     head: bytes
     events: bytes
@@ -41,7 +46,8 @@ def memfd_device() -> int:
 
 
 def read_memfd(link: str, device: int) -> bytes:
-    """The first bytes of the memfd behind a link of /proc; none if the link is of another file. Raises OSError."""
+    """The first bytes of the memfd behind a link of /proc; none if the link is of another file. Raises
+    OSError."""
     if os.readlink(link) != LINK:
         return b""
     # O_PATH opens no device and no FIFO, and the process can't exchange the file after the check.
@@ -60,7 +66,8 @@ def read_memfd(link: str, device: int) -> bytes:
 
 
 def clock_offset(pid: int) -> int | None:
-    """By how many nanoseconds the CLOCK_MONOTONIC of a process is ahead of the host's; None if that is unknown. Raises OSError."""
+    """By how many nanoseconds the CLOCK_MONOTONIC of a process is ahead of the host's; None if that is
+    unknown. Raises OSError."""
     directory = f"{processes.PROC}/{pid}"
     if not os.path.lexists(f"{directory}/ns/time"):
         return 0
@@ -71,8 +78,11 @@ def clock_offset(pid: int) -> int | None:
     return int(seconds) * 10**9 + int(nanoseconds)
 
 
-def with_disks(process: processes.Process, room: int, with_events: bool = False, any_binary: bool = False) -> processes.Process:
-    """For processes.running(). Each disk is a Page, or None if its layout or its clock is unknown, or it is beyond a limit. Raises OSError."""
+def with_disks(
+    process: processes.Process, room: int, with_events: bool = False, any_binary: bool = False
+) -> processes.Process:
+    """For processes.running(). Each disk is a Page, or None if its layout or its clock is unknown, or it is
+    beyond a limit. Raises OSError."""
     if not any_binary and not processes.is_trusted(os.stat(f"{processes.PROC}/{process.pid}/exe")):
         return process._replace(is_foreign=True)
     disks: list[Page | None] = []
@@ -87,6 +97,11 @@ def with_disks(process: processes.Process, room: int, with_events: bool = False,
                 continue
             if len(disks) >= room or theirs is None or ours is None:
                 return process._replace(disks=[*disks, None])
-            page = Page(data[:EVENTS.start], data[EVENTS] if with_events else b"", data[EVENTS.stop:], time.monotonic_ns() + theirs - ours)
+            page = Page(
+                data[: EVENTS.start],
+                data[EVENTS] if with_events else b"",
+                data[EVENTS.stop :],
+                time.monotonic_ns() + theirs - ours,
+            )
             disks.append(page if SIZES.get(data[:16]) == len(data) else None)
     return process._replace(disks=disks)

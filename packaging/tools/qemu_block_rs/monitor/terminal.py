@@ -9,14 +9,16 @@ import termios
 import tty
 from collections.abc import Iterator
 
-# The alternate screen, without a cursor. A line that is too long is cut, also if it has characters of double width.
+# The alternate screen, without a cursor. A line that is too long is cut, also if it has characters of double
+# width.
 ENTER, LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
 CLEAR = "\x1b[H\x1b[J"
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Terminal:
-    """Standard output, and standard input if that is a terminal too. `woken`: a descriptor that becomes readable with each signal."""
+    """Standard output, and standard input if that is a terminal too. `woken`: a descriptor that becomes
+    readable with each signal."""
 
     def __init__(self, woken: int) -> None:
         self._woken, self._settings = woken, termios.tcgetattr(0) if os.isatty(0) else None
@@ -36,7 +38,8 @@ class Terminal:
         print(CLEAR + "\n".join(lines), end="", flush=True)
 
     def wait(self, seconds: float) -> str:
-        """The keys that come within that time; "q" if the command is to end. A new size of the window ends the wait, too."""
+        """The keys that come within that time; "q" if the command is to end. A new size of the window ends
+        the wait, too."""
         ready = select.select([self._woken, *([0] if self._settings else [])], [], [], seconds)[0]
         signals = os.read(self._woken, 64) if self._woken in ready else b""
         if any(number in signals for number in ENDINGS):
@@ -50,7 +53,8 @@ class Terminal:
 
 @contextlib.contextmanager
 def full_screen() -> Iterator[Terminal]:
-    """The terminal is as before when the context ends. Signals are left to Terminal.wait() for the rest of the process's life."""
+    """The terminal is as before when the context ends. Signals are left to Terminal.wait() for the rest of
+    the process's life."""
     woken, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(waker)
     numbers = (*ENDINGS, signal.SIGWINCH, signal.SIGTSTP)

@@ -98,10 +98,12 @@ impl Fanout {
         self.settings.timeout.is_some() && (has_spare || self.mirror.has_superblocks())
     }
 
-    /// Runs a job on the children whose index is `wanted`, and waits for them. A child that gets no requests fails at once. Once the
-    /// node can do without the members that have not answered, they fail with `ETIMEDOUT` after the timeout.
+    /// Runs a job on the children whose index is `wanted`, and waits for them. A child that gets no requests
+    /// fails at once. Once the node can do without the members that have not answered, they fail with
+    /// `ETIMEDOUT` after the timeout.
     ///
-    /// Each failure reaches the mirror when it happens. The caller gives the mirror the chance to look before its request ends.
+    /// Each failure reaches the mirror when it happens. The caller gives the mirror the chance to look before
+    /// its request ends.
     #[inline]
     pub(crate) async fn run(
         &self,
@@ -118,7 +120,8 @@ impl Fanout {
         self.run_unshifted(rq, operations, job, wanted, Replica::refusal, None).await
     }
 
-    /// Like [`Fanout::run`], with offsets from the start of the children. The job also reaches children that wait to be identified.
+    /// Like [`Fanout::run`], with offsets from the start of the children. The job also reaches children that
+    /// wait to be identified.
     pub(crate) async fn run_on_headers(
         &self,
         rq: &Request,
@@ -234,7 +237,8 @@ impl Fanout {
         !self.mirror.node().is_quiesced() && self.watch.next_tick(rq, self.mirror.node()).await.is_ok()
     }
 
-    /// One tick of the node's timer. If a drain waits for a silent NBD child, ends that child's connection. Main loop.
+    /// One tick of the node's timer. If a drain waits for a silent NBD child, ends that child's connection.
+    /// Main loop.
     ///
     /// Returns true once a second while a member doesn't answer. The caller may then use the children.
     pub(crate) fn tick(&self) -> bool {
@@ -245,8 +249,9 @@ impl Fanout {
             replica.refresh_location();
             if replica.is_silent() && self.mirror.node().is_quiesced() && replica.yank() {
                 self.mirror.stats().warning(&format!(
-                    "quorum node '{}': {} is silent, and QEMU has to wait for all requests, so its NBD connection was ended; to use \
-                     the child again, restart its server, remove the child, and add a new node for it",
+                    "quorum node '{}': {} is silent, and QEMU has to wait for all requests, so its NBD \
+                     connection was ended; to use the child again, restart its server, remove the child, and \
+                     add a new node for it",
                     self.mirror.bs().name(),
                     replica.label()
                 ));

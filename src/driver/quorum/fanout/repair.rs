@@ -3,10 +3,12 @@
 
 //! Serialises repairs with overlapping writes.
 //!
-//! A repair writes the data of an earlier read. If the guest writes the range in between, the repair would bring back old data on
-//! one child. So a read that a write overlaps starts no repair, and a write waits for a repair that it overlaps.
+//! A repair writes the data of an earlier read. If the guest writes the range in between, the repair would
+//! bring back old data on one child. So a read that a write overlaps starts no repair, and a write waits for
+//! a repair that it overlaps.
 //!
-//! A resync consists of such repairs. Without `rewrite-corrupted`, writes are tracked only during a resync, and otherwise only counted.
+//! A resync consists of such repairs. Without `rewrite-corrupted`, writes are tracked only during a resync,
+//! and otherwise only counted.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -72,7 +74,8 @@ enum Kind {
 }
 
 impl Repairs {
-    /// Tracks all writes from now on. Returns whether the untracked ones have ended; no repair may begin before.
+    /// Tracks all writes from now on. Returns whether the untracked ones have ended; no repair may begin
+    /// before.
     pub(crate) fn start_tracking(&self) -> bool {
         self.untracked.fetch_or(TRACKING, Ordering::AcqRel) & !TRACKING == 0
     }
@@ -173,7 +176,8 @@ pub(crate) struct Tracked<'a> {
 }
 
 impl Tracked<'_> {
-    /// Turns a read into a repair. Returns false if a write has overlapped the read, as the repair could bring old data back.
+    /// Turns a read into a repair. Returns false if a write has overlapped the read, as the repair could
+    /// bring old data back.
     pub(crate) fn begin_repair(&self) -> bool {
         let mut requests = self.repairs.requests.lock();
         let Some(active) = requests.active.iter_mut().find(|active| active.id == self.id) else {

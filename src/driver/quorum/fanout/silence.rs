@@ -7,7 +7,8 @@
 //! Once it has expired, the job waits only until the node can continue with the members that work *now*.
 //! These need not have taken part in the job: the request is repeated with them.
 //!
-//! A heartbeat is not abandoned, as no guest waits for it. If a drain waits for it, the heartbeat closes its connection. Unlike a late write, a late heartbeat is harmless, so the member may connect again.
+//! A heartbeat is not abandoned, as no guest waits for it. If a drain waits for it, the heartbeat closes its
+//! connection. Unlike a late write, a late heartbeat is harmless, so the member may connect again.
 
 use std::time::Duration;
 

@@ -31,10 +31,10 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Votes on each sector of consecutive `sections`, and copies the winning versions to the slot [`WINNER`]. `answered` has the children
-    /// whose slots have the data, with their indices.
-    // DIVERGES: each sector is voted on, so children that are wrong in different sectors don't fail the read; the C driver votes
-    // on the whole range, on which no two children may agree.
+    /// Votes on each sector of consecutive `sections`, and copies the winning versions to the slot
+    /// [`WINNER`]. `answered` has the children whose slots have the data, with their indices.
+    // DIVERGES: each sector is voted on, so children that are wrong in different sectors don't fail the read;
+    // the C driver votes on the whole range, on which no two children may agree.
     pub(crate) fn count(
         operations: &mut ChildOperations,
         answered: &[(usize, &Replica)],

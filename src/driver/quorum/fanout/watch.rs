@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The timer that looks for silent children, and the operations that requests have abandoned on these children.
+//! The timer that looks for silent children, and the operations that requests have abandoned on these
+//! children.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use crate::errno::Errno;
 use crate::host::graph::{Abandoned, NodeHold, QuorumNode, Watchlist};
 use crate::host::{Mutex, Request, Signal};
 
-/// The interval of the timer. It runs only while requests wait for children, or abandoned operations are in flight. Timeouts count
-/// ticks instead of time, so they don't expire while the process is suspended.
+/// The interval of the timer. It runs only while requests wait for children, or abandoned operations are in
+/// flight. Timeouts count ticks instead of time, so they don't expire while the process is suspended.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 pub(super) const TICKS_PER_SECOND: u32 = 10;
 
@@ -74,9 +75,9 @@ impl Watch {
         self.schedule(node);
     }
 
-    /// Wakes the waiting requests, and frees the abandoned operations that have ended. Calls `answered` for each of these, while it
-    /// still keeps the children attached. Returns whether operations were in flight, in which case no change of the block graph is under
-    /// way. Main loop.
+    /// Wakes the waiting requests, and frees the abandoned operations that have ended. Calls `answered` for
+    /// each of these, while it still keeps the children attached. Returns whether operations were in flight,
+    /// in which case no change of the block graph is under way. Main loop.
     pub(super) fn tick(&self, node: &QuorumNode, answered: impl Fn(ChildId)) -> bool {
         // A request that falls asleep after this either is woken below, or schedules the next tick.
         self.is_scheduled.store(false, Ordering::SeqCst);

@@ -106,7 +106,8 @@ impl Account {
         self.late == 0 && !self.is_suspended
     }
 
-    /// Whether the child has done an operation that the `failed` children have not, and has kept its cache since the operation `began`.
+    /// Whether the child has done an operation that the `failed` children have not, and has kept its cache
+    /// since the operation `began`.
     #[inline]
     pub(super) fn has_kept(&self, began: Stamp, failed: &[ChildId]) -> bool {
         self.lost_at <= began && !failed.contains(&self.id)
@@ -183,7 +184,8 @@ impl Account {
         }
     }
 
-    /// Forgets the unflushed ranges that the child lacks. Returns whether there were any; no read in flight may rely on the child then.
+    /// Forgets the unflushed ranges that the child lacks. Returns whether there were any; no read in flight
+    /// may rely on the child then.
     pub(super) fn forget_lacked(&mut self) -> bool {
         let lacked = self.unflushed.all().intersection(&self.lacks);
         lacked.iter().for_each(|range| self.unflushed.remove(range));
@@ -208,7 +210,8 @@ impl Account {
     /// Makes the child lack the smallest gaps between its ranges too, of those that `have_other_source`.
     pub(super) fn join_ranges(&mut self, have_other_source: impl Fn(ByteRange) -> bool) {
         self.lacks.close_gaps(EXACT_RANGES, have_other_source);
-        // The remaining gaps are the only record of which child has the newest data. Don't try again with the very next change.
+        // The remaining gaps are the only record of which child has the newest data. Don't try again with the
+        // very next change.
         self.limit = EXACT_RANGES.max(self.lacks.len().saturating_add(self.lacks.len() / 8));
     }
 }

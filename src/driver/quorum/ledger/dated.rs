@@ -12,7 +12,8 @@ const EXACT_RANGES: usize = 1 << 16;
 /// More periods than this pile up only while flushes fail. The oldest are joined then.
 const PERIODS: usize = 4;
 
-/// The number of flushes that have begun. A flush covers what was recorded in the period that it ends, or earlier.
+/// The number of flushes that have begun. A flush covers what was recorded in the period that it ends, or
+/// earlier.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Period(pub(super) u64);
 

@@ -11,7 +11,8 @@ use crate::range::ByteRange;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ChildId(pub(crate) u64);
 
-/// The ledger's time. It advances with each failure and each revision, so a stamp tells what has happened during an operation.
+/// The ledger's time. It advances with each failure and each revision, so a stamp tells what has happened
+/// during an operation.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Stamp(pub(crate) u64);
 
@@ -49,7 +50,8 @@ pub(crate) enum Event<'a> {
     Readmitted(ChildId),
     /// A probe has found the child working.
     Recovered { child: ChildId, began: Stamp },
-    /// The winner of [`super::Section::elect`] was written to the child. `began` is the time before the children that have `answered` were read.
+    /// The winner of [`super::Section::elect`] was written to the child. `began` is the time before the
+    /// children that have `answered` were read.
     Copied { child: ChildId, range: ByteRange, began: Stamp, answered: &'a [ChildId], has_succeeded: bool },
     /// A child was attached.
     Added { child: ChildId, origin: Origin, whole: ByteRange },
@@ -61,17 +63,19 @@ pub(crate) enum Event<'a> {
     Forgotten(ChildId),
     /// A copy of the node has replaced the child's image.
     Replaced(ChildId),
-    /// All children but the `failed` ones have the new `length`. `changed` begins at the old or the new length, whichever is smaller.
+    /// All children but the `failed` ones have the new `length`. `changed` begins at the old or the new
+    /// length, whichever is smaller.
     Resized { length: i64, changed: ByteRange, failed: &'a [ChildId] },
     /// The child is known to lack these ranges, even if it was their last source. Other plain children become
     /// sources then.
     Lacks { child: ChildId, ranges: &'a Ranges },
     /// The superblocks say what the child lacks. The child has had no write since.
     Assigned { child: ChildId, lacks: &'a Ranges, has_flushed_data: bool },
-    /// The last session has crashed while it wrote these ranges, so their sources may differ. Ties go to the `preferred` child. If a flush
-    /// follows, the ranges count as unflushed until then.
+    /// The last session has crashed while it wrote these ranges, so their sources may differ. Ties go to the
+    /// `preferred` child. If a flush follows, the ranges count as unflushed until then.
     Crashed { ranges: &'a Ranges, preferred: ChildId, is_flush_due: bool },
-    /// The sources of an unreconciled range have the same data durably, and the superblocks call no other member current.
+    /// The sources of an unreconciled range have the same data durably, and the superblocks call no other
+    /// member current.
     Reconciled(ByteRange),
     /// The child is known to have the range.
     Trusted { child: ChildId, range: ByteRange },
@@ -84,8 +88,8 @@ pub(crate) enum Event<'a> {
 }
 
 impl Event<'_> {
-    /// The child, and what has happened to it, for the flight recorder. `None` for events that come with each step of a resync, or concern no
-    /// single child.
+    /// The child, and what has happened to it, for the flight recorder. `None` for events that come with each
+    /// step of a resync, or concern no single child.
     pub(crate) fn describe(&self) -> Option<(ChildId, String)> {
         let bytes = |ranges: &Ranges| ranges.bytes_within(ByteRange::ALL);
         Some(match *self {

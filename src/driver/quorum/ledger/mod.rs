@@ -3,8 +3,8 @@
 
 //! Decides which child has the newest data of each byte. No I/O, no lock, no QEMU types.
 //!
-//! For each byte a child is in one of three states. A child that is `Durable` or `Unflushed` is a *source* of the byte. Only sources
-//! decide a read, and only their data is copied. This table has all transitions.
+//! For each byte a child is in one of three states. A child that is `Durable` or `Unflushed` is a *source* of
+//! the byte. Only sources decide a read, and only their data is copied. This table has all transitions.
 //!
 //! | state | event | next state |
 //! | --- | --- | --- |
@@ -20,12 +20,14 @@
 //! | `Lacks` | [`Event::Trusted`], [`Event::Replaced`], [`Event::Resized`] | `Durable` |
 //! | any | [`Event::Assigned`], by what a superblock says | `Durable` or `Lacks` |
 //!
-//! A byte is *unsettled* after a failed write: each source has the old or the new data, and both are valid. It is not copied until one
-//! source is left. A child that has failed the write may have a bad sector, so it gives way to a working source that has done the write.
+//! A byte is *unsettled* after a failed write: each source has the old or the new data, and both are valid.
+//! It is not copied until one source is left. A child that has failed the write may have a bad sector, so it
+//! gives way to a working source that has done the write.
 //!
-//! A byte is *unreconciled* after [`Event::Crashed`]: each source has all flushed data, but they may differ in writes that were not flushed,
-//! so each version is valid. The byte is neither returned nor copied until the sources have voted on it, and the losers were rewritten or
-//! distrusted: [`Event::Reconciled`]. A write ends that state too.
+//! A byte is *unreconciled* after [`Event::Crashed`]: each source has all flushed data, but they may differ
+//! in writes that were not flushed, so each version is valid. The byte is neither returned nor copied until
+//! the sources have voted on it, and the losers were rewritten or distrusted: [`Event::Reconciled`]. A write
+//! ends that state too.
 //!
 //! A byte without a source is *unknown*: reads of the byte and all flushes fail, and no child is overwritten,
 //! until the byte is written again.
@@ -40,9 +42,10 @@
 //! Nothing proves that plain children were equal at the open, so only ranges that were written may be copied
 //! between them. The ledger drops unflushed or failed writes that are too many to record exactly.
 //!
-//! For members the node *keeps* each write until a flush has succeeded, and such a flush needs a member that lacks nothing. So the node
-//! itself writes unknown bytes again, and to the ledger these are ordinary writes. A byte that is not kept has had no successful write since
-//! that flush, so each member that was complete then can stand in if no source works: [`Event::Resent`].
+//! For members the node *keeps* each write until a flush has succeeded, and such a flush needs a member that
+//! lacks nothing. So the node itself writes unknown bytes again, and to the ledger these are ordinary writes.
+//! A byte that is not kept has had no successful write since that flush, so each member that was complete
+//! then can stand in if no source works: [`Event::Resent`].
 //!
 //! Apart from its data, a child has a link, which [`Health`] shows:
 //!
@@ -57,7 +60,8 @@
 //!
 //! The ledger relies on three things:
 //!
-//! - After a child has lost its cache, one of its operations fails before any succeeds, and the ledger gets that event first.
+//! - After a child has lost its cache, one of its operations fails before any succeeds, and the ledger gets
+//!   that event first.
 //! - No write overlaps a copy, from its read to [`Event::Copied`].
 //! - A child that is silent or suspended gets no new operation.
 //!
@@ -89,7 +93,8 @@ pub(crate) use written::EXACT_WRITES;
 use crate::errno::Errno;
 use crate::range::ByteRange;
 
-/// Up to this many unreconciled ranges are recorded exactly. Beyond that the smallest gaps are compared once more.
+/// Up to this many unreconciled ranges are recorded exactly. Beyond that the smallest gaps are compared once
+/// more.
 const UNRECONCILED_RANGES: usize = 1 << 16;
 
 /// What it means that a child may have lost its cache.
@@ -124,7 +129,8 @@ pub(crate) struct Ledger {
     accounts: Vec<Account>,
     /// The children that were removed.
     absent: Vec<Absent>,
-    /// The writes that are `Unflushed` on all children. It spares a healthy node the accounts, and is moved to them before any other change.
+    /// The writes that are `Unflushed` on all children. It spares a healthy node the accounts, and is moved
+    /// to them before any other change.
     log: Log,
     unsettled: Dated,
     /// `unsettled` takes precedence.
@@ -147,8 +153,8 @@ pub(crate) struct Flush {
     began: Stamp,
     /// The flush covers this period and all earlier ones.
     period: Period,
-    /// The sources of each range that was durable on none. One child of each set has to be flushed. A set may be left out if
-    /// it contains another.
+    /// The sources of each range that was durable on none. One child of each set has to be flushed. A set may
+    /// be left out if it contains another.
     needs: Vec<Vec<ChildId>>,
     /// The children that lacked data.
     incomplete: Vec<ChildId>,
@@ -195,8 +201,8 @@ impl Ledger {
         std::mem::take(&mut self.losses)
     }
 
-    /// The short way of [`Ledger::end_write`] for a write that all children have done. Returns false and records nothing if the write would
-    /// change the answer to a question.
+    /// The short way of [`Ledger::end_write`] for a write that all children have done. Returns false and
+    /// records nothing if the write would change the answer to a question.
     #[inline]
     pub(crate) fn end_healthy_write(&mut self, range: ByteRange, began: Stamp) -> bool {
         let is_healthy = self.lost_at <= began && range.end() <= self.first;
@@ -207,8 +213,10 @@ impl Ledger {
         is_healthy
     }
 
-    /// Records a write that all children but the `failed` ones have done. Returns whether the write has succeeded.
-    // DIVERGES: what a child has where it has missed a change does not win a vote; the C driver counts such a child like any other.
+    /// Records a write that all children but the `failed` ones have done. Returns whether the write has
+    /// succeeded.
+    // DIVERGES: what a child has where it has missed a change does not win a vote; the C driver counts such a
+    // child like any other.
     #[cold]
     pub(crate) fn end_write(&mut self, range: ByteRange, began: Stamp, failed: &[ChildId]) -> bool {
         self.absent.iter_mut().for_each(|absent| absent.note_write(range));
@@ -235,7 +243,8 @@ impl Ledger {
         } else {
             self.unsettled.add(self.period, range);
             self.unreconciled.remove(range);
-            // If no source has done the write, no child has to give way. So a long outage takes no memory for `failed_writes`.
+            // If no source has done the write, no child has to give way. So a long outage takes no memory for
+            // `failed_writes`.
             let is_done_by_source =
                 self.accounts.iter().any(|own| !failed.contains(&own.id) && !own.lacks.covers(range));
             for account in &mut self.accounts {
@@ -251,7 +260,8 @@ impl Ledger {
     }
 
     /// Begins a flush of all children of a node with the range `whole`.
-    // DIVERGES: a flush needs children that have what was written; the C driver also counts children that have missed the writes.
+    // DIVERGES: a flush needs children that have what was written; the C driver also counts children that
+    // have missed the writes.
     #[inline]
     pub(crate) fn begin_flush(&mut self, whole: ByteRange) -> Flush {
         let mut flush = self.begin_child_flush();
@@ -262,7 +272,8 @@ impl Ledger {
         flush
     }
 
-    /// Like [`Ledger::begin_flush`], for members. The flush needs one that lacks nothing, as the superblocks can describe no other state.
+    /// Like [`Ledger::begin_flush`], for members. The flush needs one that lacks nothing, as the superblocks
+    /// can describe no other state.
     #[inline]
     pub(crate) fn begin_flush_of_members(&mut self, whole: ByteRange) -> Flush {
         let mut flush = self.begin_child_flush();
@@ -273,8 +284,8 @@ impl Ledger {
         flush
     }
 
-    /// The short way of [`Ledger::end_flush`] for a flush that all children have done. Returns false and records nothing unless the children
-    /// were equal all the time.
+    /// The short way of [`Ledger::end_flush`] for a flush that all children have done. Returns false and
+    /// records nothing unless the children were equal all the time.
     #[inline]
     pub(crate) fn end_healthy_flush(&mut self, flush: &Flush) -> bool {
         let is_healthy = self.lost_at <= flush.began && self.first == i64::MAX && flush.incomplete.is_empty();
@@ -288,7 +299,8 @@ impl Ledger {
         is_healthy
     }
 
-    /// Ends a flush that all children but the `failed` ones have done. Returns whether all earlier writes are durable.
+    /// Ends a flush that all children but the `failed` ones have done. Returns whether all earlier writes are
+    /// durable.
     #[cold]
     pub(crate) fn end_flush(&mut self, flush: &Flush, failed: &[ChildId]) -> bool {
         self.move_log();
@@ -426,7 +438,8 @@ impl Ledger {
         }
     }
 
-    /// Keeps a plain child that may have crashed unnoticed from overwriting `ranges` on a child that only may have lost them.
+    /// Keeps a plain child that may have crashed unnoticed from overwriting `ranges` on a child that only may
+    /// have lost them.
     fn doubt_hiding(&mut self, ranges: &Ranges) {
         for child in self.ids(|account| account.doubts.is_some() && self.hiding.contains(&account.id)) {
             self.change(child, |account| account.doubt(ranges));
@@ -504,7 +517,8 @@ impl Ledger {
         lacked.iter().for_each(|part| account.receive_copy(period, part));
     }
 
-    /// Records a copy from a child that is no source any more. Its data may differ from that of the sources of now.
+    /// Records a copy from a child that is no source any more. Its data may differ from that of the sources
+    /// of now.
     fn note_void_copy(&mut self, child: ChildId, range: ByteRange) {
         let (period, changed) =
             (self.period, Ranges::from_iter([range]).without(&self.lacking(child, range)));
@@ -512,7 +526,8 @@ impl Ledger {
         self.distrust(child, &changed, |_| true);
     }
 
-    // DIVERGES: a child that is removed and added again lacks what it has missed; the C driver takes it for up to date.
+    // DIVERGES: a child that is removed and added again lacks what it has missed; the C driver takes it for
+    // up to date.
     fn add(&mut self, child: ChildId, origin: Origin, whole: ByteRange) {
         let mut account = Account::new(child, origin == Origin::Open, self.caches != Caches::Kept);
         let returning = self.absent.iter().position(|absent| origin == Origin::Returned(absent.id));
@@ -527,7 +542,8 @@ impl Ledger {
         }
     }
 
-    /// Records that the child's image is a copy of the node. It is no more durable than the sources, and knows no more than they do.
+    /// Records that the child's image is a copy of the node. It is no more durable than the sources, and
+    /// knows no more than they do.
     fn take_for_copy(&mut self, child: ChildId) {
         let unflushed: Ranges = self.accounts.iter().flat_map(|account| account.unflushed.iter()).collect();
         let (period, unknown) = (self.period, self.unknown(ByteRange::ALL));
@@ -571,8 +587,8 @@ impl Ledger {
         }
     }
 
-    /// Makes a working member with the flushed data the only source of those `ranges` that all working members
-    /// lack. No write to the ranges has succeeded since the last flush.
+    /// Makes a working member with the flushed data the only source of those `ranges` that all working
+    /// members lack. No write to the ranges has succeeded since the last flush.
     fn return_to_flushed(&mut self, ranges: Ranges) {
         let Some(&child) = self.ids(|account| account.works() && account.has_flushed_data).first() else {
             return;
@@ -681,8 +697,8 @@ impl Ledger {
         self.now
     }
 
-    /// Whether data that was read from these children after `began` may be old, as one of them has stopped being a source. Such data is
-    /// neither returned nor copied.
+    /// Whether data that was read from these children after `began` may be old, as one of them has stopped
+    /// being a source. Such data is neither returned nor copied.
     pub(crate) fn has_revised(&self, children: &[ChildId], began: Stamp) -> bool {
         children.iter().filter_map(|child| self.account(*child)).any(|account| account.revised_at > began)
     }
@@ -706,7 +722,8 @@ impl Ledger {
         }
     }
 
-    /// The state that a child would have if its data were in sync. Unlike [`Ledger::health`], it is cheap enough for each request.
+    /// The state that a child would have if its data were in sync. Unlike [`Ledger::health`], it is cheap
+    /// enough for each request.
     pub(crate) fn link(&self, child: ChildId) -> Health {
         self.account(child).map_or(Health::Stale, Account::link)
     }
@@ -759,7 +776,8 @@ impl Ledger {
         self.unreconciled.within(range).flat_map(|part| self.sections(part)).find(Section::is_unreconciled)
     }
 
-    /// Whether enough children work that their vote may decide an unreconciled section, without the sources that don't work.
+    /// Whether enough children work that their vote may decide an unreconciled section, without the sources
+    /// that don't work.
     pub(crate) fn can_reconcile(&self) -> bool {
         let needed = if self.rules.is_fifo { 1 } else { self.rules.threshold };
         self.accounts.iter().filter(|account| account.works()).count() >= needed
@@ -771,8 +789,9 @@ impl Ledger {
         working.clone().count() >= self.rules.threshold && working.any(|own| own.lacks.overlaps(range))
     }
 
-    /// Whether the kept writes are to be sent again before the range is read or flushed: they would make a working member complete, or
-    /// none has all of the range. Any other member is left to the resync, which doesn't hold up the guest.
+    /// Whether the kept writes are to be sent again before the range is read or flushed: they would make a
+    /// working member complete, or none has all of the range. Any other member is left to the resync, which
+    /// doesn't hold up the guest.
     pub(crate) fn needs_kept_writes(&self, range: ByteRange) -> bool {
         let mut working = self.accounts.iter().filter(|account| account.works());
         self.is_missed(range)
@@ -795,8 +814,8 @@ impl Ledger {
         self.account(child).is_some_and(|account| account.has_flushed_data)
     }
 
-    /// The units of `whole` in which a child is not `Durable`, or may differ from another source. It may be a removed child. `unit` is a
-    /// power of two. The ranges may overlap.
+    /// The units of `whole` in which a child is not `Durable`, or may differ from another source. It may be a
+    /// removed child. `unit` is a power of two. The ranges may overlap.
     pub(crate) fn doubts(&self, child: ChildId, unit: i64, whole: ByteRange) -> Vec<ByteRange> {
         let Some(account) = self.account(child) else {
             return self.lacking(child, whole).widened(unit, whole).collect();
@@ -865,7 +884,8 @@ impl Ledger {
         section.is_definite() && working.count() >= section.sources_for_copy()
     }
 
-    /// Whether requests to the range `whole` can continue with the `usable` children, so that the `late` ones may time out.
+    /// Whether requests to the range `whole` can continue with the `usable` children, so that the `late` ones
+    /// may time out.
     pub(crate) fn can_do_without(&self, late: &[ChildId], usable: &[ChildId], whole: ByteRange) -> bool {
         let counts = |account: &Account| usable.contains(&account.id) && account.takes_operations();
         let usable = self.ids(counts);
@@ -886,7 +906,8 @@ impl Ledger {
                 }))
     }
 
-    /// The parts of the range for which no other child could stand in. A substitute works if the child does, and has flushed its copies.
+    /// The parts of the range for which no other child could stand in. A substitute works if the child does,
+    /// and has flushed its copies.
     pub(crate) fn irreplaceable(&self, child: ChildId, range: ByteRange) -> Ranges {
         let Some(own) = self.account(child) else { return Ranges::default() };
         let mut alone = Ranges::from_iter([range]).without(&own.lacks);

@@ -78,7 +78,8 @@ impl Ranges {
         self.0.range(first..range.end()).map(cut).filter(|part| !part.is_empty())
     }
 
-    /// The units of `whole` that the set touches. `unit` is a power of two. Takes time in proportion to the number of units.
+    /// The units of `whole` that the set touches. `unit` is a power of two. Takes time in proportion to the
+    /// number of units.
     pub(crate) fn widened(&self, unit: i64, whole: ByteRange) -> impl Iterator<Item = ByteRange> + '_ {
         let mut rest = whole;
         std::iter::from_fn(move || {
@@ -88,7 +89,8 @@ impl Ranges {
         })
     }
 
-    /// How many bytes of `range` the set contains. For a range from offset 0 on, only the ranges beyond its end take time.
+    /// How many bytes of `range` the set contains. For a range from offset 0 on, only the ranges beyond its
+    /// end take time.
     pub(crate) fn bytes_within(&self, range: ByteRange) -> i64 {
         let sum = |range| self.within(range).map(ByteRange::bytes).sum::<i64>();
         if range.offset() == 0 {

@@ -20,7 +20,8 @@ pub(crate) struct Rules {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Section {
     pub(crate) range: ByteRange,
-    /// The children that have the newest data, in the order in which they vote. Empty if the range is unknown.
+    /// The children that have the newest data, in the order in which they vote. Empty if the range is
+    /// unknown.
     pub(crate) sources: Vec<ChildId>,
     /// Whether the sources may differ, because a write has failed.
     pub(crate) is_unsettled: bool,
@@ -57,17 +58,20 @@ impl Section {
         !self.is_unsettled && !self.is_unreconciled()
     }
 
-    /// How many sources must agree before their data is written to another child, which gives the data one more vote.
+    /// How many sources must agree before their data is written to another child, which gives the data one
+    /// more vote.
     pub(super) fn sources_for_copy(&self) -> usize {
         let needed = if self.rules.is_fifo { 1 } else { self.rules.threshold };
         needed.min(self.sources.len()).max(1)
     }
 
-    /// Votes on the data that children have returned for a part of the section. `None` if no source has answered.
+    /// Votes on the data that children have returned for a part of the section. `None` if no source has
+    /// answered.
     ///
     /// A child that is no source counts for the threshold of answers, but has no vote. After a crash it
     /// breaks a tie, by confirming the version of a source.
-    // DIVERGES: a read succeeds if the children that differ are known to be outdated; in the C driver they keep it from the threshold.
+    // DIVERGES: a read succeeds if the children that differ are known to be outdated; in the C driver they
+    // keep it from the threshold.
     pub(crate) fn elect(&self, answers: &[(ChildId, &[u8])]) -> Option<Winner> {
         let mut of_sources: Vec<_> =
             answers.iter().enumerate().filter(|(_, (child, _))| self.sources.contains(child)).collect();

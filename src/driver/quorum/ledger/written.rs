@@ -3,12 +3,14 @@
 
 //! A superset of the ranges that were written, in constant memory and at little cost per write.
 //!
-//! The latest writes are logged exactly. A full log is folded into a bitmap, like the write-intent bitmap of Linux's md.
+//! The latest writes are logged exactly. A full log is folded into a bitmap, like the write-intent bitmap of
+//! Linux's md.
 
 use super::dated::Period;
 use crate::range::ByteRange;
 
-/// The capacity of the log. Members are flushed before it is full, so only plain children and removed ones get a bitmap.
+/// The capacity of the log. Members are flushed before it is full, so only plain children and removed ones
+/// get a bitmap.
 pub(crate) const EXACT_WRITES: usize = 1 << 14;
 /// The size of the bitmap in words of 64 bits: 32 KiB. On a disk of 1 TiB a bit stands for 4 MiB.
 const WORDS: usize = 4096;
@@ -211,7 +213,8 @@ mod tests {
         /// The offsets grow, so the granularity changes on the way.
         #[test]
         fn many_writes_are_all_covered_and_little_else(seed in 1..1_000_000_i64, bytes in 1..300_000_i64) {
-            let writes: Vec<_> = (1..40_000_i64).map(|n| range(n.saturating_mul(n).saturating_mul(seed), bytes)).collect();
+            let writes: Vec<_> =
+                (1..40_000_i64).map(|n| range(n.saturating_mul(n).saturating_mul(seed), bytes)).collect();
             let mut written = Written::new();
             writes.iter().for_each(|write| written.add(*write));
             let mut found = Ranges::default();

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reads and writes the headers of children. The buffers don't come from the pool, as waiting requests may have exhausted the pool.
+//! Reads and writes the headers of children. The buffers don't come from the pool, as waiting requests may
+//! have exhausted the pool.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +66,8 @@ pub(super) async fn read_start(
     Ok(look(0, LABEL_MAGIC, Start::Label).await.unwrap_or(record))
 }
 
-/// Whether a `chosen` child has more than zeroes in its first MiB, as a disk with a partition table or a file system does.
+/// Whether a `chosen` child has more than zeroes in its first MiB, as a disk with a partition table or a file
+/// system does.
 pub(super) async fn has_data(
     rq: &Request,
     fanout: &Fanout,
@@ -78,8 +80,8 @@ pub(super) async fn has_data(
 /// The headers of some children, or why they could not be read.
 pub(super) type Headers = Vec<(ChildId, Result<Candidate, Errno>)>;
 
-/// Reads headers, and learns from one read to the next which part of a header is bad: `qemu-nbd` ends the connection after a failed read, so
-/// one attempt can't tell a bad sector from a dead server.
+/// Reads headers, and learns from one read to the next which part of a header is bad: `qemu-nbd` ends the
+/// connection after a failed read, so one attempt can't tell a bad sector from a dead server.
 #[derive(Debug, Default)]
 pub(super) struct Reader(Mutex<BTreeMap<ChildId, Trouble>>);
 

@@ -3,8 +3,8 @@
 
 //! The writes to members that were acknowledged, and that no flush of the node has covered yet.
 //!
-//! The whole disk can be rebuilt from these writes and any member that was complete at the last flush. So the loss of all caches loses nothing.
-//! The copy that is kept is the one from which the members get the write.
+//! The whole disk can be rebuilt from these writes and any member that was complete at the last flush. So the
+//! loss of all caches loses nothing. The copy that is kept is the one from which the members get the write.
 
 use crate::abi::QBR_REQ_MAY_UNMAP;
 use crate::driver::quorum::ledger::{Ranges, EXACT_WRITES};
@@ -14,11 +14,13 @@ use crate::host::{Arena, Extent, Mutex, ReadGuard, Request, RwLock, WriteGuard};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
-/// The memory for the kept writes and the writes in flight, in bytes. Zeroes take one page, so it limits the number of writes too.
+/// The memory for the kept writes and the writes in flight, in bytes. Zeroes take one page, so it limits the
+/// number of writes too.
 const LIMIT: usize = 64 << 20;
 const _: () = assert!(LIMIT / Arena::PAGE <= EXACT_WRITES);
 
-/// A flush is due when the writes since the beginning of the last one take this many bytes. The rest is for the writes during the flush.
+/// A flush is due when the writes since the beginning of the last one take this many bytes. The rest is for
+/// the writes during the flush.
 const FLUSH_BYTES: usize = LIMIT / 4;
 
 /// The kept writes of a node. Any thread.
@@ -61,7 +63,8 @@ impl Kept {
         Self { state: Mutex::new(state), changes: RwLock::new(()) }
     }
 
-    /// Takes the room for a change of `range`, and copies its data from that byte of the guest's memory on. `None` if the memory is full.
+    /// Takes the room for a change of `range`, and copies its data from that byte of the guest's memory on.
+    /// `None` if the memory is full.
     #[inline]
     pub(crate) async fn take_room(
         &self,
@@ -123,7 +126,8 @@ impl Kept {
         }
     }
 
-    /// The parts of the writes that no later write has replaced. They don't overlap, so they may be sent in any order.
+    /// The parts of the writes that no later write has replaced. They don't overlap, so they may be sent in
+    /// any order.
     pub(super) fn newest(&self) -> Vec<Write> {
         let (mut parts, mut later) = (Vec::new(), Ranges::default());
         for write in self.state.lock().writes.iter().rev() {

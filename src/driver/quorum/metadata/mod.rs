@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What makes members durable: marks before a write, the kept writes, records before a flush ends, the identification of children, and
-//! their reconciliation after a crash. On plain children most of it does nothing.
+//! What makes members durable: marks before a write, the kept writes, records before a flush ends, the
+//! identification of children, and their reconciliation after a crash. On plain children most of it does
+//! nothing.
 
 mod header;
 mod kept;

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The start of a session: finds out whether the children have superblocks, and assembles, creates or examines their set.
+//! The start of a session: finds out whether the children have superblocks, and assembles, creates or
+//! examines their set.
 
 use serde_json::{json, Value};
 
@@ -46,7 +47,8 @@ pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bo
     Ok(false)
 }
 
-/// Opens the set of the children, or carries out an action. A writable node has the permission to write to its children.
+/// Opens the set of the children, or carries out an action. A writable node has the permission to write to
+/// its children.
 pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening<'_>) -> Result<(), Error> {
     let mirror = metadata.mirror();
     // No round of the resync may use what an inactive node has read.
@@ -76,8 +78,8 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening<'_>
         }
     };
     if mirror.may_write() {
-        // The flush makes durable what the sources have kept from before a crash, as the guest may read it from now on. It has to follow a
-        // write: QEMU passes no flush on to a child that it has not written.
+        // The flush makes durable what the sources have kept from before a crash, as the guest may read it
+        // from now on. It has to follow a write: QEMU passes no flush on to a child that it has not written.
         metadata.settle(rq).await.map_err(Error::Start)?;
         match metadata.flush(rq, None).await {
             // Each member may have lost a vote. The resync makes one complete.
@@ -173,8 +175,8 @@ async fn assemble(metadata: &Metadata, rq: &Request) -> Result<(Assembly, Stamp)
         let readable = candidates(&headers);
         let assembly = Assembly::new(&readable).map_err(|refusal| refused(mirror, &refusal, &headers));
         let is_enough = assembly.is_ok() && readable.len() >= mirror.options().threshold;
-        // The source of a migration writes records meanwhile, so one child may seem older than another. And after a server's restart, a
-        // failed request is what makes QEMU connect again.
+        // The source of a migration writes records meanwhile, so one child may seem older than another. And
+        // after a server's restart, a failed request is what makes QEMU connect again.
         let has_failures = readable.len() < headers.len();
         if is_enough || attempts.next().is_none() || (!has_failures && headers == earlier) {
             return Ok((assembly?, began));
@@ -186,7 +188,8 @@ async fn assemble(metadata: &Metadata, rq: &Request) -> Result<(Assembly, Stamp)
     }
 }
 
-/// Reads the headers of all children, again while one can't be read. Also returns the time before the last read.
+/// Reads the headers of all children, again while one can't be read. Also returns the time before the last
+/// read.
 async fn read_patiently(metadata: &Metadata, rq: &Request) -> Result<(Headers, Stamp), Errno> {
     let mut attempts = 1..ATTEMPTS;
     loop {
@@ -275,7 +278,8 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
         }
         Refusal::Clones(one, other) => {
             format!(
-                "{} and {} are copies of the same member; leave out the one that is the clone, or for plain children set QBR_QUORUM_PLAIN",
+                "{} and {} are copies of the same member; leave out the one that is the clone, or for plain \
+                 children set QBR_QUORUM_PLAIN",
                 label(one),
                 label(other)
             )
@@ -288,10 +292,18 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
             )
         }
         Refusal::MayBeNewer(members) => {
-            format!("a member that is missing or was exchanged may have had newer data ({}); bring it back, {choose}", list(members))
+            format!(
+                "a member that is missing or was exchanged may have had newer data ({}); bring it back, \
+                     {choose}",
+                list(members)
+            )
         }
         Refusal::NoSource(members) => {
-            format!("all members with the newest data are missing, exchanged or too short ({}); bring one back, {choose}", list(members))
+            format!(
+                "all members with the newest data are missing, exchanged or too short ({}); bring one \
+                     back, {choose}",
+                list(members)
+            )
         }
     };
     let errors = headers
@@ -356,7 +368,8 @@ fn describe(candidate: &Result<Candidate, Errno>) -> Value {
     json!({
         "kind": "member", "set": set, "member": member, "events": record.written.events, "size": record.size,
         "chunk-size": record.chunk, "vote-threshold": record.threshold, "closed": record.is_closed,
-        "intent-bytes": record.intent.bytes_within(ByteRange::ALL), "missed-bytes": record.missed.bytes_within(ByteRange::ALL),
+        "intent-bytes": record.intent.bytes_within(ByteRange::ALL),
+        "missed-bytes": record.missed.bytes_within(ByteRange::ALL),
         "members": members.collect::<Vec<_>>(),
     })
 }

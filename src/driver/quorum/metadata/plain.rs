@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Identifies plain children: the node neither uses a member as a plain child, nor serves a blank disk in a member's place.
+//! Identifies plain children: the node neither uses a member as a plain child, nor serves a blank disk in a
+//! member's place.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +27,8 @@ pub(super) struct Plain {
 
 impl Plain {
     /// What each child of a node that is being opened is; `None` if a child has a superblock.
-    // DIVERGES: blank children get no request while another child can't be read; the C driver knows no superblocks.
+    // DIVERGES: blank children get no request while another child can't be read; the C driver knows no
+    // superblocks.
     pub(super) async fn open<'a>(
         &self,
         rq: &Request,
@@ -62,7 +64,8 @@ impl Plain {
         ))
     }
 
-    /// What one child of an open node is. The bytes of a child that is to be overwritten prove nothing, and are not read.
+    /// What one child of an open node is. The bytes of a child that is to be overwritten prove nothing, and
+    /// are not read.
     pub(super) async fn find(
         &self,
         rq: &Request,
@@ -97,7 +100,8 @@ impl Plain {
         start
     }
 
-    /// Whether the starts of all children show that the blank ones have not replaced members: no child may be a member, or one has data.
+    /// Whether the starts of all children show that the blank ones have not replaced members: no child may be
+    /// a member, or one has data.
     async fn decide(&self, rq: &Request, fanout: &Fanout, starts: &Starts) -> Result<bool, Errno> {
         let mirror = fanout.mirror();
         let suspect = attached(mirror, starts.clone())
@@ -112,8 +116,8 @@ impl Plain {
             && !self.has_warned.swap(true, Ordering::Relaxed);
         if let Some((suspect, _)) = suspect.filter(|_| is_news) {
             mirror.stats().warning(&format!(
-                "quorum node '{}': {} may have a superblock, and the children that can be read are blank, so all requests fail; bring that \
-                 child back, or leave it out",
+                "quorum node '{}': {} may have a superblock, and the children that can be read are blank, so \
+                 all requests fail; bring that child back, or leave it out",
                 mirror.bs().name(),
                 suspect.label()
             ));

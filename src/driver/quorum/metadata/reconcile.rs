@@ -3,11 +3,12 @@
 
 //! Makes the members equal in the ranges that were being written at a crash.
 //!
-//! Each member that was current has all flushed data, so each of their versions is valid. They vote on each sector, and the losers are
-//! rewritten. The resync does that for all ranges. A read does it first for its own range, so the guest never sees a sector change.
+//! Each member that was current has all flushed data, so each of their versions is valid. They vote on each
+//! sector, and the losers are rewritten. The resync does that for all ranges. A read does it first for its
+//! own range, so the guest never sees a sector change.
 //!
-//! One side of a tie may be corrupt, and a member that is absent could confirm the other side. So the resync leaves
-//! a tie alone until that member is back. Only a read of the sector decides it earlier.
+//! One side of a tie may be corrupt, and a member that is absent could confirm the other side. So the resync
+//! leaves a tie alone until that member is back. Only a read of the sector decides it earlier.
 
 use super::store::Metadata;
 use crate::abi::QBR_REQ_FUA;
@@ -25,7 +26,8 @@ const CHUNK: i64 = 1 << 20;
 /// What has become of a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reconciliation {
-    /// Nothing is left to do before the offset `end`. These children were rewritten, each with that many bytes.
+    /// Nothing is left to do before the offset `end`. These children were rewritten, each with that many
+    /// bytes.
     Done { end: i64, rewritten: Vec<(ChildId, i64)> },
     /// A write or a failure has come in between.
     Disturbed,
@@ -146,7 +148,8 @@ async fn vote(
 /// Logs a tie, and what has become of it.
 pub(crate) fn warn_of_tie(mirror: &Mirror, tie: ByteRange, outcome: &str) {
     mirror.stats().warning(&format!(
-        "quorum node '{}': after a crash the members differ in {} bytes at offset {}, and the vote is a tie; {outcome}",
+        "quorum node '{}': after a crash the members differ in {} bytes at offset {}, and the vote is a tie; \
+         {outcome}",
         mirror.bs().name(),
         tie.bytes(),
         tie.offset()

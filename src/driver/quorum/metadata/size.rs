@@ -16,8 +16,8 @@ use crate::range::ByteRange;
 
 const SECTOR: i64 = 512;
 
-/// Makes room for a write up to `end`, as qcow2 does beyond the end of its file. The disk grows by whole chunks, so that few writes wait.
-/// A member that can't grow fails.
+/// Makes room for a write up to `end`, as qcow2 does beyond the end of its file. The disk grows by whole
+/// chunks, so that few writes wait. A member that can't grow fails.
 #[cold]
 pub(crate) async fn grow(metadata: &Metadata, rq: &Request, end: i64) -> Result<(), Errno> {
     let mut retries = Retries::default();
@@ -46,8 +46,8 @@ async fn try_to_grow(metadata: &Metadata, rq: &Request, end: i64) -> Result<(), 
     extend(metadata, rq, length, false).await.map_err(|error| error.errno())
 }
 
-/// Resizes the disk. It grows only if all members that work can; the others follow when they return. If the superblocks can't
-/// store the new length, the old one stays.
+/// Resizes the disk. It grows only if all members that work can; the others follow when they return. If the
+/// superblocks can't store the new length, the old one stays.
 pub(crate) async fn resize(metadata: &Metadata, rq: &Request, length: NewLength) -> Result<(), Error> {
     let _change = metadata.kept().begin_change(rq).await?;
     let (mirror, _updating) = (metadata.mirror(), metadata.updates.write(rq).await?);
@@ -76,7 +76,8 @@ pub(crate) async fn resize(metadata: &Metadata, rq: &Request, length: NewLength)
     Ok(())
 }
 
-/// Gives the members that work durable zeroes up to the new length, and makes that the length of the disk. The caller holds `updates`.
+/// Gives the members that work durable zeroes up to the new length, and makes that the length of the disk.
+/// The caller holds `updates`.
 async fn extend(metadata: &Metadata, rq: &Request, length: NewLength, needs_all: bool) -> Result<(), Error> {
     let (fanout, mirror) = (metadata.fanout(), metadata.mirror());
     let added = ByteRange::between(mirror.whole().end(), length.bytes);

@@ -3,8 +3,8 @@
 
 //! Postpones the session of a set that another VM may have, until the VM runs or the node is written.
 //!
-//! A session takes the set from any other VM, and a QEMU that has opened its disks may still fail to start. Until
-//! the session begins, the node reads as a read-only node does.
+//! A session takes the set from any other VM, and a QEMU that has opened its disks may still fail to start.
+//! Until the session begins, the node reads as a read-only node does.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -81,7 +81,8 @@ impl Start {
         Ok(())
     }
 
-    /// Before any other request: begins the session if the VM runs. Otherwise the result keeps it from beginning.
+    /// Before any other request: begins the session if the VM runs. Otherwise the result keeps it from
+    /// beginning.
     ///
     /// # Errors
     /// As for [`Start::before_change`].

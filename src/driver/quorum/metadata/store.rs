@@ -23,7 +23,8 @@ use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
 use crate::host::{clock, random, Mutex, RangeLock, Request, RwLock};
 use crate::range::ByteRange;
 
-/// The kept writes are flushed at this interval. A chunk loses its mark after one to two intervals without a write.
+/// The kept writes are flushed at this interval. A chunk loses its mark after one to two intervals without a
+/// write.
 const SWEEP: Duration = Duration::from_secs(5);
 
 /// A request that waits for a silent member tries the other members again at this interval.
@@ -39,13 +40,14 @@ pub(crate) struct Metadata {
     state: Mutex<State>,
     /// One write of a record, or one resize, at a time. Other writes with FUA have a read lock.
     pub(super) updates: RwLock<()>,
-    /// One flush of members at a time: the ledger's last flush has to be the one that is acknowledged. Taken before the lock of `kept`,
-    /// which is taken before `updates`.
+    /// One flush of members at a time: the ledger's last flush has to be the one that is acknowledged. Taken
+    /// before the lock of `kept`, which is taken before `updates`.
     flushes: RwLock<()>,
     kept: Kept,
     lease: Lease,
     /// The children that are being identified, or get a record: a header must not change between its read and
-    /// its judgement. Taken last. An identification takes no other lock, whose holder could wait for a silent member.
+    /// its judgement. Taken last. An identification takes no other lock, whose holder could wait for a silent
+    /// member.
     busy_headers: RangeLock,
     /// The ranges that are being reconciled. Taken before the other locks.
     pub(super) votes: RangeLock,
@@ -142,7 +144,8 @@ impl Metadata {
     }
 
     /// Waits until the superblocks mark the chunks of a write to members.
-    // DIVERGES: children may have a superblock with a write-intent bitmap; the C driver takes all children for equal at each open.
+    // DIVERGES: children may have a superblock with a write-intent bitmap; the C driver takes all children
+    // for equal at each open.
     #[inline]
     pub(crate) async fn mark(&self, rq: &Request, range: ByteRange) -> Result<Intent<'_>, Errno> {
         let is_marked = self.with_set(|set| {
@@ -182,7 +185,8 @@ impl Metadata {
         self.flush_unless(rq, event, || false).await
     }
 
-    /// Like [`Metadata::flush`], but does nothing if that `is_needless` after the flushes of members that are in flight.
+    /// Like [`Metadata::flush`], but does nothing if that `is_needless` after the flushes of members that are
+    /// in flight.
     #[inline]
     pub(crate) async fn flush_unless(
         &self,
@@ -251,9 +255,9 @@ impl Metadata {
         are_enough.then_some(()).ok_or(FlushFailure::Children(errno))
     }
 
-    /// Before a current member that has `failed` becomes stale, checks that the other members can continue without
-    /// it: they have to commit a record that changes nothing. One power cut may have hit all members between two
-    /// answers, and any of them may be the one that returns. The caller holds `updates`.
+    /// Before a current member that has `failed` becomes stale, checks that the other members can continue
+    /// without it: they have to commit a record that changes nothing. One power cut may have hit all members
+    /// between two answers, and any of them may be the one that returns. The caller holds `updates`.
     pub(super) async fn check_survivors(&self, rq: &Request, failed: &[ChildId]) -> Result<(), Errno> {
         if !failed.iter().any(|child| self.mirror().ledger().has_flushed_data(*child)) {
             return Ok(());
@@ -294,7 +298,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Repeats a write, and returns whether it has succeeded. It goes to all members: a failed write may have changed those that had it.
+    /// Repeats a write, and returns whether it has succeeded. It goes to all members: a failed write may have
+    /// changed those that had it.
     async fn send(&self, rq: &Request, write: &Write) -> Result<bool, Errno> {
         let _intent = self.mark(rq, write.range).await?;
         let _writing = self.fanout.repairs().exclude(rq, write.range).await?;
@@ -303,8 +308,8 @@ impl Metadata {
         Ok(self.mirror().end_write(write.range, began, &self.fanout.failed_children(&operations)))
     }
 
-    /// Whether a request that has failed is worth another attempt. While a member is silent the request doesn't
-    /// fail: it waits until that member answers, or enough other members work.
+    /// Whether a request that has failed is worth another attempt. While a member is silent the request
+    /// doesn't fail: it waits until that member answers, or enough other members work.
     #[cold]
     pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp, retries: &mut Retries) -> bool {
         let mirror = self.mirror();
@@ -326,8 +331,8 @@ impl Metadata {
         true
     }
 
-    /// Once for each request, identifies the children that get no requests until then: the next probe may be a
-    /// second away. Returns whether another attempt could succeed.
+    /// Once for each request, identifies the children that get no requests until then: the next probe may be
+    /// a second away. Returns whether another attempt could succeed.
     #[cold]
     pub(crate) async fn has_returned(&self, rq: &Request, retries: &mut Retries) -> bool {
         let mirror = self.mirror();
@@ -398,8 +403,9 @@ impl Metadata {
         if !was_stuck && mirror.is_ready() && !mirror.has_rival() {
             let name = mirror.bs().name();
             self.mirror().stats().warning(&format!(
-                "quorum node '{name}': too few members can store their superblock, so writes and flushes fail; bring the others back; \
-                 if they are lost for good, and no other VM has the set, give them up with 'qom-set /quorum/{name} resync lost:CHILD'"
+                "quorum node '{name}': too few members can store their superblock, so writes and flushes \
+                 fail; bring the others back; if they are lost for good, and no other VM has the set, give \
+                 them up with 'qom-set /quorum/{name} resync lost:CHILD'"
             ));
         }
         let error = self.ask(|set, ledger| set.members().find_map(|(child, _)| ledger.error(child)));
@@ -439,7 +445,8 @@ impl Metadata {
             || self.kept.has_memory()
     }
 
-    /// Flushes the kept writes and records which members are in sync, also if the guest never flushes. Clears the marks of idle chunks.
+    /// Flushes the kept writes and records which members are in sync, also if the guest never flushes. Clears
+    /// the marks of idle chunks.
     /// `elapsed` is the time since the last call. A failure leaves the work to a later call.
     pub(crate) async fn upkeep(&self, rq: &Request, elapsed: Duration) {
         if !self.mirror().has_superblocks() || !self.mirror().may_write() {
@@ -472,7 +479,8 @@ impl Metadata {
         }
     }
 
-    /// Confirms the session before a write, if the heartbeats have not done so: the process may have been frozen.
+    /// Confirms the session before a write, if the heartbeats have not done so: the process may have been
+    /// frozen.
     #[inline]
     pub(crate) async fn renew_lease(&self, rq: &Request) {
         if self.lease.has_expired() {
@@ -480,8 +488,9 @@ impl Metadata {
         }
     }
 
-    /// Takes all members out of use if another session has claimed one of them. Two sessions overwrite each other's records, so these can't
-    /// show which session is the newer one. An earlier session's claim, or another set's, costs only its member, if the session keeps one.
+    /// Takes all members out of use if another session has claimed one of them. Two sessions overwrite each
+    /// other's records, so these can't show which session is the newer one. An earlier session's claim, or
+    /// another set's, costs only its member, if the session keeps one.
     pub(crate) async fn confirm(&self, rq: &Request) {
         let (mirror, session) = (self.mirror(), self.with_set(|set| set.session()));
         if session.is_none() || !mirror.is_ready() || !mirror.may_write() {
@@ -499,7 +508,8 @@ impl Metadata {
                 self.lease.renew(began);
             }
             for (child, _) in others {
-                // The disk was overwritten. It may have got a record since, so its identification would not show its age.
+                // The disk was overwritten. It may have got a record since, so its identification would not
+                // show its age.
                 mirror.note(child, Change::Found(Finding::Nothing, mirror.now()));
                 mirror.note_lack(child, mirror.whole());
             }
@@ -514,8 +524,8 @@ impl Metadata {
         mirror.set_loaded(false);
         if mirror.supersede() {
             mirror.stats().warning(&format!(
-                "quorum node '{}': another process has opened the set, as {} shows, so all requests fail from now on; stop this VM, and \
-                 check the file systems of the other one",
+                "quorum node '{}': another process has opened the set, as {} shows, so all requests fail \
+                 from now on; stop this VM, and check the file systems of the other one",
                 mirror.bs().name(),
                 replica.label()
             ));
@@ -536,21 +546,25 @@ impl Metadata {
         Ok(())
     }
 
-    /// Ends the session, so that the next open has nothing to reconcile. After a failure that open finds the state of a crash.
+    /// Ends the session, so that the next open has nothing to reconcile. After a failure that open finds the
+    /// state of a crash.
     pub(crate) async fn close(&self, rq: &Request) {
         self.confirm(rq).await;
-        // After the last record no member can drop out any more. So an ordinary one shows first which members have died unnoticed.
+        // After the last record no member can drop out any more. So an ordinary one shows first which members
+        // have died unnoticed.
         self.with_set(Membership::review);
         let _settled = self.settle(rq).await;
         let _flushed = self.flush(rq, None).await;
         self.with_set(Membership::close);
         let _settled = self.settle(rq).await;
-        // If the node stays active, because its parents refuse the inactivation, the upkeep continues with the session.
+        // If the node stays active, because its parents refuse the inactivation, the upkeep continues with
+        // the session.
         self.with_set(Membership::review);
         self.mirror().wake_resync();
         if !self.kept.is_empty() {
             self.mirror().stats().warning(&format!(
-                "quorum node '{}': too few members work to flush the last writes, {} bytes; they may be lost if QEMU closes the node",
+                "quorum node '{}': too few members work to flush the last writes, {} bytes; they may be lost \
+                 if QEMU closes the node",
                 self.mirror().bs().name(),
                 self.kept.ranges().bytes_within(ByteRange::ALL)
             ));
@@ -566,7 +580,8 @@ fn is_outdated(set: &Membership, ledger: &Ledger) -> bool {
 
 /// Children that come and go.
 impl Metadata {
-    /// Reads the first bytes of a child that needs it, and lets the child work if it is what it should be. Returns whether the child works.
+    /// Reads the first bytes of a child that needs it, and lets the child work if it is what it should be.
+    /// Returns whether the child works.
     pub(crate) async fn identify(&self, rq: &Request, replica: &Replica) -> bool {
         self.mirror().catch_up();
         if !replica.needs_identification() || self.mirror().is_superseded() {
@@ -588,8 +603,8 @@ impl Metadata {
         replica.works()
     }
 
-    /// Takes the members out of use that have returned while the disk grew. Their next identification makes them
-    /// long enough.
+    /// Takes the members out of use that have returned while the disk grew. Their next identification makes
+    /// them long enough.
     pub(super) fn exclude_short_members(&self) {
         let mirror = self.mirror();
         self.with_set(|_| {
@@ -609,7 +624,8 @@ impl Metadata {
         let candidate = candidate?;
         let standing = self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger)));
         let standing = standing.map(|standing| self.consider_claim(&candidate, standing));
-        // The operator's word was for the disk of that time. The member itself may be back, or the others may have failed since.
+        // The operator's word was for the disk of that time. The member itself may be back, or the others may
+        // have failed since.
         let is_foreign = matches!(standing, Some(Standing::Foreign(_)));
         let is_free = match standing {
             Some(Standing::Foreign(Foreign::Diverged)) => mirror.has_quorum(),
@@ -659,7 +675,8 @@ impl Metadata {
         standing.map_or(Finding::Nothing, Finding::from)
     }
 
-    /// Ends an identification that `began` at that time. A member has to be long enough. Warns of each new flaw.
+    /// Ends an identification that `began` at that time. A member has to be long enough. Warns of each new
+    /// flaw.
     pub(super) fn note_finding(&self, replica: &Replica, finding: Finding, began: Stamp) {
         let mirror = self.mirror();
         let is_short = finding == Finding::Member && !self.fit(replica);
@@ -668,7 +685,8 @@ impl Metadata {
             mirror.note_lack(replica.id, mirror.whole());
         }
         if finding == Finding::Member {
-            // Otherwise a write of this session could reach the member in a later session, and overwrite newer data.
+            // Otherwise a write of this session could reach the member in a later session, and overwrite
+            // newer data.
             replica.child.set_socket_options();
         }
         let old = mirror.note(replica.id, Change::Found(finding, began));
@@ -682,15 +700,17 @@ impl Metadata {
         }
         let (name, node) = (mirror.bs().name(), replica.child.node_name());
         let problem = match flaw {
-            Flaw::Foreign(Foreign::Claimed | Foreign::Diverged) if !mirror.may_write() || mirror.has_rival() => {
+            Flaw::Foreign(Foreign::Claimed | Foreign::Diverged)
+                if !mirror.may_write() || mirror.has_rival() =>
+            {
                 "was written by another process, and is not used; another VM may have the set".to_owned()
             }
             Flaw::Foreign(reason) if reason.may_be_in_use() => format!(
                 "{reason}, and is neither read nor written; check its address, and which VM uses that disk"
             ),
             Flaw::Foreign(reason) => format!(
-                "{reason}, and is neither read nor written; to overwrite it with the quorum's data, run 'qom-set /quorum/{name} resync \
-                 new:{node}'"
+                "{reason}, and is neither read nor written; to overwrite it with the quorum's data, run \
+                 'qom-set /quorum/{name} resync new:{node}'"
             ),
             Flaw::Short => format!(
                 "has {} bytes and can't grow, but a member needs {}",
@@ -698,8 +718,9 @@ impl Metadata {
                 mirror.whole().end().saturating_add(DATA_OFFSET)
             ),
             Flaw::Labelled => format!(
-                "has a superblock, and is not used, as the other children have none; check all of them with 'qemu-block-rs quorum \
-                 examine'; to overwrite that child, remove it, run 'qom-set /quorum/{name} resync new:{node}', and add it"
+                "has a superblock, and is not used, as the other children have none; check all of them with \
+                 'qemu-block-rs quorum examine'; to overwrite that child, remove it, run 'qom-set \
+                 /quorum/{name} resync new:{node}', and add it"
             ),
         };
         mirror.stats().warning(&format!("quorum node '{name}': {} {problem}", replica.label()));
@@ -768,7 +789,8 @@ impl Metadata {
         self.ask(is_needed) == Some(true)
     }
 
-    /// The member in whose place a child is, and whether the next open would know that it has all flushed data.
+    /// The member in whose place a child is, and whether the next open would know that it has all flushed
+    /// data.
     pub(crate) fn seat(&self, child: ChildId) -> Option<(Uuid, bool)> {
         self.with_set(|set| Some((set.member_of(child)?, set.is_current(child)))).flatten()
     }

@@ -3,9 +3,9 @@
 
 //! The children of a node, and their roster and ledger under a mutex.
 //!
-//! All access to the ledger goes through this module. Locking the mutex first passes all reported failures to the ledger, so no
-//! answer misses a failure that has happened. After each change the mirror updates the atomics that let reads avoid the mutex, and wakes the
-//! resync.
+//! All access to the ledger goes through this module. Locking the mutex first passes all reported failures to
+//! the ledger, so no answer misses a failure that has happened. After each change the mirror updates the
+//! atomics that let reads avoid the mutex, and wakes the resync.
 
 mod children;
 mod replica;
@@ -34,7 +34,8 @@ use crate::host::stats::Stats;
 use crate::host::Mutex;
 use crate::range::ByteRange;
 
-/// The time from a change to the round of the resync that it starts. It also limits the rate of messages about a child that comes and goes.
+/// The time from a change to the round of the resync that it starts. It also limits the rate of messages
+/// about a child that comes and goes.
 pub(crate) const FIRST_DELAY: Duration = Duration::from_millis(100);
 
 /// The children of a node, and what is known about them. Any thread.
@@ -200,7 +201,8 @@ impl Mirror {
         self.size.store(size, Ordering::Release);
     }
 
-    /// The range that all children should have. That of a set may reach beyond the node's end, as it grows in chunks.
+    /// The range that all children should have. That of a set may reach beyond the node's end, as it grows in
+    /// chunks.
     #[inline]
     pub(crate) fn whole(&self) -> ByteRange {
         match self.size.load(Ordering::Acquire) {
@@ -289,8 +291,8 @@ impl Mirror {
         self.ledger().has_revised(&children, began)
     }
 
-    /// Whether the children may differ in the range. The excess of a longer child lies beyond all requests, so it doesn't take them off
-    /// the fast path.
+    /// Whether the children may differ in the range. The excess of a longer child lies beyond all requests,
+    /// so it doesn't take them off the fast path.
     #[inline]
     pub(crate) fn may_differ(&self, range: ByteRange) -> bool {
         range.end() > self.first_difference.load(Ordering::Acquire)
@@ -457,8 +459,9 @@ impl Mirror {
         self.update_atomics(&state);
     }
 
-    /// Records a child that was added to the open node. The operator has announced it if it `is_blank`. In a set it lacks everything until
-    /// it is identified. A plain child counts as a copy of the node, unless it is blank or was removed earlier.
+    /// Records a child that was added to the open node. The operator has announced it if it `is_blank`. In a
+    /// set it lacks everything until it is identified. A plain child counts as a copy of the node, unless it
+    /// is blank or was removed earlier.
     pub(crate) fn note_addition(&self, replica: &Replica, is_blank: bool) {
         self.change(|state| {
             let kind = state.roster.kind();
@@ -498,7 +501,8 @@ impl Mirror {
         state.ledger.set_hiding(hiding.map(|replica| replica.id).collect());
     }
 
-    /// Records the removal of a child that has left the list. The ledger remembers a member, and the latest plain children. Main loop.
+    /// Records the removal of a child that has left the list. The ledger remembers a member, and the latest
+    /// plain children. Main loop.
     pub(crate) fn note_removal(&self, replica: &Replica, is_member: bool) {
         let Replica { id, child, .. } = *replica;
         // A secondary may fail over, so it must not be resynced if it comes back.
@@ -529,8 +533,9 @@ impl Mirror {
         self.change(|state| state.vacancies.close(node))
     }
 
-    /// Records that a new image of this child is a copy of the whole node, if the child gets it before the ledger is next used. Any other
-    /// new image is an overlay on the old one, or a copy of the old one, and lacks the same ranges.
+    /// Records that a new image of this child is a copy of the whole node, if the child gets it before the
+    /// ledger is next used. Any other new image is an overlay on the old one, or a copy of the old one, and
+    /// lacks the same ranges.
     pub(crate) fn expect_copy(&self, child: Child) {
         self.change(|state| state.replacing = Some((child, child.image_id())));
     }
@@ -549,7 +554,8 @@ impl Mirror {
         }
     }
 
-    /// Ends a round without scheduling another. The caller then has to look for work once more, which may have come meanwhile.
+    /// Ends a round without scheduling another. The caller then has to look for work once more, which may
+    /// have come meanwhile.
     pub(crate) fn end_rounds(&self) {
         self.has_round.swap(false, Ordering::SeqCst);
     }
@@ -670,8 +676,9 @@ impl Mirror {
     }
 }
 
-/// Whether an error is the answer of a server that runs. Any other failure may be all that shows a restart. `qemu-nbd` answers `EINVAL`
-/// beyond the end of its export, which is how a qcow2 image on it runs out of space.
+/// Whether an error is the answer of a server that runs. Any other failure may be all that shows a restart.
+/// `qemu-nbd` answers `EINVAL` beyond the end of its export, which is how a qcow2 image on it runs out of
+/// space.
 fn is_refusal(errno: Errno) -> bool {
     [Errno::ENOSPC, Errno::EDQUOT, Errno::EFBIG, Errno::EINVAL].contains(&errno)
 }

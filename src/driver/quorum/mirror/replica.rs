@@ -20,8 +20,8 @@ const UNREADABLE_RANGES: usize = 16;
 /// The longest suspension, in timeouts. A child without a timeout for twice as long starts anew.
 const MAX_SUSPENSION: u32 = 256;
 
-/// A member that doesn't work at this many periodic probes in a row counts as unreachable. A member that only reconnects
-/// after a failed read is back earlier.
+/// A member that doesn't work at this many periodic probes in a row counts as unreachable. A member that only
+/// reconnects after a failed read is back earlier.
 const PROBES_UNTIL_AWAY: u32 = 15;
 
 /// Within this many periodic probes the resync has made two attempts, which an NBD client needs to reconnect.
@@ -119,9 +119,10 @@ impl Replica {
         format!("{} (node '{}')", self.child.name(), self.child.node_name())
     }
 
-    /// Copies the state of the child's link from the ledger, and its role from the roster. The caller holds the ledger's mutex.
-    // DIVERGES: a secondary that has failed once gets no further request; the C driver goes on writing when the connection is back,
-    // although the secondary may have failed over meanwhile.
+    /// Copies the state of the child's link from the ledger, and its role from the roster. The caller holds
+    /// the ledger's mutex.
+    // DIVERGES: a secondary that has failed once gets no further request; the C driver goes on writing when
+    // the connection is back, although the secondary may have failed over meanwhile.
     pub(super) fn publish(&self, ledger: &Ledger, roster: &Roster) {
         let (health, role) = (ledger.link(self.id), roster.role(self.id));
         let refusal = match health {
@@ -199,13 +200,14 @@ impl Replica {
         self.failed_probes.fetch_add((!self.works()).into(), Ordering::Relaxed);
     }
 
-    /// Whether the member has been out of use for so long that the resync of other members doesn't wait for it.
+    /// Whether the member has been out of use for so long that the resync of other members doesn't wait for
+    /// it.
     pub(crate) fn is_away(&self) -> bool {
         self.is_silent() || self.failed_probes.load(Ordering::Relaxed) >= PROBES_UNTIL_AWAY
     }
 
-    /// Whether the member has just failed a read, so that the resync identifies it. The search for the bad sector
-    /// has to follow at once, before the guest makes the member fail again.
+    /// Whether the member has just failed a read, so that the resync identifies it. The search for the bad
+    /// sector has to follow at once, before the guest makes the member fail again.
     pub(crate) fn is_left_to_resync(&self) -> bool {
         self.failed_probes.load(Ordering::Relaxed) < PROBES_FOR_RESYNC && self.has_unreadable()
     }
@@ -231,7 +233,8 @@ impl Replica {
         self.is_remote.load(Ordering::Relaxed)
     }
 
-    /// Updates [`Replica::is_remote`], as a block job may have replaced the child's node. Main loop, or in a request.
+    /// Updates [`Replica::is_remote`], as a block job may have replaced the child's node. Main loop, or in a
+    /// request.
     pub(crate) fn refresh_location(&self) {
         self.is_remote.store(self.child.is_remote(), Ordering::Relaxed);
     }
@@ -269,7 +272,8 @@ impl Replica {
         std::mem::take(&mut self.history.lock().unreadable)
     }
 
-    /// Records that the child has fallen silent. Returns whether it is suspended: for 4 timeouts the second time, then for 8, and so on.
+    /// Records that the child has fallen silent. Returns whether it is suspended: for 4 timeouts the second
+    /// time, then for 8, and so on.
     pub(super) fn count_timeout(&self, timeout: Duration) -> bool {
         let mut history = self.history.lock();
         let is_recent =

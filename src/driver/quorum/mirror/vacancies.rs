@@ -25,7 +25,8 @@ pub(crate) struct Vacancy {
 pub(super) struct Vacancies {
     /// The latest comes last. The flag tells whether the node waits for the child or for a replacement.
     removed: Vec<(Vacancy, bool)>,
-    /// The children that were added while the node waited for none. Each replaces the next older child that is removed.
+    /// The children that were added while the node waited for none. Each replaces the next older child that
+    /// is removed.
     spares: Vec<ChildId>,
 }
 
@@ -35,7 +36,8 @@ impl Vacancies {
         self.removed.iter().filter(|(_, is_open)| *is_open).map(|(vacancy, _)| vacancy)
     }
 
-    /// Records a removal. Returns a child that is forgotten for it: an earlier one with the same key, or the oldest.
+    /// Records a removal. Returns a child that is forgotten for it: an earlier one with the same key, or the
+    /// oldest.
     pub(super) fn note_removal(&mut self, vacancy: Vacancy) -> Option<ChildId> {
         self.spares.retain(|spare| *spare != vacancy.id);
         let spare =

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reads. The vote uses private buffers, so a guest that changes its memory meanwhile can't affect a vote, an event or a repair.
+//! Reads. The vote uses private buffers, so a guest that changes its memory meanwhile can't affect a vote, an
+//! event or a repair.
 
 use std::sync::atomic::Ordering;
 
@@ -19,14 +20,15 @@ use crate::host::{PoolGuard, Request};
 use crate::iov::GuestIov;
 use crate::range::{ByteRange, Exact};
 
-/// Buffers are compared and copied in pieces of this size, so that the pieces of all children fit in the L1 cache.
+/// Buffers are compared and copied in pieces of this size, so that the pieces of all children fit in the L1
+/// cache.
 const PIECE: usize = 8 << 10;
 
 /// The unit of a vote.
 const SECTOR: u32 = 512;
 
-/// How often a read is repeated on members that are full. They can be read, but each flush that fails takes them
-/// out of use until their next identification.
+/// How often a read is repeated on members that are full. They can be read, but each flush that fails takes
+/// them out of use until their next identification.
 const FULL_ATTEMPTS: u32 = 8;
 
 /// One attempt at a read.
@@ -69,7 +71,8 @@ impl Requests {
     /// Reads a range.
     ///
     /// # Errors
-    /// The most frequent error of the children, if fewer than the threshold succeeded; `EIO` if the sources don't agree, or there is none.
+    /// The most frequent error of the children, if fewer than the threshold succeeded; `EIO` if the sources
+    /// don't agree, or there is none.
     #[inline]
     pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
@@ -98,7 +101,8 @@ impl Requests {
                     has_asked_again = true
                 }
                 Err(Miss::Children(errno)) => {
-                    // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not send one in fifo mode.
+                    // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not
+                    // send one in fifo mode.
                     event.failure(mirror.bs());
                     return Err(errno.into());
                 }
@@ -136,7 +140,8 @@ impl Requests {
         Ok(())
     }
 
-    /// Waits for the requests that overlap the current one, widened to `alignment` bytes, and keeps new ones out.
+    /// Waits for the requests that overlap the current one, widened to `alignment` bytes, and keeps new ones
+    /// out.
     fn exclude_writes(&self, alignment: u32) -> Result<(), Errno> {
         // No write has begun, and the first one waits for this read.
         if self.mirror().is_observing() {
@@ -207,7 +212,8 @@ impl Requests {
     ) -> Result<Answers<'_>, Errno> {
         let mirror = self.mirror();
         let reading = mirror.options().rewrite_corrupted.then(|| self.fanout().repairs().begin_read(range));
-        // Look this up before reading: a write that reaches a child during the read may be missing from the child's result.
+        // Look this up before reading: a write that reaches a child during the read may be missing from the
+        // child's result.
         let sections = mirror.may_differ(range).then(|| mirror.ledger().sections(range).collect());
         let mut operations = self.fanout().buffers(rq, range.len()).await?;
         self.fanout().run(rq, &mut operations, Job { op: Op::Read, range, event }, |_| true).await?;
@@ -215,8 +221,8 @@ impl Requests {
     }
 
     /// Reads all children again, with no write of the range in flight.
-    // DIVERGES: children that differ are read again, without a write beside it; in the C driver a write that has reached only
-    // some children makes the read fail, or healthy children seem bad.
+    // DIVERGES: children that differ are read again, without a write beside it; in the C driver a write that
+    // has reached only some children makes the read fail, or healthy children seem bad.
     async fn ask_again<'a>(
         &'a self,
         rq: &Request,
@@ -224,7 +230,8 @@ impl Requests {
         first: Answers<'a>,
     ) -> Result<Answers<'a>, Errno> {
         let had_answered = self.answered(&first.operations);
-        // Release the buffers first, to avoid a deadlock: this read will wait for other reads, which may be waiting for memory.
+        // Release the buffers first, to avoid a deadlock: this read will wait for other reads, which may be
+        // waiting for memory.
         drop(first);
         self.exclude_writes(1)?;
         let answers = self.ask_all(rq, read.range, None).await?;
@@ -254,15 +261,16 @@ impl Requests {
         Tally::count(&mut answers.operations, &answered, &sections)
     }
 
-    /// With `rewrite-corrupted`, writes the winning data to the losers, unless a write has overlapped the read.
-    // DIVERGES: a repair writes what has won, from private memory, and is skipped if the guest has written the range meanwhile;
-    // the C driver writes the guest's buffer, which the guest may have changed by then.
+    /// With `rewrite-corrupted`, writes the winning data to the losers, unless a write has overlapped the
+    /// read.
+    // DIVERGES: a repair writes what has won, from private memory, and is skipped if the guest has written
+    // the range meanwhile; the C driver writes the guest's buffer, which the guest may have changed by then.
     async fn repair(&self, rq: &Request, answers: &mut Answers<'_>, tally: &Tally, read: &Read<'_>) {
         let Read { range, began, .. } = *read;
         let losers =
             || tally.losers.iter().filter_map(|index| Some((*index, self.mirror().replicas().get(*index)?)));
-        // While a node is inactive, and for a moment after that, it may not write to its children. A secondary that differs may
-        // have failed over.
+        // While a node is inactive, and for a moment after that, it may not write to its children. A
+        // secondary that differs may have failed over.
         let may_write =
             losers().all(|(_, replica)| replica.child.may_be_written() && !replica.is_secondary());
         if tally.losers.is_empty() || !tally.may_repair || !may_write || self.mirror().is_observing() {
@@ -309,8 +317,8 @@ impl Requests {
         Ok(())
     }
 
-    /// Tries the `sources` of a part of the read, or all children, until one succeeds. A child reads directly into guest memory, unless
-    /// the request has to be able to continue without it.
+    /// Tries the `sources` of a part of the read, or all children, until one succeeds. A child reads directly
+    /// into guest memory, unless the request has to be able to continue without it.
     #[inline]
     async fn first_answer(
         &self,
@@ -367,8 +375,8 @@ fn succeeded(operations: &ChildOperations, count: usize) -> impl Iterator<Item =
     (0..count).filter(|index| operations.result(*index).is_ok())
 }
 
-/// Copies the data to the guest if all successful children agree. After a return of false the guest's memory may hold a prefix on
-/// which they agree.
+/// Copies the data to the guest if all successful children agree. After a return of false the guest's memory
+/// may hold a prefix on which they agree.
 fn copy_if_equal(operations: &ChildOperations, count: usize, iov: &GuestIov<'_>, bytes: usize) -> bool {
     let mut others = succeeded(operations, count).map(|index| operations.bytes(index, bytes).chunks(PIECE));
     let Some(first) = others.next() else { return false };

@@ -79,8 +79,9 @@ fn exactly(bytes: i64) -> NewLength {
     NewLength { bytes, exact: true, preallocation: 0, flags: 0 }
 }
 
-/// Restores a child to the quorum's length `old`, if an earlier failure has left it with another. Before a shrink, tests whether
-/// the child is resizable by growing it briefly: a device, or an image on a server, accepts only its current length.
+/// Restores a child to the quorum's length `old`, if an earlier failure has left it with another. Before a
+/// shrink, tests whether the child is resizable by growing it briefly: a device, or an image on a server,
+/// accepts only its current length.
 fn prepare(mirror: &Mirror, replica: &Replica, old: i64, is_shrink: bool) -> Result<(), Failure> {
     let child = replica.child;
     if let Some(errno) = replica.refusal() {
@@ -130,8 +131,8 @@ impl Failure {
     }
 }
 
-/// Resizes the children in order, and stops when fewer than `needed` can still succeed. Returns the resized children and the
-/// failures.
+/// Resizes the children in order, and stops when fewer than `needed` can still succeed. Returns the resized
+/// children and the failures.
 fn resize_each(
     mirror: &Mirror,
     children: &[Child],
@@ -153,8 +154,8 @@ fn resize_each(
     (done, failures)
 }
 
-/// Restores the old length of the resized children, and of the failed children, which may have been resized nevertheless. Returns
-/// a description of the outcome for the error message.
+/// Restores the old length of the resized children, and of the failed children, which may have been resized
+/// nevertheless. Returns a description of the outcome for the error message.
 fn put_back(mirror: &Mirror, done: &[Child], failures: &[Failure], length: NewLength, old: i64) -> String {
     let changed = || done.iter().copied().chain(failures.iter().map(|failure| failure.child));
     let stuck: Vec<String> = changed()

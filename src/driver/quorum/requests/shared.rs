@@ -15,7 +15,8 @@ use crate::host::graph::QuorumEvent;
 /// Carries out the requests to a node.
 #[derive(Debug)]
 pub(crate) struct Requests {
-    /// The number of reads that wait for overlapping requests, in order to read their range again exclusively.
+    /// The number of reads that wait for overlapping requests, in order to read their range again
+    /// exclusively.
     pub(super) waiting_reads: AtomicUsize,
     pub(super) metadata: Metadata,
 }
@@ -39,7 +40,8 @@ impl Requests {
         self.metadata.mirror()
     }
 
-    /// Makes the current request wait for overlapping reads that are waiting for exclusive access to their range.
+    /// Makes the current request wait for overlapping reads that are waiting for exclusive access to their
+    /// range.
     #[inline]
     pub(super) fn let_waiting_reads_go_first(&self) {
         if self.waiting_reads.load(Ordering::Relaxed) > 0 {

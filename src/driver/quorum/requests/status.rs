@@ -25,7 +25,8 @@ pub struct BlockStatus {
 }
 
 impl Requests {
-    /// The length in the superblocks, or the greatest one that at least the threshold of plain children reach. So no acknowledged write lies beyond it.
+    /// The length in the superblocks, or the greatest one that at least the threshold of plain children
+    /// reach. So no acknowledged write lies beyond it.
     ///
     /// # Errors
     /// The most frequent error of the children, if fewer than the threshold report a length.
@@ -69,10 +70,12 @@ impl Requests {
             .map_or(Ok(()), |other| Err(Error::Lengths(describe(first), describe(other))))
     }
 
-    /// Computes the node's length from its children's `lengths`; `None` if there are fewer lengths than the threshold.
+    /// Computes the node's length from its children's `lengths`; `None` if there are fewer lengths than the
+    /// threshold.
     ///
-    /// A child that has missed a change beyond its own end or the node's end can't make the node longer than the other children.
-    /// Examples are a child that was added with excess length, and a child that failed to shrink.
+    /// A child that has missed a change beyond its own end or the node's end can't make the node longer than
+    /// the other children. Examples are a child that was added with excess length, and a child that failed to
+    /// shrink.
     fn length_from(&self, lengths: Vec<(&Replica, i64)>) -> Option<i64> {
         let mut most = i64::MAX;
         if self.mirror().may_differ(ByteRange::ALL) {
@@ -88,12 +91,13 @@ impl Requests {
         )
     }
 
-    /// The block status of a range. It is zero only if all children that answer report zeroes, and a read would return zeroes.
+    /// The block status of a range. It is zero only if all children that answer report zeroes, and a read
+    /// would return zeroes.
     ///
     /// # Errors
     /// `ENOMEM`.
-    // DIVERGES: a child that can't tell is left out if it can't win a vote; the C driver reports data then, so a copy of the
-    // image is fully allocated.
+    // DIVERGES: a child that can't tell is left out if it can't win a vote; the C driver reports data then,
+    // so a copy of the image is fully allocated.
     pub(crate) async fn block_status(
         &self,
         rq: &Request,
@@ -140,8 +144,8 @@ impl Requests {
         Ok(BlockStatus { bytes: data.saturating_sub(data.rem_euclid(block)).min(range.bytes()), zero: false })
     }
 
-    /// Whether the `answered` children determine the result of a read of the section, provided that they agree. Some of them may
-    /// fail that read, so the other children must be too few to win a vote.
+    /// Whether the `answered` children determine the result of a read of the section, provided that they
+    /// agree. Some of them may fail that read, so the other children must be too few to win a vote.
     fn decide(&self, answered: &[&Replica], section: &Section) -> bool {
         let Options { threshold, pattern, .. } = *self.mirror().options();
         let has_answered = |source: &&_| answered.iter().any(|replica| replica.id == **source);

@@ -4,7 +4,8 @@
 //! Writes, write-zeroes and flushes. Each goes to all children concurrently, and succeeds if enough children
 //! succeed.
 //!
-//! There is no discard, as in the C driver. A real discard would let the children differ. Writing zeroes instead would take space on a server that doesn't unmap, and NBD doesn't tell whether a server does.
+//! There is no discard, as in the C driver. A real discard would let the children differ. Writing zeroes
+//! instead would take space on a server that doesn't unmap, and NBD doesn't tell whether a server does.
 //!
 //! Runs in coroutines, on any thread.
 
@@ -61,10 +62,10 @@ impl Requests {
     /// Writes zeroes.
     ///
     /// # Errors
-    /// As for [`Requests::write`]. `ENOTSUP` if `flags` ask for fast zeroes and no child supports them; the caller then writes the
-    /// zeroes itself.
-    // DIVERGES: a child that has no quick zeroes writes slow ones if another child has succeeded; in the C driver that child
-    // counts as failed, and keeps its old data if enough others succeed.
+    /// As for [`Requests::write`]. `ENOTSUP` if `flags` ask for fast zeroes and no child supports them; the
+    /// caller then writes the zeroes itself.
+    // DIVERGES: a child that has no quick zeroes writes slow ones if another child has succeeded; in the C
+    // driver that child counts as failed, and keeps its old data if enough others succeed.
     pub(crate) async fn write_zeroes(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
         if flags & QBR_REQ_NO_FALLBACK == 0 {
             return self.change(rq, Op::WriteZeroes(flags), range, None).await;
@@ -72,8 +73,8 @@ impl Requests {
         self.zero_quickly(rq, range, flags).await
     }
 
-    /// Writes fast zeroes (`flags` has `QBR_REQ_NO_FALLBACK`) to all children. A child that refuses writes slow zeroes instead,
-    /// if another child has succeeded.
+    /// Writes fast zeroes (`flags` has `QBR_REQ_NO_FALLBACK`) to all children. A child that refuses writes
+    /// slow zeroes instead, if another child has succeeded.
     async fn zero_quickly(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
         let event = QuorumEvent::new(QuorumOp::Write, range);
         let change = self.begin_change(rq, range, None).await?;
@@ -128,7 +129,10 @@ impl Requests {
                 }
                 Err(FlushFailure::NoCompleteMember) => {
                     let name = self.mirror().bs().name();
-                    self.mirror().stats().warning(&format!("quorum node '{name}': a flush fails, as no member has all data until the resync has ended"));
+                    self.mirror().stats().warning(&format!(
+                        "quorum node '{name}': a flush fails, as no \
+                                                            member has all data until the resync has ended"
+                    ));
                     return Err(self.fail(Errno::EIO, event));
                 }
                 Err(FlushFailure::Children(errno)) => errno,
@@ -153,9 +157,11 @@ impl Requests {
         self.metadata.mark(rq, range).await.map(Some).map_err(fail)
     }
 
-    /// Waits until a change may reach the children. For members it copies the data, which begins at that byte of the guest's memory: the
-    /// guest may change its memory meanwhile, and members that count as equal have to be equal.
-    // DIVERGES: the node keeps the writes to members until a flush, and flushes by itself; the C driver forgets a write when it has ended.
+    /// Waits until a change may reach the children. For members it copies the data, which begins at that byte
+    /// of the guest's memory: the guest may change its memory meanwhile, and members that count as equal have
+    /// to be equal.
+    // DIVERGES: the node keeps the writes to members until a flush, and flushes by itself; the C driver
+    // forgets a write when it has ended.
     #[inline]
     async fn begin_change(
         &self,
@@ -207,7 +213,8 @@ impl Requests {
         let fill = |operations: &mut ChildOperations| {
             let Some((iov, _)) = bounced else { return Ok(()) };
             operations.fill(0, iov);
-            // DIVERGES: a write that would make plain children look like members fails; the C driver knows no superblocks.
+            // DIVERGES: a write that would make plain children look like members fails; the C driver knows no
+            // superblocks.
             if operations.bytes(0, range.len()).starts_with(LABEL_MAGIC) {
                 return Err(Errno::EPERM);
             }
@@ -222,7 +229,8 @@ impl Requests {
         self.repeat(rq, &change, &mut operations, job, began, fill).await
     }
 
-    /// Repeats a change that has failed, as long as another child can stand in. `fill` restores the bounce buffer.
+    /// Repeats a change that has failed, as long as another child can stand in. `fill` restores the bounce
+    /// buffer.
     #[cold]
     async fn repeat(
         &self,
@@ -245,7 +253,8 @@ impl Requests {
         Err(self.fail(self.fanout().error_of(operations), QuorumEvent::new(QuorumOp::Write, job.range)))
     }
 
-    /// Gives the ledger the results of a change, and keeps a change of members that has succeeded. Returns whether it has.
+    /// Gives the ledger the results of a change, and keeps a change of members that has succeeded. Returns
+    /// whether it has.
     #[inline]
     fn end_change(
         &self,

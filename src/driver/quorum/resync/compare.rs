@@ -23,7 +23,8 @@ pub(super) struct Comparison {
     absent_count: usize,
 }
 
-/// Reconciles up to `budget` bytes, or a part of a range that has failed. Returns how many bytes, and what was written to which child.
+/// Reconciles up to `budget` bytes, or a part of a range that has failed. Returns how many bytes, and what
+/// was written to which child.
 pub(super) async fn run(
     rq: &Request,
     metadata: &Metadata,
@@ -105,7 +106,8 @@ fn stall(metadata: &Metadata, progress: &mut Progress, range: ByteRange) {
     progress.stall(range);
     if !std::mem::replace(&mut progress.is_stall_reported, true) {
         metadata.mirror().stats().warning(&format!(
-            "quorum node '{}': the resync of the members can't get {} bytes at offset {}, and goes on trying: too few members can read them",
+            "quorum node '{}': the resync of the members can't get {} bytes at offset {}, and goes on \
+             trying: too few members can read them",
             metadata.mirror().bs().name(),
             range.bytes(),
             range.offset()

@@ -3,10 +3,11 @@
 
 //! Recovers failed children, and copies the missed writes to each stale child, in the background.
 //!
-//! A resync runs in *rounds*, which a timer starts while the node is not drained; `pace.rs` has the pauses between them. A round
-//! begins in the main loop with [`Resync::prepare`], and continues in the node's event loop with [`Resync::run`]. It counts as a request
-//! in flight. It first probes the children that have failed, then reconciles the members after a crash, gives each working child a
-//! *turn*, continues the scrub if nothing was copied, and ends with the upkeep of the superblocks.
+//! A resync runs in *rounds*, which a timer starts while the node is not drained; `pace.rs` has the pauses
+//! between them. A round begins in the main loop with [`Resync::prepare`], and continues in the node's event
+//! loop with [`Resync::run`]. It counts as a request in flight. It first probes the children that have
+//! failed, then reconciles the members after a crash, gives each working child a *turn*, continues the scrub
+//! if nothing was copied, and ends with the upkeep of the superblocks.
 //!
 //! Each copy is a repair in the sense of `fanout/repair.rs`, so it never puts old data over a newer write.
 
@@ -54,11 +55,13 @@ struct State {
     /// A turn works on a copy of its child's progress.
     progress: BTreeMap<ChildId, Progress>,
     comparison: Comparison,
-    /// The pause before the next round, if the last round has chosen it. Delays count pauses instead of time, as timeouts count ticks.
+    /// The pause before the next round, if the last round has chosen it. Delays count pauses instead of time,
+    /// as timeouts count ticks.
     pause: Option<Duration>,
     /// The pauses since the last upkeep of the superblocks.
     waited: Duration,
-    /// Whether the operator has changed something since the last round, so that stalled ranges are worth another attempt.
+    /// Whether the operator has changed something since the last round, so that stalled ranges are worth
+    /// another attempt.
     has_changed: bool,
 }
 
@@ -126,8 +129,8 @@ impl Resync {
         self.state.lock().progress.values().any(Progress::is_searching)
     }
 
-    /// Begins a round, and takes the permission to write. Returns whether [`Resync::run`] has to follow; otherwise [`Resync::stop`] has to.
-    /// In a coroutine of the main loop.
+    /// Begins a round, and takes the permission to write. Returns whether [`Resync::run`] has to follow;
+    /// otherwise [`Resync::stop`] has to. In a coroutine of the main loop.
     pub(super) fn prepare(&self, metadata: &Metadata) -> bool {
         let mirror = metadata.mirror();
         self.count_pause(mirror);
@@ -183,7 +186,8 @@ impl Resync {
         node.schedule_resync(pause);
     }
 
-    /// Probes the children that have failed. A member may be silent, so its probe is usually a request of its own.
+    /// Probes the children that have failed. A member may be silent, so its probe is usually a request of its
+    /// own.
     async fn probe(&self, rq: &Request, metadata: &Metadata) {
         let mirror = metadata.mirror();
         for target in Target::all(metadata).filter(|_| !mirror.node().is_quiesced()) {

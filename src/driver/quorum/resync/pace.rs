@@ -10,8 +10,8 @@ use std::time::Duration;
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 /// The longest pause, and so the time in which a child's return is noticed.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Beside a busy guest, a pause is this many times as long as the round before it. So the guest has the children to itself for five
-/// sixths of the time.
+/// Beside a busy guest, a pause is this many times as long as the round before it. So the guest has the
+/// children to itself for five sixths of the time.
 const GUEST_FACTOR: u32 = 5;
 /// The most bytes of a batch, while the guest is idle and while it is busy.
 const BATCH_BYTES: i64 = 8 << 20;
@@ -56,7 +56,8 @@ impl Pace {
         self.failures.store(0, Ordering::Relaxed);
     }
 
-    /// Ends a round that has worked for `took`, and has `copied` that many bytes. Returns the pause before the next.
+    /// Ends a round that has worked for `took`, and has `copied` that many bytes. Returns the pause before
+    /// the next.
     pub(super) fn pause(&self, copied: i64, took: Duration) -> Duration {
         let is_guest_busy = self.is_guest_busy.swap(false, Ordering::Relaxed);
         let micros = u64::try_from(copied)

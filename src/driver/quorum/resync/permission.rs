@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The node's permissions on its children. The resync needs write permission even if no parent of the node writes.
+//! The node's permissions on its children. The resync needs write permission even if no parent of the node
+//! writes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,8 +23,8 @@ pub(super) struct Permission {
 
 impl Permission {
     /// The permissions that the node takes on a child, given the permissions of the node's parents.
-    // DIVERGES: a node that is inactive does not ask for the write permission for repairs; the C driver does, so its children
-    // can't become inactive, and a migration fails.
+    // DIVERGES: a node that is inactive does not ask for the write permission for repairs; the C driver does,
+    // so its children can't become inactive, and a migration fails.
     pub(super) fn on_child(
         &self,
         mirror: &Mirror,
@@ -31,16 +32,18 @@ impl Permission {
         parents: Permissions,
     ) -> Permissions {
         if mirror.bs().is_inactive() {
-            // DIVERGES: an inactive node lets others write to its children; with the C driver the locks on files stay, and the target of a
-            // migration can't take them.
+            // DIVERGES: an inactive node lets others write to its children; with the C driver the locks on
+            // files stay, and the target of a migration can't take them.
             let own = permissions(false, parents);
             return Permissions { shared: own.shared | QBR_PERM_WRITE | QBR_PERM_RESIZE, ..own };
         }
-        // Superblocks are written also when the last parent has gone, and a member that returns may have to grow.
+        // Superblocks are written also when the last parent has gone, and a member that returns may have to
+        // grow.
         if mirror.has_superblocks() && mirror.bs().is_writable() {
             return permissions(true, Permissions { wanted: parents.wanted | QBR_PERM_RESIZE, ..parents });
         }
-        // QEMU aborts if a permission goes while a write is in flight, and the parents know nothing of these writes.
+        // QEMU aborts if a permission goes while a write is in flight, and the parents know nothing of these
+        // writes.
         let kept = child.filter(|_| self.is_in_use()).map_or(0, |child| {
             let write = if child.may_be_written() { QBR_PERM_WRITE } else { 0 };
             write | if child.may_grow() { QBR_PERM_RESIZE } else { 0 }
@@ -88,8 +91,8 @@ impl Permission {
     }
 }
 
-/// The permissions on a child. A node that repairs needs to write, even if its parents only read. No other user may write to or
-/// resize a child, as the children would differ then.
+/// The permissions on a child. A node that repairs needs to write, even if its parents only read. No other
+/// user may write to or resize a child, as the children would differ then.
 #[must_use]
 pub fn permissions(repairs: bool, parents: Permissions) -> Permissions {
     let passed = QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE | QBR_PERM_WRITE_UNCHANGED | QBR_PERM_RESIZE;

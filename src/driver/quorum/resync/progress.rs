@@ -1,19 +1,21 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! How far the resync of one child has got. The ledger decides what is copied; this decides only in which order.
+//! How far the resync of one child has got. The ledger decides what is copied; this decides only in which
+//! order.
 
 use std::time::Duration;
 
 use crate::driver::quorum::ledger::Ranges;
 use crate::range::ByteRange;
 
-/// The target is flushed after this many bytes, or after this time. A target that loses its cache loses no more progress than that.
+/// The target is flushed after this many bytes, or after this time. A target that loses its cache loses no
+/// more progress than that.
 const FLUSH_BYTES: i64 = 16 << 20;
 const FLUSH_DELAY: Duration = Duration::from_secs(1);
 
-/// The first and the longest delay before sectors are tried again that could not be copied. Each failed read costs its source time,
-/// and a remote source its unflushed writes.
+/// The first and the longest delay before sectors are tried again that could not be copied. Each failed read
+/// costs its source time, and a remote source its unflushed writes.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
@@ -28,9 +30,11 @@ pub(super) struct Progress {
     pub(super) copied: i64,
     /// The bytes copied, and the pauses between rounds, since the resync last flushed the child.
     unflushed: (i64, Duration),
-    /// The ranges that no batch takes: `suspects`, and the sectors that sources could not read or did not agree on.
+    /// The ranges that no batch takes: `suspects`, and the sectors that sources could not read or did not
+    /// agree on.
     pub(super) stalled: Ranges,
-    /// The ranges in which a source may have a bad sector. They are copied one at a time, and halved after each failure.
+    /// The ranges in which a source may have a bad sector. They are copied one at a time, and halved after
+    /// each failure.
     pub(super) suspects: Vec<ByteRange>,
     /// The ranges in which the child itself may have a bad sector, and whether that is certain.
     pub(super) unreadable: Vec<(ByteRange, bool)>,

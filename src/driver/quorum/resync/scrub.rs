@@ -21,10 +21,12 @@ use crate::range::{ByteRange, Exact};
 /// The largest chunk in bytes, and the most chunks in flight.
 const CHUNK: i64 = 1 << 20;
 const BATCH_CHUNKS: usize = 16;
-/// A difference that a write has overlapped is halved down to this size, and then compared at most this many times more.
+/// A difference that a write has overlapped is halved down to this size, and then compared at most this many
+/// times more.
 const BLOCK: i64 = 4096;
 const ATTEMPTS: u32 = 8;
-/// After a failed read or a repair, the scrub leaves the resync this many rounds without progress, which is about 25 s.
+/// After a failed read or a repair, the scrub leaves the resync this many rounds without progress, which is
+/// about 25 s.
 const PATIENCE: u32 = 30;
 
 /// The running or the last scrub of a node. The ledger may be locked after this mutex, but not before.
@@ -151,8 +153,8 @@ impl Scrub {
         }
     }
 
-    /// The scrub's part of a round, in which the resync may still have work. Compares up to `budget` bytes, and returns how many. Writes
-    /// have to be tracked.
+    /// The scrub's part of a round, in which the resync may still have work. Compares up to `budget` bytes,
+    /// and returns how many. Writes have to be tracked.
     pub(super) async fn run(
         &self,
         rq: &Request,
@@ -265,7 +267,8 @@ impl Pass {
         }
     }
 
-    /// Compares a chunk again in halves, so that a block which the guest writes all the time hides no difference beside it.
+    /// Compares a chunk again in halves, so that a block which the guest writes all the time hides no
+    /// difference beside it.
     fn retry(&mut self, chunk: Chunk) {
         match halve(chunk.range, BLOCK) {
             Some(halves) => self.retries.extend(halves.map(|range| Chunk { range, ..chunk })),
@@ -291,12 +294,16 @@ impl Pass {
         let first =
             self.first_difference.map(|offset| format!("; the first difference is at offset {offset}"));
         let report = if differing > 0 || unchecked > 0 { Stats::warning } else { Stats::info };
-        report(mirror.stats(), &format!(
-            "quorum node '{}': the scrub {end} after {cursor} bytes: {differing} bytes differ, {repaired} were repaired, {undecided} have no \
-             majority, {unchecked} could not be compared on all children{}",
+        report(
+            mirror.stats(),
+            &format!(
+            "quorum node '{}': the scrub {end} after {cursor} bytes: {differing} bytes differ, {repaired} \
+             were repaired, {undecided} have no majority, {unchecked} could not be compared on all \
+             children{}",
             mirror.bs().name(),
             first.unwrap_or_default()
-        ));
+        ),
+        );
     }
 }
 
@@ -344,8 +351,8 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
     Finding::Compared { differences, is_complete }
 }
 
-/// A majority is more than half of the children. It counts only if the vote `is_complete`: the resync might copy from a child that has
-/// not voted.
+/// A majority is more than half of the children. It counts only if the vote `is_complete`: the resync might
+/// copy from a child that has not voted.
 fn vote_on_sectors(
     operations: &ChildOperations,
     sources: &[Target<'_>],

@@ -63,7 +63,8 @@ impl<'a> Target<'a> {
         targets.filter(|target| !target.fanout.mirror().leads_to_secondary(target.replica))
     }
 
-    /// The part of the node that can be written to the child: a short child grows only if the node's users may resize.
+    /// The part of the node that can be written to the child: a short child grows only if the node's users
+    /// may resize.
     pub(super) fn writable_range(self) -> ByteRange {
         let (whole, child) = (self.fanout.mirror().whole(), self.replica.child);
         if child.may_grow() {
@@ -113,7 +114,8 @@ impl<'a> Target<'a> {
         self.run(rq, &mut operations, Op::Read, range).await.is_ok()
     }
 
-    /// The first section of `range` with the children from which it is copied; `None` if that section is not to be copied now.
+    /// The first section of `range` with the children from which it is copied; `None` if that section is not
+    /// to be copied now.
     pub(super) fn section(self, range: ByteRange, reason: Reason) -> Option<Section> {
         let ledger = self.fanout.mirror().ledger();
         let mut section = ledger.first_section(range);
@@ -123,7 +125,8 @@ impl<'a> Target<'a> {
         (is_source == (reason == Reason::Unreadable) && section.is_definite()).then_some(section)
     }
 
-    /// Lets the copy of a section do without the votes of members that are unreachable, unless all sources are.
+    /// Lets the copy of a section do without the votes of members that are unreachable, unless all sources
+    /// are.
     pub(super) fn drop_absent_sources(self, section: &mut Section) {
         let is_present =
             |source: &ChildId| !self.fanout.mirror().replica_by_id(*source).is_some_and(Replica::is_away);
@@ -132,7 +135,8 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Copies the first section of a chunk to the child. Zeroes are written as such, so that the child stays thin.
+    /// Copies the first section of a chunk to the child. Zeroes are written as such, so that the child stays
+    /// thin.
     pub(super) async fn copy(self, rq: &Request, chunk: ByteRange, reason: Reason) -> Outcome {
         let mirror = self.fanout.mirror();
         let (reading, began) = (self.fanout.repairs().begin_read(chunk), mirror.now());

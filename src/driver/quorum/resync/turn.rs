@@ -21,11 +21,13 @@ pub(super) const CHUNK: i64 = 1 << 20;
 pub(super) const BATCH_CHUNKS: usize = 16;
 /// The most ranges that the search for a batch passes over, as they can't be copied now.
 const SKIPPED_RANGES: usize = 1024;
-/// After this many turns without enough working sources a warning is due. A source that only reconnects is back earlier.
+/// After this many turns without enough working sources a warning is due. A source that only reconnects is
+/// back earlier.
 const STARVED_TURNS: u32 = 5;
 /// After this time a turn starts no further batch.
 const SLICE: Duration = Duration::from_millis(50);
-/// The unit in which unreadable data is rewritten. A disk with larger sectors would have to read the rest of a smaller write.
+/// The unit in which unreadable data is rewritten. A disk with larger sectors would have to read the rest of
+/// a smaller write.
 const BLOCK: i64 = 4096;
 
 /// One child's part of a round.
@@ -37,8 +39,8 @@ pub(super) struct Turn<'a> {
 }
 
 impl Turn<'_> {
-    /// Copies batches until the child has all, a copy fails, or it is time for a pause. After a child has failed, a single chunk shows
-    /// whether it takes writes again.
+    /// Copies batches until the child has all, a copy fails, or it is time for a pause. After a child has
+    /// failed, a single chunk shows whether it takes writes again.
     pub(super) async fn run(&mut self, rq: &Request) {
         let (began, target) = (Instant::now(), self.target);
         let mut count = if std::mem::take(&mut self.progress.has_failed) { 1 } else { BATCH_CHUNKS };
@@ -78,8 +80,9 @@ impl Turn<'_> {
         !self.mirror().node().is_quiesced() && !self.target.replica.is_secondary()
     }
 
-    /// Up to `count` chunks that the child lacks, from the cursor on, or from the start if there is none behind the cursor. The
-    /// cursor moves on whatever becomes of the chunks, so one that always fails doesn't hold up the others.
+    /// Up to `count` chunks that the child lacks, from the cursor on, or from the start if there is none
+    /// behind the cursor. The cursor moves on whatever becomes of the chunks, so one that always fails
+    /// doesn't hold up the others.
     fn next_batch(&mut self, count: usize) -> Vec<ByteRange> {
         let (all, child) = (self.target.writable_range(), self.target.replica.id);
         let ledger = self.target.fanout.mirror().ledger();
@@ -194,7 +197,13 @@ impl Turn<'_> {
         self.progress.stall(range);
         if !std::mem::replace(&mut self.progress.is_stall_reported, true) {
             let name = self.mirror().bs().name();
-            self.warn(range, &format!("can't read them, or disagree; name a child that is wrong with 'qom-set /quorum/{name} resync CHILD'"));
+            self.warn(
+                range,
+                &format!(
+                    "can't read them, or disagree; name a child that is wrong with \
+                                       'qom-set /quorum/{name} resync CHILD'"
+                ),
+            );
         }
     }
 
@@ -209,7 +218,8 @@ impl Turn<'_> {
 
     fn warn(&self, range: ByteRange, reason: &str) {
         self.mirror().stats().warning(&format!(
-            "quorum node '{}': the resync of {} can't get {} bytes at offset {}, and goes on trying: children that are in sync there {reason}",
+            "quorum node '{}': the resync of {} can't get {} bytes at offset {}, and goes on trying: \
+             children that are in sync there {reason}",
             self.mirror().bs().name(),
             self.target.replica.label(),
             range.bytes(),

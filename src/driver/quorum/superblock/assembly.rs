@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The decision of an open: which record is the newest, what each child is, and whether the children that are present are enough.
+//! The decision of an open: which record is the newest, what each child is, and whether the children that are
+//! present are enough.
 
 use std::cmp::Reverse;
 
@@ -44,8 +45,8 @@ impl Candidate {
         }
     }
 
-    /// Whether the newest of the `candidates`' records that continue the member's own history calls the member current. Each side of a
-    /// split brain has current members.
+    /// Whether the newest of the `candidates`' records that continue the member's own history calls the
+    /// member current. Each side of a split brain has current members.
     pub(crate) fn is_current_among(&self, candidates: &[Self]) -> bool {
         let judge =
             |record: &Record| self.standing(record, |member| record.entry(member).map(|entry| entry.events));
@@ -60,14 +61,16 @@ impl Candidate {
         newest.is_some_and(|(record, member)| judge(record) == Standing::Member && record.is_current(member))
     }
 
-    /// Whether the member is current by its own record, and has missed no record but one whose write the crash may have interrupted.
+    /// Whether the member is current by its own record, and has missed no record but one whose write the
+    /// crash may have interrupted.
     fn was_current_at_the_end(&self, newest: &Record) -> bool {
         self.record().zip(self.member()).is_some_and(|(own, member)| {
             own.is_current(member) && own.written.events.saturating_add(1) >= newest.content.events
         })
     }
 
-    /// What a member may lack if it has missed records up to the `newest`. Its disk may be a copy from the time of its own record.
+    /// What a member may lack if it has missed records up to the `newest`. Its disk may be a copy from the
+    /// time of its own record.
     pub(super) fn own_doubts(&self, newest: &Record) -> Ranges {
         let own = self.record().filter(|own| own.written.events < newest.written.events).zip(self.member());
         own.map(|(own, member)| own.doubts(member).within(newest.whole()).collect()).unwrap_or_default()
@@ -99,7 +102,8 @@ pub(crate) struct Assembly {
     /// Whether enough members are known to have stored the record.
     pub(super) is_committed: bool,
     pub(super) children: Vec<(Candidate, Standing)>,
-    /// The children whose data counts where the members may differ. The first has the newest record of them, and wins ties.
+    /// The children whose data counts where the members may differ. The first has the newest record of them,
+    /// and wins ties.
     pub(super) sources: Vec<ChildId>,
 }
 
@@ -114,7 +118,8 @@ impl Assembly {
         let (events, content) = (record.written.events, record.content);
         // Opens that have failed may have left several first records of the same content.
         let is_latest = |own: &&Record| own.written.events == events && own.content == content;
-        // A crash may have left the record after the newest on a missing member. Nothing depends on that record.
+        // A crash may have left the record after the newest on a missing member. Nothing depends on that
+        // record.
         for own in of_set.iter().filter_map(|candidate| candidate.record()).filter(is_latest) {
             own.history.iter().for_each(|point| record.adopt(*point));
             record.adopt(Point { events: events.saturating_add(1), ..own.written });
@@ -137,7 +142,8 @@ impl Assembly {
         let holds_newest =
             |member| find(member, Standing::Member).is_some_and(|child| child.events() == Some(events));
         let is_committed = record.previous.agree(holds_newest, |_| true);
-        // After a close all voters have to store the next record, so an older or damaged copy of one of them can't hide that record.
+        // After a close all voters have to store the next record, so an older or damaged copy of one of them
+        // can't hide that record.
         let is_present = |member| {
             is_witness(member)
                 || (needs_all_voters(&record)
@@ -164,7 +170,8 @@ impl Assembly {
         Ok(Self { record, is_committed, children, sources })
     }
 
-    /// Takes the data of the `winner` for right, whatever the other members have. The record is the first of `session`.
+    /// Takes the data of the `winner` for right, whatever the other members have. The record is the first of
+    /// `session`.
     pub(crate) fn choose(
         winner: &Candidate,
         candidates: &[Candidate],
@@ -187,7 +194,8 @@ impl Assembly {
         }
         record.written = Point { session, events: events.saturating_add(2) };
         let is_present = |member| of_set.clone().any(|other| other.member() == Some(member));
-        // Any missing member may be ahead of a stale winner. It leaves the set, so nothing overwrites it when it returns.
+        // Any missing member may be ahead of a stale winner. It leaves the set, so nothing overwrites it when
+        // it returns.
         record
             .entries
             .retain(|entry| entry.member != member && (own.is_current(member) || is_present(entry.member)));

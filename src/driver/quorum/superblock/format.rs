@@ -30,7 +30,8 @@ const HALF: i64 = 4096;
 const WRITTEN_AT: i64 = 32;
 const ENTRIES_AT: i64 = 4178;
 
-/// The offsets and lengths of the parts of a header. A member is still identified if any one of them can't be read.
+/// The offsets and lengths of the parts of a header. A member is still identified if any one of them can't be
+/// read.
 pub(crate) const PARTS: [(i64, i64); 6] = [
     (0, 512),
     (CLAIM, 512),
@@ -87,7 +88,8 @@ impl Header {
         Self::decode_without(bytes, None)
     }
 
-    /// Like [`Header::decode`], if the part at the offset `unreadable` is missing, and has zeroes in its place.
+    /// Like [`Header::decode`], if the part at the offset `unreadable` is missing, and has zeroes in its
+    /// place.
     pub(crate) fn decode_without(bytes: &[u8], unreadable: Option<i64>) -> Result<Self, BadLabel> {
         // A label without its magic was wiped, and the claim must not bring it back.
         let first = if unreadable == Some(0) { Err(BadLabel::Damaged) } else { Label::decode(bytes) };
@@ -105,8 +107,8 @@ impl Header {
         Ok(Self { claim: Label::claim_in(from(bytes, CLAIM)), damage, is_mixed, ..header })
     }
 
-    /// Tells the age of a copy from the half that can be read. The first half has the event count. The second has the count that the member
-    /// had stored before.
+    /// Tells the age of a copy from the half that can be read. The first half has the event count. The second
+    /// has the count that the member had stored before.
     fn damage_of_copy(&self, bytes: &[u8], unreadable: i64) -> Option<Damage> {
         let start =
             COPIES.into_iter().find(|start| [0, HALF].contains(&unreadable.saturating_sub(*start)))?;
@@ -395,12 +397,18 @@ mod tests {
         fn decode_of_a_torn_copy_gives_the_other(at in 0..RECORD_BYTES, change in 1..=u8::MAX) {
             let mut bytes = header([8, 9]);
             bytes[HEADER_BYTES - RECORD_BYTES..][at] ^= change;
-            prop_assert_eq!(Header::decode(&bytes), Ok(Header { spare: 1, ..Header::of(LABEL, [None, Some(largest(8))]) }));
+            prop_assert_eq!(
+                Header::decode(&bytes),
+                Ok(Header { spare: 1, ..Header::of(LABEL, [None, Some(largest(8))]) })
+            );
         }
 
         #[test]
         fn decode_of_a_forged_record_gives_one_that_can_be_encoded(
-            changes in proptest::collection::vec((prop_oneof![16..80_usize, 4176..5200_usize], any::<u8>()), 1..4),
+            changes in proptest::collection::vec(
+                (prop_oneof![16..80_usize, 4176..5200_usize], any::<u8>()),
+                1..4,
+            ),
         ) {
             let mut bytes = largest(9).encode();
             changes.into_iter().for_each(|(at, byte)| bytes[at] = byte);

@@ -3,16 +3,19 @@
 
 //! An open set: which child is which member, and which record has to be written next.
 //!
-//! The ledger knows exactly what each child has. A record is a coarse copy of that knowledge, and these rules keep the copy true:
+//! The ledger knows exactly what each child has. A record is a coarse copy of that knowledge, and these rules
+//! keep the copy true:
 //!
 //! - A write begins only when a committed record marks its chunks: [`Membership::is_marked`].
 //! - A flush is acknowledged only when the committed record calls no member current that lacks flushed data:
 //!   [`Membership::is_settled`].
-//! - A record is *committed* when the voters of the record before it have stored it. Until then it is repeated unchanged.
-//! - The first record of a session changes nothing, and skips one event count. So the second one is newer than any record that a crash
-//!   has left on a missing member.
+//! - A record is *committed* when the voters of the record before it have stored it. Until then it is
+//!   repeated unchanged.
+//! - The first record of a session changes nothing, and skips one event count. So the second one is newer
+//!   than any record that a crash has left on a missing member.
 //! - An older copy gets no record until a committed record says that it lacks everything.
-//! - An older copy becomes current only after it has stored a record. Otherwise a crash could leave a voter that no open recognises.
+//! - An older copy becomes current only after it has stored a record. Otherwise a crash could leave a voter
+//!   that no open recognises.
 
 use super::assembly::{needs_all_voters, Assembly, Candidate};
 use super::format::Damage;
@@ -285,7 +288,8 @@ impl Membership {
         self.marked = self.marked.within(self.whole()).collect();
     }
 
-    /// Registers a write. The records mark its chunks from now on, until the ledger has seen it and [`Membership::end_write`] was called.
+    /// Registers a write. The records mark its chunks from now on, until the ledger has seen it and
+    /// [`Membership::end_write`] was called.
     #[inline]
     pub(crate) fn begin_write(&mut self, range: ByteRange) {
         self.writes.push(range);
@@ -312,7 +316,8 @@ impl Membership {
         !self.record.intent.is_empty()
     }
 
-    /// Whether a flush and a [`Membership::review`] would clear marks: those of idle chunks, or of chunks that the resync has copied.
+    /// Whether a flush and a [`Membership::review`] would clear marks: those of idle chunks, or of chunks
+    /// that the resync has copied.
     pub(crate) fn can_clear(&self, ledger: &Ledger) -> bool {
         let are_busy = self.record.intent.clone().without(&self.touched).is_empty();
         !are_busy
@@ -324,8 +329,8 @@ impl Membership {
                 .is_empty()
     }
 
-    /// Lets the next record clear the marks that the ledger doesn't need, but for those of chunks that were written since the last
-    /// [`Membership::forget_writes`].
+    /// Lets the next record clear the marks that the ledger doesn't need, but for those of chunks that were
+    /// written since the last [`Membership::forget_writes`].
     pub(crate) fn review(&mut self) {
         self.needs_review = true;
     }
@@ -340,7 +345,8 @@ impl Membership {
         (self.needs_review, self.is_closing) = (true, true);
     }
 
-    /// The chunks in which the current members, or the stale ones, are not known to have the newest data durably.
+    /// The chunks in which the current members, or the stale ones, are not known to have the newest data
+    /// durably.
     fn doubts(&self, ledger: &Ledger, entries: &[Entry], of_current: bool) -> Ranges {
         let is_chosen = |seat: &&Seat| {
             entries.iter().any(|entry| entry.member == seat.member && entry.is_current == of_current)
@@ -367,13 +373,15 @@ impl Membership {
             && self.seat(is_behind).is_none()
     }
 
-    /// Whether the next open could take a member for a source of the range, although that member lacks a part of it.
+    /// Whether the next open could take a member for a source of the range, although that member lacks a part
+    /// of it.
     pub(crate) fn overrates(&self, ledger: &Ledger, range: ByteRange) -> bool {
         let may_be_current = |seat: &Seat| seat.was_current || self.record.is_current(seat.member);
         self.seat(|seat| may_be_current(seat) && !ledger.lacking(seat.child, range).is_empty()).is_some()
     }
 
-    /// Whether a member has all data of the last flush, so that the flush may be acknowledged once the set is settled.
+    /// Whether a member has all data of the last flush, so that the flush may be acknowledged once the set is
+    /// settled.
     pub(crate) fn has_complete_member(&self, ledger: &Ledger) -> bool {
         self.seat(|seat| seat.is_complete(ledger)).is_some()
     }
@@ -395,8 +403,8 @@ impl Membership {
         self.seat(|seat| seat.child == child && ledger.works(child) && may_store(seat)).map(|seat| seat.spare)
     }
 
-    /// Records that a child has stored the record durably. The child may then be identified, although the update
-    /// still waits for other children.
+    /// Records that a child has stored the record durably. The child may then be identified, although the
+    /// update still waits for other children.
     pub(crate) fn note_stored(&mut self, child: ChildId) {
         for seat in self.seats.iter_mut().filter(|seat| seat.child == child) {
             (seat.events, seat.spare, seat.has_record) = (self.record.written.events, seat.spare ^ 1, true);
@@ -476,7 +484,8 @@ impl Membership {
         self.record = next;
     }
 
-    /// The entries of the next record. While no member is known to be complete, no flush is acknowledged, and the roles stay.
+    /// The entries of the next record. While no member is known to be complete, no flush is acknowledged, and
+    /// the roles stay.
     fn entries(&self, ledger: &Ledger) -> Vec<Entry> {
         let is_known = self.has_complete_member(ledger);
         let entry = |seat: &Seat| {
@@ -487,7 +496,8 @@ impl Membership {
         self.seats.iter().map(entry).collect()
     }
 
-    /// With a threshold of 1 any current member may continue alone. With a higher one, as many members as the threshold do.
+    /// With a threshold of 1 any current member may continue alone. With a higher one, as many members as the
+    /// threshold do.
     fn voters(&self, entries: &[Entry]) -> Voters {
         let of = |chosen: fn(&Entry) -> bool| {
             entries.iter().filter(|entry| chosen(entry)).map(|entry| entry.member).collect()
@@ -519,12 +529,14 @@ impl Seat {
         self.has_record && ledger.has_flushed_data(self.child)
     }
 
-    /// Whether the record claims no more than the member has. It may call an older copy current, as long as no other member is complete.
+    /// Whether the record claims no more than the member has. It may call an older copy current, as long as
+    /// no other member is complete.
     fn is_described(&self, record: &Record, ledger: &Ledger) -> bool {
         !record.is_current(self.member) || ledger.has_flushed_data(self.child)
     }
 
-    /// Takes over what the member's header shows. A record that is newer than the `latest` was never committed, and will be overwritten.
+    /// Takes over what the member's header shows. A record that is newer than the `latest` was never
+    /// committed, and will be overwritten.
     fn note_header(&mut self, candidate: &Candidate, latest: &Record) {
         let own = candidate.record().map_or(0, |own| own.written.events);
         self.events = self.events.max(own.min(latest.written.events));

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Children with a superblock, the *members* of a *set*: what the superblock says, and when it has to be written. No I/O, no lock, no QEMU types.
+//! Children with a superblock, the *members* of a *set*: what the superblock says, and when it has to be
+//! written. No I/O, no lock, no QEMU types.
 //!
 //! | module | what it decides |
 //! | --- | --- |

@@ -63,7 +63,8 @@ impl Voters {
         self.count(|member| !present(member)) < self.needed
     }
 
-    /// Whether enough members have `stored` a record. Members that don't `remain` were given up, and are not waited for.
+    /// Whether enough members have `stored` a record. Members that don't `remain` were given up, and are not
+    /// waited for.
     pub(super) fn agree(&self, stored: impl Fn(Uuid) -> bool, remain: impl Fn(Uuid) -> bool) -> bool {
         self.count(stored) >= self.needed.min(self.count(remain))
     }
@@ -75,7 +76,8 @@ pub(crate) struct Entry {
     pub(crate) member: Uuid,
     /// Whether the member has all flushed data. Otherwise it is *stale*.
     pub(crate) is_current: bool,
-    /// The event count of a record that the member is known to have stored. A disk with a lower count is an older copy.
+    /// The event count of a record that the member is known to have stored. A disk with a lower count is an
+    /// older copy.
     pub(crate) events: u64,
 }
 
@@ -83,11 +85,13 @@ pub(crate) struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Record {
     pub(crate) set: Uuid,
-    /// The session that has written the record, and the event count. The record with the highest count is the newest.
+    /// The session that has written the record, and the event count. The record with the highest count is the
+    /// newest.
     pub(crate) written: Point,
     /// The record from which the content comes: this one, unless it only announces a new session.
     pub(crate) content: Point,
-    /// The earlier sessions, the oldest first, each with the highest event count that belongs to this history.
+    /// The earlier sessions, the oldest first, each with the highest event count that belongs to this
+    /// history.
     pub(crate) history: Vec<Point>,
     /// The length of the disk in bytes.
     pub(crate) size: i64,
@@ -173,8 +177,8 @@ impl Record {
         self.intent.iter().chain(self.missed.iter().filter(|_| !self.is_current(member))).collect()
     }
 
-    /// What a child with this `label` and its `own` newest record is. `events` is what the member is known to have stored, or `None` if
-    /// the set has no such member.
+    /// What a child with this `label` and its `own` newest record is. `events` is what the member is known to
+    /// have stored, or `None` if the set has no such member.
     pub(super) fn judge(&self, label: Label, own: Option<&Self>, events: Option<u64>) -> Standing {
         if label.set != self.set {
             let is_open = own.is_some_and(|own| !own.is_closed);

@@ -36,7 +36,8 @@ const READ_POLICY: &CStr = c"rados_replica_read_policy";
 pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
     let cluster = configure(options, key)?;
     cluster.connect().map_err(|errno| Error::Connect { user: user_name(options.user.as_deref()), errno })?;
-    // Reads of headers, and the wait for writes that have timed out, rely on the order that only the primary OSD keeps.
+    // Reads of headers, and the wait for writes that have timed out, rely on the order that only the primary
+    // OSD keeps.
     let Some(policy) = cluster.get(READ_POLICY) else { return Ok(cluster) };
     // Set the policy even if it is the default now: the monitors may change it later.
     cluster.set(READ_POLICY, c"default").map_err(|errno| Error::Setting { key: text(READ_POLICY), errno })?;
@@ -63,7 +64,8 @@ fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error>
     TUNED.iter().for_each(|(name, value)| ignore(cluster.set_default(name, value)));
     for (name, value) in options.settings(key) {
         cluster.set(current_name(&cluster, name), value).map_err(|errno| {
-            // As in the C driver a key/value pair that can't be set is a wrong argument, whatever the library says.
+            // As in the C driver a key/value pair that can't be set is a wrong argument, whatever the library
+            // says.
             let errno = if errno == Errno::ENOENT { Errno::EINVAL } else { errno };
             Error::Setting { key: shown_setting(name.to_bytes()), errno }
         })?;
@@ -71,7 +73,8 @@ fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error>
     Ok(cluster)
 }
 
-/// The name that this librados has for a setting. Ceph 20 has dropped `auth_supported`, which management programs still put into file names.
+/// The name that this librados has for a setting. Ceph 20 has dropped `auth_supported`, which management
+/// programs still put into file names.
 // DIVERGES: `auth_supported` works with Ceph 20; the C driver refuses the file name there.
 fn current_name<'a>(cluster: &Cluster, name: &'a CStr) -> &'a CStr {
     if name == c"auth_supported" && cluster.get(name).is_none() {
@@ -80,15 +83,19 @@ fn current_name<'a>(cluster: &Cluster, name: &'a CStr) -> &'a CStr {
     name
 }
 
-/// Defaults that suit a block driver better than those of the library. Whatever an operator sets wins over them.
+/// Defaults that suit a block driver better than those of the library. Whatever an operator sets wins over
+/// them.
 const TUNED: [(&CStr, &CStr); 4] = [
-    // The guest's own queue limits what is in flight. With a throttle in librados every operation would have to go through another thread.
+    // The guest's own queue limits what is in flight. With a throttle in librados every operation would have
+    // to go through another thread.
     (c"objecter_inflight_ops", c"0"),
     (c"objecter_inflight_op_bytes", c"0"),
-    // How many bytes of small messages a connection receives at once: a reply with 4 KiB of data then takes one system call instead of two
-    // or three, which often fetches the next reply, too. librados keeps a buffer of twice this size per connection.
+    // How many bytes of small messages a connection receives at once: a reply with 4 KiB of data then takes
+    // one system call instead of two or three, which often fetches the next reply, too. librados keeps a
+    // buffer of twice this size per connection.
     (c"ms_tcp_prefetch_max_size", c"16384"),
-    // librbd's default cache sends each write at once, so a process that is killed loses little that the guest has not flushed.
+    // librbd's default cache sends each write at once, so a process that is killed loses little that the
+    // guest has not flushed.
     // DIVERGES: cached writes wait this many seconds to be merged.
     (c"rbd_cache_max_dirty_age", c"0.02"),
 ];

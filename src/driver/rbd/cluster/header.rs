@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The header object of one image: this client reads it, changes it, and notifies the image's other clients through it.
+//! The header object of one image: this client reads it, changes it, and notifies the image's other clients
+//! through it.
 //!
 //! The handle also notices that the cluster has blocklisted this client.
 
@@ -68,7 +69,8 @@ impl Header {
         Self { stats: stats.clone(), ..self }
     }
 
-    /// Drops the result of a best-effort step, whose failure changes nothing for the caller. The flight recorder gets a failure.
+    /// Drops the result of a best-effort step, whose failure changes nothing for the caller. The flight
+    /// recorder gets a failure.
     pub(crate) fn ignore<T>(&self, step: impl Display, result: Result<T, impl Display>) {
         if let Err(error) = result {
             self.stats.event(format_args!("{step} has failed, which is ignored: {error}"));
@@ -143,8 +145,8 @@ impl Header {
 
     /// Changes another object with metadata of the image; `steps` adds the changes to an empty operation.
     ///
-    /// In a full pool a change that needs no space is made at once, so that a discard can free space. Any other change waits for space, or fails
-    /// with `abort_on_full`, as a write does.
+    /// In a full pool a change that needs no space is made at once, so that a discard can free space. Any
+    /// other change waits for space, or fails with `abort_on_full`, as a write does.
     pub(crate) async fn change_object(
         &self,
         rq: &Request,
@@ -159,8 +161,8 @@ impl Header {
         }
     }
 
-    /// As [`Self::change_object`], for a change that is only of use if data can be written afterwards. It always waits for space, except with
-    /// `abort_on_full`.
+    /// As [`Self::change_object`], for a change that is only of use if data can be written afterwards. It
+    /// always waits for space, except with `abort_on_full`.
     pub(crate) async fn change_object_with_space(
         &self,
         rq: &Request,
@@ -228,8 +230,8 @@ impl Header {
         Ok(Info::decode(self.ask(rq, &[lock::get_info()]).await?.bytes(0))?)
     }
 
-    /// Notifies all watchers of the image, and waits until each has acknowledged, at most for `timeout` milliseconds. Returns their
-    /// answers, also after a timeout.
+    /// Notifies all watchers of the image, and waits until each has acknowledged, at most for `timeout`
+    /// milliseconds. Returns their answers, also after a timeout.
     pub(crate) async fn notify(&self, rq: &Request, message: &Message, timeout: u64) -> Answers {
         self.pool.notify(rq, &self.object, message.encode(), timeout).await
     }
@@ -244,8 +246,8 @@ impl Header {
         instance == self.pool.cluster().instance_id()
     }
 
-    /// Passes an error of the cluster on. `ESHUTDOWN` is also recorded and reported: this client was blocklisted, and the cluster rejects
-    /// all its further operations.
+    /// Passes an error of the cluster on. `ESHUTDOWN` is also recorded and reported: this client was
+    /// blocklisted, and the cluster rejects all its further operations.
     pub(crate) fn check(&self, errno: Errno) -> Errno {
         if errno.code() == libc::ESHUTDOWN {
             self.pool.cluster().mark_blocklisted();

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Finding an image by its name, and reading what its header says. Source: RBD format document, sections 3.3 and 8.1.
+//! Finding an image by its name, and reading what its header says. Source: RBD format document, sections 3.3
+//! and 8.1.
 
 use std::ffi::{CStr, CString};
 
@@ -25,7 +26,8 @@ use crate::range::as_u64;
 
 /// How many snapshots one operation queries.
 const SNAPSHOTS_AT_A_TIME: usize = 64;
-/// How many of these operations are in flight. librbd has one operation for all snapshots, and so one round trip.
+/// How many of these operations are in flight. librbd has one operation for all snapshots, and so one round
+/// trip.
 const QUERIES_AT_A_TIME: usize = 16;
 
 /// How often the header is read again because a snapshot was removed meanwhile.
@@ -70,8 +72,9 @@ pub(crate) struct Lookup<'a> {
 }
 
 impl Lookup<'_> {
-    /// Calls several read-only class methods on one object in one operation. The read is ordered after this client's writes: a write that
-    /// has timed out may still be applied, and a read that overtook it would return stale metadata.
+    /// Calls several read-only class methods on one object in one operation. The read is ordered after this
+    /// client's writes: a write that has timed out may still be applied, and a read that overtook it would
+    /// return stale metadata.
     pub(crate) async fn ask(&self, object: &CStr, calls: &[Call]) -> Result<Replies, Errno> {
         let mut op = ReadOp::new()?.in_order();
         for call in calls {
@@ -226,7 +229,8 @@ impl Lookup<'_> {
         }
     }
 
-    /// Queries the mutable metadata of a format 2 image, with its parent and the parent overlap. `last` is one more call.
+    /// Queries the mutable metadata of a format 2 image, with its parent and the parent overlap. `last` is
+    /// one more call.
     async fn ask_state(
         &self,
         header: &CStr,
@@ -291,7 +295,8 @@ impl Lookup<'_> {
         }
     }
 
-    /// The settings in the metadata of an object, without their prefix. `first` is the reply with the first page.
+    /// The settings in the metadata of an object, without their prefix. `first` is the reply with the first
+    /// page.
     async fn overrides(&self, object: &CStr, first: &[u8]) -> Result<Pairs, Error> {
         let (mut page, mut overrides) = (replies::metadata(first)?, Pairs::new());
         let mut allowance = Allowance::new("settings in the metadata");

@@ -3,8 +3,8 @@
 
 //! Asking a monitor which OSDs have an object.
 //!
-//! The library's call blocks as long as the monitors are unreachable, and can't be cancelled. So it runs on a thread of its own, which holds
-//! nothing but the connection, and for which no request and no close waits.
+//! The library's call blocks as long as the monitors are unreachable, and can't be cancelled. So it runs on a
+//! thread of its own, which holds nothing but the connection, and for which no request and no close waits.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -18,7 +18,8 @@ use crate::backend::rados::{Cluster, PoolHandle};
 use crate::errno::Errno;
 use crate::host::{at_exit, spawn_thread, unwind, Condvar, ExitHandler, Mutex, Registration};
 
-/// How long the exit of the process waits for look-ups. One that gets its answer may end the connection, which should not overlap the exit.
+/// How long the exit of the process waits for look-ups. One that gets its answer may end the connection,
+/// which should not overlap the exit.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most OSDs of a placement group that are kept.
 const MAX_OSDS: usize = 32;

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u64)]
 pub(crate) enum Reason {
-    /// The cluster has blocklisted this client, as far as it knows. Set by the header handle, cleared by `image::blocklist`.
+    /// The cluster has blocklisted this client, as far as it knows. Set by the header handle, cleared by
+    /// `image::blocklist`.
     Blocklisted = 1,
     /// There is no working watch, so this client misses notifications. Owner: the image watcher.
     WatchLost = 2,
@@ -17,8 +18,8 @@ pub(crate) enum Reason {
     NeedsRefresh = 4,
     /// The image has an exclusive lock, and this client does not hold it. Owner: the exclusive lock.
     NotLocked = 8,
-    /// The image has a journal that may have entries which are not applied. Whoever abandons the journal or finds the feature sets this.
-    /// Only the replay clears it, and a refresh that finds the feature gone.
+    /// The image has a journal that may have entries which are not applied. Whoever abandons the journal or
+    /// finds the feature sets this. Only the replay clears it, and a refresh that finds the feature gone.
     NeedsReplay = 16,
 }
 

@@ -3,11 +3,13 @@
 
 //! Connections that several nodes of a process share, if the user enables sharing.
 //!
-//! A connection has threads and sockets of its own, which add up with many disks. Nodes share a connection if they have the same connection
-//! parameters and open different images: the cluster identifies a client by its connection, and two nodes of one image have to be two
-//! clients. A blocklisted connection gets no new nodes.
+//! A connection has threads and sockets of its own, which add up with many disks. Nodes share a connection if
+//! they have the same connection parameters and open different images: the cluster identifies a client by its
+//! connection, and two nodes of one image have to be two clients. A blocklisted connection gets no new nodes.
 //!
-//! A connection keeps the configuration that it has read, and the capabilities of its tickets. So a changed configuration file counts as different parameters. If an open is denied on an older connection, it is retried on a new connection.
+//! A connection keeps the configuration that it has read, and the capabilities of its tickets. So a changed
+//! configuration file counts as different parameters. If an open is denied on an older connection, it is
+//! retried on a new connection.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -26,7 +28,8 @@ use crate::host::Mutex;
 /// The environment variable that enables sharing, if it is "1".
 const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
 
-/// The parameters that two nodes must have in common to share a connection: where and as which user to connect.
+/// The parameters that two nodes must have in common to share a connection: where and as which user to
+/// connect.
 #[derive(PartialEq, Eq)]
 struct ConnectParams {
     conf: Option<CString>,
@@ -63,7 +66,8 @@ struct Entry {
 
 static SHARED: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
 
-/// An image that is open on a connection. Unlike its name, the header identifies it also after a rename, and as a parent.
+/// An image that is open on a connection. Unlike its name, the header identifies it also after a rename, and
+/// as a parent.
 #[derive(Debug)]
 struct Claim {
     cluster: Weak<Cluster>,
@@ -153,7 +157,8 @@ impl Connection {
         Self { cluster: Arc::clone(cluster), image: Arc::default() }
     }
 
-    /// Records that an image is open on the connection, until `self` is dropped. False if the image is open on the connection already.
+    /// Records that an image is open on the connection, until `self` is dropped. False if the image is open
+    /// on the connection already.
     pub(crate) fn claim(&self, header: &Header) -> bool {
         let header = (header.pool.id(), header.pool.namespace().to_owned(), header.object.clone());
         let mut claims = CLAIMS.lock();
@@ -182,8 +187,8 @@ impl Connection {
             && claim.image.as_ptr() != Arc::as_ptr(&self.image)
     }
 
-    /// Marks the connection as blocklisted if the error of a failed open says so; no other node may have noticed yet. The next open then
-    /// gets another connection.
+    /// Marks the connection as blocklisted if the error of a failed open says so; no other node may have
+    /// noticed yet. The next open then gets another connection.
     pub(crate) fn record_error(&self, errno: Errno) {
         if errno.code() == libc::ESHUTDOWN {
             self.cluster.mark_blocklisted();

@@ -10,7 +10,8 @@ use crate::host::Request;
 /// How many object operations one request has in flight at a time.
 pub(crate) const WINDOW: usize = 32;
 
-/// How many operations without data one request has in flight at a time: the largest discard of a guest, with objects of the usual size.
+/// How many operations without data one request has in flight at a time: the largest discard of a guest, with
+/// objects of the usual size.
 pub(crate) const BATCH: usize = 512;
 
 /// How many slots of a window cost nothing to set up. Nearly all requests need no more.
@@ -50,7 +51,8 @@ impl<T> Window<T> {
         true
     }
 
-    /// Starts the operation of each item, up to the first error. [`Window::complete`] has to follow, also after an error.
+    /// Starts the operation of each item, up to the first error. [`Window::complete`] has to follow, also
+    /// after an error.
     pub(crate) fn start<E>(&mut self, mut start: impl FnMut(&T) -> Result<Operation, E>) -> Result<(), E> {
         for (item, operation) in self.slots().map_while(Option::as_mut) {
             *operation = Some(start(item)?);
@@ -58,7 +60,8 @@ impl<T> Window<T> {
         Ok(())
     }
 
-    /// Waits for all operations, and calls `completed` with each item and its result: a count or `-errno`. Returns the first error.
+    /// Waits for all operations, and calls `completed` with each item and its result: a count or `-errno`.
+    /// Returns the first error.
     pub(crate) async fn complete<E>(
         &mut self,
         rq: &Request,
@@ -82,7 +85,8 @@ pub(crate) fn ret_of(result: Result<i64, Errno>) -> i64 {
     result.unwrap_or_else(|errno| errno.to_ret().into())
 }
 
-/// Runs `work` for each of `items`, `limit` at a time. Starts no further batch after an error, and returns the first error.
+/// Runs `work` for each of `items`, `limit` at a time. Starts no further batch after an error, and returns
+/// the first error.
 pub(crate) async fn join_each<T, E>(
     rq: &Request,
     limit: usize,
@@ -96,8 +100,8 @@ pub(crate) async fn join_each<T, E>(
     Ok(())
 }
 
-/// Does one operation for each of `items`, a [`Window`] at a time, and ends after a window with an error. No operation is in flight when this
-/// returns, so the caller may drop its guard then.
+/// Does one operation for each of `items`, a [`Window`] at a time, and ends after a window with an error. No
+/// operation is in flight when this returns, so the caller may drop its guard then.
 pub(crate) async fn for_each<T, E>(
     rq: &Request,
     mut items: impl Iterator<Item = T>,

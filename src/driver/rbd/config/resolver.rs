@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Finds the value of a setting among those of the image, the pool and the client, and collects the warnings. No I/O.
+//! Finds the value of a setting among those of the image, the pool and the client, and collects the warnings.
+//! No I/O.
 
 use std::ffi::{CStr, CString};
 use std::fmt;
@@ -57,7 +58,8 @@ impl<'a> Resolver<'a> {
         self.find(key, parse).map_or(default, |found| found.value)
     }
 
-    /// As [`Resolver::get`], for a setting that decides on time or memory of the host. Pool and image can't raise it above `most`.
+    /// As [`Resolver::get`], for a setting that decides on time or memory of the host. Pool and image can't
+    /// raise it above `most`.
     pub(super) fn get_at_most(
         &mut self,
         key: &'static CStr,

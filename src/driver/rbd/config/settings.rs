@@ -3,8 +3,8 @@
 
 //! Keeps the [`Config`] of an open image up to date, and prints the warnings.
 //!
-//! The image's overrides come with each refresh. librados learns of changes at the monitors, but has no callback for them, so the worker polls it. A change
-//! of a pool's overrides shows there as a new timestamp.
+//! The image's overrides come with each refresh. librados learns of changes at the monitors, but has no
+//! callback for them, so the worker polls it. A change of a pool's overrides shows there as a new timestamp.
 
 use std::ffi::{CStr, CString};
 use std::mem;
@@ -64,7 +64,8 @@ impl Settings {
     /// Reads the settings of the client and the pool. `image` has the overrides in the header.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn load(rq: &Request, header: &Header, image: Pairs) -> Result<Self, Error> {
         let (name, pool) = (header.text(), header.pool.in_namespace(c"")?);
         let mut sources =
@@ -114,7 +115,8 @@ impl Settings {
         }
     }
 
-    /// Follows changes of the client's settings. True if [`Settings::read_pool`] is due. No I/O, and without a change no allocation.
+    /// Follows changes of the client's settings. True if [`Settings::read_pool`] is due. No I/O, and without
+    /// a change no allocation.
     pub(crate) fn poll(&self) -> bool {
         let (cluster, mut sources, now) = (self.pool.cluster(), self.sources.lock(), Instant::now());
         if !sources.client.iter().all(|(key, value)| cluster.has_value(key, value.as_deref())) {
@@ -157,7 +159,8 @@ impl Settings {
 
 impl Sources {
     /// Takes the result of a read of the pool's overrides.
-    // DIVERGES: a client that may not read the pool's settings goes on with a warning; librbd fails to open the image.
+    // DIVERGES: a client that may not read the pool's settings goes on with a warning; librbd fails to open
+    // the image.
     fn set_pool(&mut self, read: Result<Pairs, Error>) -> Result<(), Error> {
         self.is_pool_denied = read.as_ref().is_err_and(|error| error.errno().is_denied());
         if !self.is_pool_denied {

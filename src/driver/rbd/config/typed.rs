@@ -37,7 +37,8 @@ pub(crate) struct Config {
     pub(crate) compression_hint: Option<Compression>,
     /// How data is read.
     pub(crate) read_policy: ReadPolicy,
-    /// The size of a block of the read-ahead, and of the longest read that it serves: a multiple of 4 KiB up to 4 MiB; 0 for no read-ahead.
+    /// The size of a block of the read-ahead, and of the longest read that it serves: a multiple of 4 KiB up
+    /// to 4 MiB; 0 for no read-ahead.
     pub(crate) read_ahead_block: u64,
     /// Whether the owner of the exclusive lock reads the image's own data ahead, and not only snapshots.
     pub(crate) reads_own_data_ahead: bool,
@@ -53,13 +54,15 @@ pub(crate) struct Config {
     pub(crate) blocklist_expire_seconds: u32,
     /// Whether a node with a writer acquires the exclusive lock at once, and refuses to release it.
     pub(crate) is_exclusive: bool,
-    /// Whether a change that needs space in a full pool fails, instead of waiting. Constant while the image is open.
+    /// Whether a change that needs space in a full pool fails, instead of waiting. Constant while the image
+    /// is open.
     pub(crate) aborts_on_full: bool,
     /// How many objects maintenance works on at a time; at least 1.
     pub(crate) concurrent_management_ops: usize,
     /// How often Quiesce is sent while an acknowledgement is missing; at least 1.
     pub(crate) quiesce_notification_attempts: u64,
-    /// How long a request waits before the log gets a line: the time after which OSDs call a request slow, too.
+    /// How long a request waits before the log gets a line: the time after which OSDs call a request slow,
+    /// too.
     pub(crate) stall_threshold: Duration,
 }
 
@@ -70,7 +73,8 @@ pub(crate) struct CacheConfig {
     pub(crate) max_dirty: usize,
     /// How long dirty bytes wait without a flush.
     pub(crate) max_age: Duration,
-    /// Whether writes are written through until the first flush. A guest that never flushes would lose data without an error.
+    /// Whether writes are written through until the first flush. A guest that never flushes would lose data
+    /// without an error.
     pub(crate) writethrough_until_flush: bool,
 }
 
@@ -217,8 +221,10 @@ impl CacheConfig {
     }
 }
 
-/// Whether `rbd_cache` allows a cache. The node's `cache.direct` takes the place of the client's value, as in the C driver.
-// DIVERGES: `rbd_cache=true` of a pool or an image does not cache the writes of a node with `cache.direct=on`.
+/// Whether `rbd_cache` allows a cache. The node's `cache.direct` takes the place of the client's value, as in
+/// the C driver.
+// DIVERGES: `rbd_cache=true` of a pool or an image does not cache the writes of a node with
+// `cache.direct=on`.
 fn is_cache_allowed(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> bool {
     let Some(found) = resolver.find(c"rbd_cache", boolean) else { return true };
     let is_override = found.level != Level::Client;
@@ -235,7 +241,8 @@ fn is_cache_allowed(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> boo
     found.value || !is_override
 }
 
-/// Finds out whether the options of the kernel's client have a word. librbd ignores this setting, and Ceph stores it at every level.
+/// Finds out whether the options of the kernel's client have a word. librbd ignores this setting, and Ceph
+/// stores it at every level.
 fn map_option(resolver: &mut Resolver<'_>, word: &str) -> Option<Found<bool>> {
     let has_word = |text: &str| Some(text.split(',').any(|option| option.trim() == word));
     resolver.find(c"rbd_default_map_options", has_word).filter(|found| found.value)
@@ -254,7 +261,8 @@ fn is_exclusive(resolver: &mut Resolver<'_>, writes_without_lock: bool) -> bool 
 }
 
 /// The socket of the parent cache.
-// DIVERGES: `rbd_parent_cache_enabled` alone switches the cache on; librbd also needs `rbd_plugins=parent_cache`.
+// DIVERGES: `rbd_parent_cache_enabled` alone switches the cache on; librbd also needs
+// `rbd_plugins=parent_cache`.
 fn parent_cache(resolver: &mut Resolver<'_>) -> Option<Arc<Path>> {
     let is_known =
         |text: &str| Some(text.split([',', ';', ' ']).all(|name| ["", "parent_cache"].contains(&name)));
@@ -278,8 +286,8 @@ fn discard_granularity(resolver: &mut Resolver<'_>) -> u64 {
     }
 }
 
-/// Half of `rbd_readahead_max_bytes`, in whole pages. With the setting's default, smaller blocks cost a boot more operations than they save
-/// bytes, and larger ones more bytes than they save operations.
+/// Half of `rbd_readahead_max_bytes`, in whole pages. With the setting's default, smaller blocks cost a boot
+/// more operations than they save bytes, and larger ones more bytes than they save operations.
 fn read_ahead_block(max_bytes: u64) -> u64 {
     const PAGE: u64 = 4 << 10;
     max_bytes.div_ceil(2).min(4 << 20).next_multiple_of(PAGE)

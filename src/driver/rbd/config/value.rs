@@ -19,7 +19,8 @@ pub(crate) fn positive(text: &str) -> Option<u64> {
     uint(text).filter(|number| *number > 0)
 }
 
-/// A value of Ceph's type `size`, whose units are powers of 1024. One character may follow the unit, as in `Ki` and `KB`.
+/// A value of Ceph's type `size`, whose units are powers of 1024. One character may follow the unit, as in
+/// `Ki` and `KB`.
 pub(crate) fn size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at_checked(text.find(|c| !is_numeric(c)).unwrap_or(text.len()))?;
     if unit.len() > 2 || unit == "Bi" {

@@ -20,8 +20,8 @@ pub(crate) struct ChainCrypto {
 }
 
 impl ChainCrypto {
-    /// The cipher of a generation: 0 for the image, 1 for its parent, and so on. A migration gives an image another id, but neither another
-    /// generation nor another key.
+    /// The cipher of a generation: 0 for the image, 1 for its parent, and so on. A migration gives an image
+    /// another id, but neither another generation nor another key.
     ///
     /// # Errors
     /// `ENOKEY` for a generation that the chain did not have at the open.
@@ -63,8 +63,8 @@ impl Crypto {
         self.each_run(layout, object, offset, bytes, |at, run| self.cipher.encrypt(at, run))
     }
 
-    /// Decrypts bytes that begin at `offset` in an object. Sectors that were never written are zeroes, and stay so: the cipher
-    /// practically never gives a sector of zeroes.
+    /// Decrypts bytes that begin at `offset` in an object. Sectors that were never written are zeroes, and
+    /// stay so: the cipher practically never gives a sector of zeroes.
     ///
     /// # Errors
     /// As [`Crypto::encrypt`].
@@ -95,7 +95,8 @@ impl Crypto {
         })
     }
 
-    /// Calls `run` for each piece of `bytes` that is contiguous in the image, with its offset behind the LUKS header.
+    /// Calls `run` for each piece of `bytes` that is contiguous in the image, with its offset behind the LUKS
+    /// header.
     fn each_run(
         &self,
         layout: Layout,

@@ -3,8 +3,9 @@
 
 //! The data objects of an image or of a snapshot: their names, their pool, and their encryption.
 //!
-//! An encrypted image begins with a LUKS header. Offsets below [`Rbd`](super::Rbd) are raw: they count from the beginning of the image, with
-//! that header. Data is encrypted just before it is sent to an object, and decrypted just after it is read.
+//! An encrypted image begins with a LUKS header. Offsets below [`Rbd`](super::Rbd) are raw: they count from
+//! the beginning of the image, with that header. Data is encrypted just before it is sent to an object, and
+//! decrypted just after it is read.
 
 mod crypto;
 
@@ -90,7 +91,8 @@ impl DataObjects {
         ObjectRange::of(object.object, start, (end.saturating_add(mask) & !mask).saturating_sub(start))
     }
 
-    /// What to add to an offset of this image to get the offset in its parent. The guest's data begins together in both.
+    /// What to add to an offset of this image to get the offset in its parent. The guest's data begins
+    /// together in both.
     pub(crate) fn shift_to(&self, parent: &Self) -> i64 {
         parent.data_offset().saturating_sub(self.data_offset())
     }
@@ -148,7 +150,8 @@ impl DataObjects {
     /// Whether an object exists.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn exists(&self, rq: &Request, object: u64) -> Result<bool, Errno> {
         match Errno::check(self.stat(rq, object).await?) {
             Err(errno) if errno == Errno::ENOENT => Ok(false),
@@ -156,11 +159,12 @@ impl DataObjects {
         }
     }
 
-    /// The version of an object after the changes that this client has sent; `None` if the object is missing. Two equal versions have the
-    /// same content. Source: RBD format document, section 21.4.
+    /// The version of an object after the changes that this client has sent; `None` if the object is missing.
+    /// Two equal versions have the same content. Source: RBD format document, section 21.4.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn version(&self, rq: &Request, object: u64) -> Result<Option<u64>, Errno> {
         let mut stat = match self.snapshot {
             None => self.pool.exists_in_order(rq, self.identity.names.name(object).as_c_str())?,
@@ -177,7 +181,8 @@ impl DataObjects {
         Address::new(&self.pool, self.identity.names.name(object).as_c_str().to_owned())
     }
 
-    /// Asks whether an object exists, for no request. A thread of the library calls `ended`, unless this fails.
+    /// Asks whether an object exists, for no request. A thread of the library calls `ended`, unless this
+    /// fails.
     ///
     /// # Errors
     /// The library's.
@@ -211,8 +216,8 @@ impl DataObjects {
         self.crypto.as_ref().map_or(Ok(()), |crypto| crypto.decrypt(self.layout(), object, offset, bytes))
     }
 
-    /// An encrypted copy of bytes that begin at `offset` in an object, with zeroes up to the end of their last sector. `None` without
-    /// encryption.
+    /// An encrypted copy of bytes that begin at `offset` in an object, with zeroes up to the end of their
+    /// last sector. `None` without encryption.
     ///
     /// # Errors
     /// `EINVAL` for an offset within a sector; `ENOMEM`.

@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The limits of a list that the cluster stores. Any client of the pool can make a list endless, or its entries huge.
+//! The limits of a list that the cluster stores. Any client of the pool can make a list endless, or its
+//! entries huge.
 
 use super::error::FormatError;
 
-/// The most entries of one list. librbd reads all snapshots of an image to create one, so it never gets near this.
+/// The most entries of one list. librbd reads all snapshots of an image to create one, so it never gets near
+/// this.
 pub const MAX_ENTRIES: usize = 1 << 16;
 /// The most bytes of one list.
 const MAX_BYTES: usize = 64 << 20;

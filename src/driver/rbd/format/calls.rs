@@ -3,7 +3,8 @@
 
 //! Calls of the object class `rbd` on the header of a format 2 image. `replies.rs` decodes their replies.
 //!
-//! Source: RBD format document, sections 5.1 and 5.2. Errors named here are those that have a meaning of their own.
+//! Source: RBD format document, sections 5.1 and 5.2. Errors named here are those that have a meaning of
+//! their own.
 
 use std::ffi::CStr;
 
@@ -53,7 +54,8 @@ impl Version {
     }
 }
 
-/// The snapshot context that goes with every write to a data object, so that the OSD preserves the snapshots' data.
+/// The snapshot context that goes with every write to a data object, so that the OSD preserves the snapshots'
+/// data.
 ///
 /// # Invariants
 /// The ids descend, and none is above `seq`; librados refuses anything else.
@@ -86,7 +88,8 @@ impl SnapContext {
         self.seq
     }
 
-    /// Whether this context differs from `older` only by removed snapshots. OSDs learn of removed snapshots by themselves.
+    /// Whether this context differs from `older` only by removed snapshots. OSDs learn of removed snapshots
+    /// by themselves.
     #[must_use]
     pub fn is_rest_of(&self, older: &Self) -> bool {
         self.seq == older.seq && self.ids.iter().all(|id| older.has(*id))
@@ -158,7 +161,8 @@ pub fn op_features_get() -> Call {
     Call::rbd(c"op_features_get", Encoder::new())
 }
 
-/// The parent of the image, even if only snapshots still use it; `EOPNOTSUPP` from clusters older than Nautilus.
+/// The parent of the image, even if only snapshots still use it; `EOPNOTSUPP` from clusters older than
+/// Nautilus.
 #[must_use]
 pub fn parent_get() -> Call {
     Call::rbd(c"parent_get", Encoder::new())
@@ -260,7 +264,8 @@ pub fn set_stripe_unit_count(unit: u64, count: u64) -> Call {
     Call::rbd(c"set_stripe_unit_count", Encoder::new().u64(unit).u64(count))
 }
 
-/// Adds a snapshot: `ESTALE` if there is a newer one, `EEXIST` if its namespace has one of that name, `EDQUOT` above the limit.
+/// Adds a snapshot: `ESTALE` if there is a newer one, `EEXIST` if its namespace has one of that name,
+/// `EDQUOT` above the limit.
 #[must_use]
 pub fn snapshot_add(name: &[u8], id: u64, kind: &SnapshotKind) -> Call {
     Call::rbd(c"snapshot_add", kind.encode(Encoder::new().bytes(name).u64(id)))
@@ -305,8 +310,8 @@ pub fn metadata_update(key: &[u8], value: Option<&[u8]>) -> Call {
     }
 }
 
-/// For a data object: frees its blocks of `block` bytes that are zeroes, and on request removes an object that is all zeroes. `ENOENT` if
-/// the object is missing; `EOPNOTSUPP` in a pool with erasure coding.
+/// For a data object: frees its blocks of `block` bytes that are zeroes, and on request removes an object
+/// that is all zeroes. `ENOENT` if the object is missing; `EOPNOTSUPP` in a pool with erasure coding.
 #[must_use]
 pub fn sparsify(block: u64, remove_empty: bool) -> Call {
     Call::rbd(c"sparsify", Encoder::new().u64(block).bool(remove_empty))

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Which images a pool or namespace has: the objects `rbd_directory` and `rbd_id.NAME`, `rbd_trash`, and `rbd_namespace`.
+//! Which images a pool or namespace has: the objects `rbd_directory` and `rbd_id.NAME`, `rbd_trash`, and
+//! `rbd_namespace`.
 //!
 //! Source: RBD format document, sections 1.3, 3.4 and 5.3.
 
@@ -66,7 +67,8 @@ pub fn trash_get(id: &[u8]) -> Call {
     Call::rbd(c"trash_get", Encoder::new().bytes(id))
 }
 
-/// The reply to `trash_get`: whether the image is in the trash to be removed at once, and not to be kept for a while.
+/// The reply to `trash_get`: whether the image is in the trash to be removed at once, and not to be kept for
+/// a while.
 ///
 /// # Errors
 /// If it is damaged.
@@ -106,8 +108,8 @@ pub fn namespaces_reply(reply: &[u8]) -> Result<Vec<&[u8]>, DecodeError> {
     Decoder::new("namespace_list", reply).list("namespaces", 4, |d| d.text("name"))
 }
 
-/// The format 1 images of a pool, as stored in the data of `rbd_directory`. To change the directory, read it, write the whole object with
-/// an assertion of its version, and retry if the version has changed.
+/// The format 1 images of a pool, as stored in the data of `rbd_directory`. To change the directory, read it,
+/// write the whole object with an assertion of its version, and retry if the version has changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Directory1 {
     header: Vec<u8>,

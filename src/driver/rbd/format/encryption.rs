@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The beginning of an encrypted image, as far as a client has to know it: the rest is libcryptsetup's. Source: RBD format document,
-//! section 22.6.
+//! The beginning of an encrypted image, as far as a client has to know it: the rest is libcryptsetup's.
+//! Source: RBD format document, section 22.6.
 
 /// How many bytes [`Probe::new`] needs.
 pub const PROBE_SIZE: usize = 8;
@@ -36,8 +36,8 @@ pub const ID_SIZE: usize = 208;
 /// Where both LUKS versions store the UUID, which is generated together with the volume key.
 const UUID: std::ops::Range<usize> = 168..ID_SIZE;
 
-/// The magic and UUID that identify a LUKS header, from the first bytes of the image; a new passphrase changes neither. `None` for an image
-/// without a header.
+/// The magic and UUID that identify a LUKS header, from the first bytes of the image; a new passphrase
+/// changes neither. `None` for an image without a header.
 #[must_use]
 pub fn header_id(start: &[u8]) -> Option<(&[u8], &[u8])> {
     let magic = start.first_chunk::<PROBE_SIZE>()?;
@@ -51,11 +51,13 @@ pub const START_SIZE: usize = 16;
 const LUKS1_SIZE: usize = 4096;
 /// The sizes that each of the two copies of a LUKS2 header may have, in bytes.
 const LUKS2_SIZES: std::ops::RangeInclusive<u64> = (16 << 10)..=(4 << 20);
-/// The magics of a header and of the second copy of a LUKS2 header. [`LAYER_MAGIC`] has those of a clone's header.
+/// The magics of a header and of the second copy of a LUKS2 header. [`LAYER_MAGIC`] has those of a clone's
+/// header.
 const MAGIC: [&[u8]; 2] = [b"LUKS", b"SKUL"];
 const LAYER_MAGIC: [&[u8]; 2] = [b"RBDL", b"LDBR"];
 
-/// How many bytes a header has without its key slots, by the first bytes of the image; `None` if it is damaged.
+/// How many bytes a header has without its key slots, by the first bytes of the image; `None` if it is
+/// damaged.
 #[must_use]
 pub fn header_size(probe: Probe, start: &[u8]) -> Option<usize> {
     if probe.version == 1 {
@@ -66,7 +68,8 @@ pub fn header_size(probe: Probe, start: &[u8]) -> Option<usize> {
     usize::try_from(size).ok().filter(|_| is_possible)?.checked_mul(2)
 }
 
-/// Replaces the magics of a clone's header with the standard magics, which libcryptsetup understands. Any other header stays as it is.
+/// Replaces the magics of a clone's header with the standard magics, which libcryptsetup understands. Any
+/// other header stays as it is.
 pub fn restore_magic(header: &mut [u8]) {
     if !header.starts_with(LAYER_MAGIC[0]) {
         return;

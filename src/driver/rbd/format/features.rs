@@ -46,7 +46,8 @@ impl Features {
     pub const KNOWN: Self = Self(0xfff);
     /// The bits that a reader must understand: `get_features` for reading reports these as incompatible.
     pub const READ_INCOMPATIBLE: Self = Self(0x883);
-    /// The bits that can't be requested: they are implied by another feature or the layout, or only the cluster sets them.
+    /// The bits that can't be requested: they are implied by another feature or the layout, or only the
+    /// cluster sets them.
     pub const IMPLICIT: Self = Self(0xf92);
     /// What `rbd create` makes when nothing is configured.
     pub const DEFAULT: Self = Self(0x03d);
@@ -122,8 +123,8 @@ impl Features {
         Ok(set)
     }
 
-    /// The features of a new image: the configured features without [`Self::IMPLICIT`], plus those that the layout, a data pool or the
-    /// object map implies. Source: section 4.1.
+    /// The features of a new image: the configured features without [`Self::IMPLICIT`], plus those that the
+    /// layout, a data pool or the object map implies. Source: section 4.1.
     ///
     /// # Errors
     /// A feature without its prerequisite, or a feature that this driver can't set up.

@@ -218,10 +218,11 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const GOLDEN: &str = "3c3c3c205261646f7320426c6f636b20 4465766963652049 6d616765203e3e3e 0a000000 00000000 72622e30 2e313035
-        662e3662 38623435 36370000 00000000 52424400 3030312e 30303500 16000000 0000c000 00000000 05000000 00000000
-        02000000 00000000 0c000000 00000000 05000000 00000000 0000c000 00000000 04000000 00000000 0000a000 00000000
-        736e6170 2d74776f 00733100";
+    const GOLDEN: &str =
+        "3c3c3c205261646f7320426c6f636b20 4465766963652049 6d616765203e3e3e 0a000000 00000000
+        72622e30 2e313035 662e3662 38623435 36370000 00000000 52424400 3030312e 30303500 16000000 0000c000
+        00000000 05000000 00000000 02000000 00000000 0c000000 00000000 05000000 00000000 0000c000 00000000
+        04000000 00000000 0000a000 00000000 736e6170 2d74776f 00733100";
 
     fn golden() -> Header {
         Header {
@@ -347,10 +348,17 @@ mod tests {
     proptest! {
         #[test]
         fn header_is_read_as_it_was_written(
-            prefix in proptest::collection::vec(1..=255u8, 0..=MAX_BLOCK_NAME), order: u8, size: u64, snap_seq: u64,
-            snapshots in proptest::collection::vec((any::<u64>(), any::<u64>(), proptest::collection::vec(1..=255u8, 0..9)), 0..9),
+            prefix in proptest::collection::vec(1..=255u8, 0..=MAX_BLOCK_NAME),
+            order: u8,
+            size: u64,
+            snap_seq: u64,
+            snapshots in proptest::collection::vec(
+                (any::<u64>(), any::<u64>(), proptest::collection::vec(1..=255u8, 0..9)),
+                0..9,
+            ),
         ) {
-            let snapshots = snapshots.into_iter().map(|(id, size, name)| Snapshot { id, size, name }).collect();
+            let snapshots =
+                snapshots.into_iter().map(|(id, size, name)| Snapshot { id, size, name }).collect();
             let header = Header { prefix, order, size, snap_seq, snapshots, is_migrating: false };
             prop_assert_eq!(Header::decode(&header.encode()), Ok(header));
         }

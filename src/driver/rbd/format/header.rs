@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The metadata of an image of either format: the immutable part is read at open, the mutable part at every refresh.
+//! The metadata of an image of either format: the immutable part is read at open, the mutable part at every
+//! refresh.
 //!
 //! Source: RBD format document, sections 3, 5.6 and 8.1.
 
@@ -28,8 +29,8 @@ pub struct Identity {
     pub data_pool: Option<i64>,
 }
 
-/// The replies that [`Identity::format2`] needs: to `get_size`, `get_object_prefix` and `get_features`, and, if the features call for them,
-/// to `get_stripe_unit_count` and `get_data_pool`.
+/// The replies that [`Identity::format2`] needs: to `get_size`, `get_object_prefix` and `get_features`, and,
+/// if the features call for them, to `get_stripe_unit_count` and `get_data_pool`.
 #[derive(Debug, Clone, Copy)]
 pub struct IdentityReplies<'a> {
     /// Reply to `get_size`.
@@ -100,7 +101,8 @@ pub struct State {
     pub parent: Option<ParentSpec>,
     /// How many bytes of the parent show through in the image; at most its size.
     pub parent_overlap: Option<u64>,
-    /// The record of a live migration. It needs a call of its own, so the decoders here leave it out for format 2.
+    /// The record of a live migration. It needs a call of its own, so the decoders here leave it out for
+    /// format 2.
     pub migration: Option<Migration>,
 }
 
@@ -120,8 +122,8 @@ pub struct StateReplies<'a> {
 }
 
 impl State {
-    /// The calls that read a format 2 header. They go into one operation, so that the replies are consistent. The calls for the `parent`
-    /// depend on the cluster's version.
+    /// The calls that read a format 2 header. They go into one operation, so that the replies are consistent.
+    /// The calls for the `parent` depend on the cluster's version.
     #[must_use]
     pub fn calls(read_only: bool, parent: impl IntoIterator<Item = Call>) -> Vec<Call> {
         let head = calls::Version::Head;
@@ -198,8 +200,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The calls that read a snapshot from the header. The calls of several snapshots go into one operation; `ENOENT` means that a snapshot
-    /// was removed since the snapshot context was read.
+    /// The calls that read a snapshot from the header. The calls of several snapshots go into one operation;
+    /// `ENOENT` means that a snapshot was removed since the snapshot context was read.
     #[must_use]
     pub fn calls(id: u64) -> [Call; 4] {
         let version = calls::Version::Snapshot(id);
@@ -261,7 +263,8 @@ impl NewHeader {
         Ok(DataNames::format2(self.id.new_prefix(self.pools.map(|(header, _)| header)).as_bytes())?)
     }
 
-    /// The calls that make the header, in order; the first one goes with the exclusive creation of the object.
+    /// The calls that make the header, in order; the first one goes with the exclusive creation of the
+    /// object.
     ///
     /// # Errors
     /// If the features contradict each other.

@@ -122,7 +122,8 @@ fn format1_image_has_identity_and_state() {
 
 #[test]
 fn snapshot_is_put_together_from_four_replies() {
-    let info = hex("01012c0000000900000000000000010104000000000000000200000073310000400100000000affcff6a6fd7542e00000000");
+    let info = hex("01012c000000090000000000000001010400000000000000020000007331\
+     0000400100000000affcff6a6fd7542e00000000");
     let (overlap, flags, protection) = (hex("010000a00000000000"), hex("0300000000000000"), [2]);
     let snapshot = Snapshot::decode(9, [&info, &overlap, &flags, &protection]).unwrap();
     assert!(snapshot.is_users());
@@ -156,7 +157,13 @@ fn new_header_is_made_as_a_real_one_was() {
 
 proptest! {
     #[test]
-    fn any_replies_are_an_identity_or_an_error(size: [u8; 9], prefix: Vec<u8>, features: u64, stripes: [u8; 16], pool: [u8; 8]) {
+    fn any_replies_are_an_identity_or_an_error(
+        size: [u8; 9],
+        prefix: Vec<u8>,
+        features: u64,
+        stripes: [u8; 16],
+        pool: [u8; 8],
+    ) {
         let replies = IdentityReplies {
             size: &size,
             prefix: &prefix,

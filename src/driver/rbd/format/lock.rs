@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The object class `lock`: who holds the lock of a header or an object map. Source: RBD format document, sections 2, 6, 12.1.
+//! The object class `lock`: who holds the lock of a header or an object map. Source: RBD format document,
+//! sections 2, 6, 12.1.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -97,7 +98,8 @@ impl Info {
         })
     }
 
-    /// The owner and the handle of its watch, if the lock is automatic. Any other lock is a user's, and only a user may break it.
+    /// The owner and the handle of its watch, if the lock is automatic. Any other lock is a user's, and only
+    /// a user may break it.
     #[must_use]
     pub fn auto_owner(&self) -> Option<(&Locker, u64)> {
         let [owner] = self.lockers.as_slice() else { return None };
@@ -174,7 +176,8 @@ fn call(method: &'static std::ffi::CStr, members: impl FnOnce(Encoder) -> Encode
     Call { class: c"lock", method, input: input.finish() }
 }
 
-/// Acquires the lock: `EBUSY` if another locker holds it, `EEXIST` if this client already does with this cookie.
+/// Acquires the lock: `EBUSY` if another locker holds it, `EEXIST` if this client already does with this
+/// cookie.
 #[must_use]
 pub fn lock(cookie: &[u8], tag: &[u8]) -> Call {
     call(c"lock", |e| e.u8(EXCLUSIVE).bytes(cookie).bytes(tag).bytes(b"").time(Time::default()).u8(0))

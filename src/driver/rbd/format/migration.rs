@@ -46,7 +46,8 @@ pub struct Source {
     pub name: Vec<u8>,
     /// The id; empty for format 1.
     pub image_id: Vec<u8>,
-    /// The id of each snapshot of the source with the id that it has in the target, the oldest first. Both kinds of ids ascend.
+    /// The id of each snapshot of the source with the id that it has in the target, the oldest first. Both
+    /// kinds of ids ascend.
     pub snapshots: Vec<(u64, u64)>,
     /// The size of the source in bytes.
     pub overlap: u64,
@@ -115,7 +116,8 @@ impl Source {
         ParentSpec { pool: self.pool, namespace, image_id, snapshot: snapshot.unwrap_or(NO_SNAPSHOT) }
     }
 
-    /// The id that a snapshot of the target has in the source; `None` for one that was made after `rbd migration prepare`.
+    /// The id that a snapshot of the target has in the source; `None` for one that was made after
+    /// `rbd migration prepare`.
     #[must_use]
     pub fn original_of(&self, snapshot: u64) -> Option<u64> {
         let index = self.snapshots.binary_search_by_key(&snapshot, |(_, target)| *target).ok()?;
@@ -135,7 +137,8 @@ pub fn get() -> Call {
     Call::rbd(c"migration_get", Encoder::new())
 }
 
-/// For a data object: `ERANGE` if the object exists, and a change with a snapshot context of `seq` or more has reached it.
+/// For a data object: `ERANGE` if the object exists, and a change with a snapshot context of `seq` or more
+/// has reached it.
 #[must_use]
 pub fn assert_older_than(seq: u64) -> Call {
     Call::rbd(c"assert_snapc_seq", Encoder::new().u64(seq).u8(0))

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The state of an image that goes with a primary mirror snapshot: what `rbd-mirror` copies beside the data. And the list of a
-//! pool's mirrored images. Source: RBD format document, section 22.3.
+//! The state of an image that goes with a primary mirror snapshot: what `rbd-mirror` copies beside the data.
+//! And the list of a pool's mirrored images. Source: RBD format document, section 22.3.
 
 use std::ffi::{CStr, CString};
 
@@ -109,7 +109,8 @@ pub fn is_by_journal(reply: &[u8]) -> Result<bool, DecodeError> {
     })
 }
 
-/// For [`DIRECTORY`]: the call that has an image mirrored by its journal, and the notification that tells `rbd-mirror`.
+/// For [`DIRECTORY`]: the call that has an image mirrored by its journal, and the notification that tells
+/// `rbd-mirror`.
 #[must_use]
 pub fn enable(image: &ImageId, global_id: &str) -> (Call, Vec<u8>) {
     let (image, global_id) = (image.as_str().as_bytes(), global_id.as_bytes());

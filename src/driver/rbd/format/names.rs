@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Names: of images, their ids, and the objects in which everything is kept. Source: RBD format document, section 1.
+//! Names: of images, their ids, and the objects in which everything is kept. Source: RBD format document,
+//! section 1.
 
 use std::ffi::{CStr, CString};
 
@@ -11,7 +12,8 @@ use crate::errno::{Errno, ToErrno};
 pub const DIRECTORY: &CStr = c"rbd_directory";
 /// The images that were moved to the trash.
 pub const TRASH: &CStr = c"rbd_trash";
-/// Whether the pool was validated for images (data), and the pool's configuration (omap); in the default namespace.
+/// Whether the pool was validated for images (data), and the pool's configuration (omap); in the default
+/// namespace.
 pub const INFO: &CStr = c"rbd_info";
 /// The list of a pool's v1 clones.
 pub const CHILDREN: &CStr = c"rbd_children";
@@ -26,7 +28,8 @@ pub const VALIDATED: &[u8] = b"overwrite validated";
 pub const MAX_NEW_ID: usize = 14;
 /// The maximum length of an id that is read; older clients generated longer ids.
 pub const MAX_ID: usize = 64;
-/// The maximum length of a data object's prefix, so that the name with its number and NUL fits in [`ObjectName`].
+/// The maximum length of a data object's prefix, so that the name with its number and NUL fits in
+/// [`ObjectName`].
 pub const MAX_PREFIX: usize = 200;
 /// The maximum length of a format 1 prefix, so that it fits in its header field with a NUL.
 pub const MAX_BLOCK_NAME: usize = 23;
@@ -107,8 +110,8 @@ impl ImageId {
         }
     }
 
-    /// The prefix of the data objects of a new image; `pool` is the id of the header's pool, if the data is in another pool. An existing
-    /// image has its prefix in its header.
+    /// The prefix of the data objects of a new image; `pool` is the id of the header's pool, if the data is
+    /// in another pool. An existing image has its prefix in its header.
     #[must_use]
     pub fn new_prefix(&self, pool: Option<i64>) -> String {
         match pool {

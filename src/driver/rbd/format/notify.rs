@@ -3,7 +3,8 @@
 
 //! The notifications that the clients of an image send each other through its header, and their responses.
 //!
-//! Source: RBD format document, section 11. A watcher must acknowledge every notification, even one that it can't decode.
+//! Source: RBD format document, section 11. A watcher must acknowledge every notification, even one that it
+//! can't decode.
 
 use super::encoding::{DecodeError, Decoder, Encoder};
 use super::features::Features;
@@ -68,7 +69,8 @@ pub enum Message {
     Quiesce(RequestId),
     /// The snapshot is over: clients may resume their writes.
     Unquiesce(RequestId),
-    /// Who has the image open, and has a writer? Only this driver knows the message. Other clients acknowledge it, and do nothing.
+    /// Who has the image open, and has a writer? Only this driver knows the message. Other clients
+    /// acknowledge it, and do nothing.
     RollCall,
 }
 
@@ -208,7 +210,8 @@ impl Message {
     }
 }
 
-/// Encodes the request that the owner of the lock runs an operation. `None` for an operation that this client never forwards.
+/// Encodes the request that the owner of the lock runs an operation. `None` for an operation that this client
+/// never forwards.
 #[must_use]
 pub fn encode_operation(request: RequestId, operation: &Operation) -> Option<Vec<u8>> {
     let snapshot = |number, SnapshotName { kind, name }: &SnapshotName| {
@@ -272,7 +275,8 @@ impl<'a> Reply<'a> {
         self.acks.iter().any(|(who, _)| *who == client) || self.timeouts.contains(&client)
     }
 
-    /// The response of the lock's owner: the only payload that isn't empty. `None` if there is no such payload, or more than one.
+    /// The response of the lock's owner: the only payload that isn't empty. `None` if there is no such
+    /// payload, or more than one.
     #[must_use]
     pub fn owner_answer(&self) -> Option<&'a [u8]> {
         let mut answers = self.acks.iter().map(|(_, payload)| *payload).filter(|payload| !payload.is_empty());
@@ -311,11 +315,18 @@ mod tests {
     fn messages_are_those_that_librbd_sends() {
         let resizer = request(0x1217, 0x7f61_ec00_16d0);
         for (bytes, message) in [
-            ("0701 14000000 01000000 1512000000000000 20440080b17f0000", Message::ReleasedLock(client(0x1215, 0x7fb1_8000_4420))),
-            ("0701 15000000 02000000 1312000000000000 e0ee1a2e00000000 00", Message::RequestLock(client(0x1213, 0x2e1a_eee0))),
+            (
+                "0701 14000000 01000000 1512000000000000 20440080b17f0000",
+                Message::ReleasedLock(client(0x1215, 0x7fb1_8000_4420)),
+            ),
+            (
+                "0701 15000000 02000000 1312000000000000 e0ee1a2e00000000 00",
+                Message::RequestLock(client(0x1213, 0x2e1a_eee0)),
+            ),
             ("0701 04000000 03000000", Message::HeaderUpdate),
             (
-                "0701 2c000000 04000000 1912000000000000 e02e0194147f0000 0100000000000000 0100000000000000 0a00000000000000",
+                "0701 2c000000 04000000 1912000000000000 e02e0194147f0000 0100000000000000 0100000000000000 \
+                 0a00000000000000",
                 Message::AsyncProgress { request: request(0x1219, 0x7f14_9401_2ee0), done: 1, total: 10 },
             ),
             (
@@ -339,7 +350,11 @@ mod tests {
                 Message::AcquiredLock(client(0x1215, 0x7fb1_8000_4420)),
             ),
         ] {
-            assert_eq!(Notification::decode(&hex(bytes)), Ok(Notification::Message(message.clone())), "{bytes}");
+            assert_eq!(
+                Notification::decode(&hex(bytes)),
+                Ok(Notification::Message(message.clone())),
+                "{bytes}"
+            );
             assert_eq!(message.encode(), hex(bytes), "{message:?}");
         }
     }
@@ -351,11 +366,13 @@ mod tests {
         let all = [
             ("0701 1c000000 06000000 2f12000000000000 b046013ca97f0000 0100000000000000", Operation::Flatten),
             (
-                "0701 25000000 07000000 0000c00300000000 1712000000000000 d01600ec617f0000 0100000000000000 00",
+                "0701 25000000 07000000 0000c00300000000 1712000000000000 d01600ec617f0000 0100000000000000 \
+                 00",
                 Operation::Resize { size: 60 << 20, allow_shrink: false },
             ),
             (
-                "0701 25000000 07000000 0000800000000000 2112000000000000 d0160020247f0000 0100000000000000 01",
+                "0701 25000000 07000000 0000800000000000 2112000000000000 d0160020247f0000 0100000000000000 \
+                 01",
                 Operation::Resize { size: 8 << 20, allow_shrink: true },
             ),
             (
@@ -368,13 +385,18 @@ mod tests {
                  0100000000000000",
                 Operation::SnapRemove(user(b"a")),
             ),
-            ("0701 1c000000 0a000000 2b12000000000000 b014004cb47f0000 0100000000000000", Operation::RebuildObjectMap),
             (
-                "0701 25000000 0f000000 1000000000000000 00 2712000000000000 90150090757f0000 0100000000000000",
+                "0701 1c000000 0a000000 2b12000000000000 b014004cb47f0000 0100000000000000",
+                Operation::RebuildObjectMap,
+            ),
+            (
+                "0701 25000000 0f000000 1000000000000000 00 2712000000000000 90150090757f0000 \
+                 0100000000000000",
                 Operation::UpdateFeatures { features: features(0x10), enable: false },
             ),
             (
-                "0701 25000000 0f000000 1800000000000000 01 2912000000000000 901500a8717f0000 0100000000000000",
+                "0701 25000000 0f000000 1800000000000000 01 2912000000000000 901500a8717f0000 \
+                 0100000000000000",
                 Operation::UpdateFeatures { features: features(0x18), enable: true },
             ),
             (
@@ -462,7 +484,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn request_with_changed_bytes_is_decoded_or_refused(index: prop::sample::Index, changes: Vec<(prop::sample::Index, u8)>) {
+        fn request_with_changed_bytes_is_decoded_or_refused(
+            index: prop::sample::Index,
+            changes: Vec<(prop::sample::Index, u8)>,
+        ) {
             let mut bytes = index.get(&requests()).0.clone();
             for (at, byte) in changes.into_iter().take(3) {
                 *at.get_mut(&mut bytes) = byte;

@@ -52,7 +52,8 @@ impl State {
 /// A map.
 ///
 /// # Invariants
-/// `data` has two bits for each of `count` objects, the first one in the highest bits; those that are left over are 0.
+/// `data` has two bits for each of `count` objects, the first one in the highest bits; those that are left
+/// over are 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObjectMap {
     count: u64,
@@ -140,7 +141,8 @@ impl ObjectMap {
         }
     }
 
-    /// Changes the number of objects; added objects get `state`. Returns false, and changes nothing, if `count` is too large.
+    /// Changes the number of objects; added objects get `state`. Returns false, and changes nothing, if
+    /// `count` is too large.
     #[must_use]
     pub fn resize(&mut self, count: u64, state: State) -> bool {
         let Ok(size) = usize::try_from(count.div_ceil(PER_BYTE)) else { return false };
@@ -189,8 +191,8 @@ impl ObjectMap {
         }
     }
 
-    /// Merges `removed`, the map of the newest snapshot, when that snapshot is removed: a clean object becomes dirty if it is dirty in
-    /// `removed`, or beyond its end.
+    /// Merges `removed`, the map of the newest snapshot, when that snapshot is removed: a clean object
+    /// becomes dirty if it is dirty in `removed`, or beyond its end.
     pub fn snap_remove(&mut self, removed: &Self) {
         for object in 0..self.count {
             let changed_before = matches!(removed.state(object), None | Some(State::Exists));
@@ -256,13 +258,15 @@ pub fn save(map: &ObjectMap) -> Call {
     Call::rbd(c"object_map_save", Encoder::new().raw(&map.encode_bare()))
 }
 
-/// Changes the number of objects, and creates the map if there is none: `ESTALE` if an object that is cut off is not in `state`.
+/// Changes the number of objects, and creates the map if there is none: `ESTALE` if an object that is cut off
+/// is not in `state`.
 #[must_use]
 pub fn resize(count: u64, state: State) -> Call {
     Call::rbd(c"object_map_resize", Encoder::new().u64(count).u8(state.bits()))
 }
 
-/// Sets the objects from `start` up to `end` to `new`; with `current`, only the objects that are in that state.
+/// Sets the objects from `start` up to `end` to `new`; with `current`, only the objects that are in that
+/// state.
 #[must_use]
 pub fn update(start: u64, end: u64, new: State, current: Option<State>) -> Call {
     let input = Encoder::new().u64(start).u64(end).u8(new.bits());

@@ -164,7 +164,11 @@ proptest! {
     }
 
     #[test]
-    fn resize_keeps_what_stays(bits in proptest::collection::vec(0..4u8, 0..20), count in 0..40usize, new in 0..4u8) {
+    fn resize_keeps_what_stays(
+        bits in proptest::collection::vec(0..4u8, 0..20),
+        count in 0..40usize,
+        new in 0..4u8,
+    ) {
         let mut resized = map(&bits);
         prop_assert!(resized.resize(count as u64, State::from_bits(new)));
         let mut expected = bits;
@@ -184,7 +188,10 @@ proptest! {
         less.snap_remove(&map(&removed));
         let is_one = |object: usize| removed.get(object).is_none_or(|&bits| bits == 1);
         let expected: Vec<u8> =
-            head.iter().enumerate().map(|(object, &bits)| if bits == 3 && is_one(object) { 1 } else { bits }).collect();
+            head.iter()
+                .enumerate()
+                .map(|(object, &bits)| if bits == 3 && is_one(object) { 1 } else { bits })
+                .collect();
         prop_assert_eq!(states(&less), expected);
     }
 

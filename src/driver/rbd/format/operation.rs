@@ -86,7 +86,8 @@ impl SnapshotName {
     }
 }
 
-/// Whether the other clients are asked to pause their writes for a snapshot. Source: RBD format document, section 11.7.
+/// Whether the other clients are asked to pause their writes for a snapshot. Source: RBD format document,
+/// section 11.7.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quiesce {
     /// They are not asked.
@@ -97,7 +98,8 @@ pub enum Quiesce {
     Required,
 }
 
-/// The operation in the words of the `rbd` command, for the log. Other clients choose the names, so these are escaped.
+/// The operation in the words of the `rbd` command, for the log. Other clients choose the names, so these are
+/// escaped.
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = |name: &[u8]| name.get(..200).unwrap_or(name).escape_ascii().to_string();

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Structures that replies and arguments are made of. Source: RBD format document, sections 5.5, 18.1 and 19.1.
+//! Structures that replies and arguments are made of. Source: RBD format document, sections 5.5, 18.1 and
+//! 19.1.
 
 use super::encoding::{DecodeError, Decoder, Encoder, Time};
 
@@ -85,7 +86,8 @@ pub enum SnapshotKind {
 }
 
 impl SnapshotKind {
-    /// Whether both are the same namespace. The members of a mirror snapshot change while it is copied, so they don't count.
+    /// Whether both are the same namespace. The members of a mirror snapshot change while it is copied, so
+    /// they don't count.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self == other || matches!((self, other), (Self::Mirror(_), Self::Mirror(_)))
@@ -191,7 +193,8 @@ mod tests {
 
     #[test]
     fn snapshot_of_a_user() {
-        let reply = "0101 2b000000 0a00000000000000 0101 04000000 00000000 01000000 61 0000a00000000000 47f6ff6a 85095913
+        let reply = "0101 2b000000 0a00000000000000 0101 04000000 00000000 01000000 61
+            0000a00000000000 47f6ff6a 85095913
             00000000";
         let expected = SnapshotInfo {
             id: 10,
@@ -206,7 +209,8 @@ mod tests {
 
     #[test]
     fn snapshot_of_the_fresh_header() {
-        let reply = "01012c0000000900000000000000010104000000000000000200000073310000400100000000affcff6a6fd7542e00000000";
+        let reply = "01012c000000090000000000000001010400000000000000020000007331\
+         0000400100000000affcff6a6fd7542e00000000";
         let snapshot = all(&hex(reply), SnapshotInfo::decode);
         assert_eq!((snapshot.id, snapshot.name.as_slice(), snapshot.size), (9, b"s1".as_slice(), 20 << 20));
     }
@@ -225,7 +229,8 @@ mod tests {
 
     #[test]
     fn snapshots_of_groups_mirrors_and_newer_kinds() {
-        let group = "0101 2b000000 01000000 0200000000000000 0c000000 313233623233303339633137 0b000000 3132343964643839336139";
+        let group = "0101 2b000000 01000000 0200000000000000 0c000000 313233623233303339633137 0b000000 \
+                     3132343964643839336139";
         let expected = SnapshotKind::Group {
             pool: 2,
             group_id: b"123b23039c17".to_vec(),
@@ -235,7 +240,8 @@ mod tests {
         assert_eq!(expected.encode(Encoder::new()).finish(), hex(group));
         for state in ["00", "01"] {
             let mirror = format!(
-                "0101 22000000 03000000 {state} 01 00000000 00000000 feffffffffffffff 0000000000000000 00000000"
+                "0101 22000000 03000000 {state} 01 00000000 00000000 feffffffffffffff 0000000000000000 \
+                 00000000"
             );
             let kind = all(&hex(&mirror), SnapshotKind::decode);
             assert!(kind.is_primary_mirror());

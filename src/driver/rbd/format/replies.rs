@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The replies of the class methods on a format 2 header; `calls.rs` encodes the calls. Bytes after a reply's last known member are
-//! ignored: a newer cluster may have added members.
+//! The replies of the class methods on a format 2 header; `calls.rs` encodes the calls. Bytes after a reply's
+//! last known member are ignored: a newer cluster may have added members.
 //!
 //! Source: RBD format document, section 5.1. Every function fails if the reply is damaged.
 
@@ -296,7 +296,9 @@ mod tests {
             drop((features(&reply), snapshot(&reply), metadata(&reply), object_prefix(&reply)));
             let parents = parent_overlap(&reply).is_ok() || legacy_parent(&reply).is_ok();
             prop_assert!(!parents || !reply.is_empty());
-            prop_assert!(protection_status(&reply).is_ok() == reply.first().is_some_and(|status| *status < 3));
+            prop_assert!(
+                protection_status(&reply).is_ok() == reply.first().is_some_and(|status| *status < 3)
+            );
         }
     }
 }

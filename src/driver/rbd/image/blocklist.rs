@@ -3,11 +3,13 @@
 
 //! Continuing after a blocklisting that has ended. Source: RBD format document, section 12.9.
 //!
-//! Only this client can put its instance id into the exclusive lock, and it acquires no lock while it counts as blocklisted. So if the lock
-//! still names this client, no other client has had it, and what this client has cached is the newest data. Without that proof the node stays
-//! down for writes: the blocklisting may have fenced this host for a VM that runs elsewhere. Reading the cluster's data needs no proof.
+//! Only this client can put its instance id into the exclusive lock, and it acquires no lock while it counts
+//! as blocklisted. So if the lock still names this client, no other client has had it, and what this client
+//! has cached is the newest data. Without that proof the node stays down for writes: the blocklisting may
+//! have fenced this host for a VM that runs elsewhere. Reading the cluster's data needs no proof.
 //!
-//! Recovery starts only with a request (for a paused VM, after `cont`), or with a write-back for a client that asks for the lock.
+//! Recovery starts only with a request (for a paused VM, after `cont`), or with a write-back for a client
+//! that asks for the lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -29,11 +31,12 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    /// Makes a blocklisted client usable again, if it can. The caller has no guard. A request `needs` [`Access::Write`] if it changes the
-    /// image, or reads cached writes.
+    /// Makes a blocklisted client usable again, if it can. The caller has no guard. A request `needs`
+    /// [`Access::Write`] if it changes the image, or reads cached writes.
     ///
     /// # Errors
-    /// [`Error::Blocklisted`] if the entry is still there, or the node stays down for this request; the librados error.
+    /// [`Error::Blocklisted`] if the entry is still there, or the node stays down for this request; the
+    /// librados error.
     // DIVERGES: a client continues when its blocklisting has ended, if the lock is still its own.
     pub(super) async fn run(
         &self,

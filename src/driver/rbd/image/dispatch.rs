@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The path of each request through the layers. Runs in coroutines, on any thread. All offsets and sizes are raw.
+//! The path of each request through the layers. Runs in coroutines, on any thread. All offsets and sizes are
+//! raw.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -39,8 +40,9 @@ const MAX_RESTARTS: u32 = 1000;
 const SECTOR: i64 = 512;
 
 impl Image {
-    /// Runs `attempt` until it ends without asking for a restart. An attempt has dropped its guard when it returns, so the parents can be
-    /// reopened, and the next attempt can refresh or acquire the lock. `needs` is as in [`Recovery::run`](super::blocklist::Recovery::run).
+    /// Runs `attempt` until it ends without asking for a restart. An attempt has dropped its guard when it
+    /// returns, so the parents can be reopened, and the next attempt can refresh or acquire the lock. `needs`
+    /// is as in [`Recovery::run`](super::blocklist::Recovery::run).
     async fn restart<T>(
         &self,
         rq: &Request,
@@ -74,8 +76,8 @@ impl Image {
         Err(Errno::EIO.into())
     }
 
-    /// Passes the error of a request on. Logs the node's events if the cluster has answered what the driver can't use, or with `EIO`, which
-    /// tells the user nothing.
+    /// Passes the error of a request on. Logs the node's events if the cluster has answered what the driver
+    /// can't use, or with `EIO`, which tells the user nothing.
     #[cold]
     fn failed(&self, error: Error) -> Error {
         if matches!(error, Error::Format(_) | Error::Errno(Errno::EIO)) {
@@ -85,7 +87,8 @@ impl Image {
         self.state.header().check_error(error)
     }
 
-    /// Passes the error of a guest's change on. QEMU pauses a VM only for `ENOSPC`, so with `abort_on_full` a quota gives that, too.
+    /// Passes the error of a guest's change on. QEMU pauses a VM only for `ENOSPC`, so with `abort_on_full` a
+    /// quota gives that, too.
     #[cold]
     pub(crate) fn refused(&self, error: Error) -> Error {
         if !is_full(error.errno()) || !self.state.config().aborts_on_full {
@@ -99,12 +102,14 @@ impl Image {
     #[cold]
     fn report_restarts(&self, last: Restart) {
         self.state.stats().error(&format!(
-            "rbd image '{}': a request fails after {MAX_RESTARTS} attempts; the last one ended because {last}",
+            "rbd image '{}': a request fails after {MAX_RESTARTS} attempts; the last one ended because \
+             {last}",
             self.state.header().text()
         ));
     }
 
-    /// The beginning of a request that reads or changes data: counts it as in flight, and has the header's time follow.
+    /// The beginning of a request that reads or changes data: counts it as in flight, and has the header's
+    /// time follow.
     fn begin(&self, io: Io) -> (Tracked<'_>, Arc<Config>) {
         let (requests, config) = (self.state.requests(), self.state.config());
         if requests.timestamps().record(io.kind, &config) {
@@ -165,7 +170,8 @@ impl Image {
     }
 
     /// Has the worker acquire a free lock, if the read-ahead could have served a read with it. Does not wait.
-    // DIVERGES: quick small reads of a writable disk acquire a free lock. A boot makes most of its reads before its first write.
+    // DIVERGES: quick small reads of a writable disk acquire a free lock. A boot makes most of its reads
+    // before its first write.
     fn lock_for_read_ahead(&self, range: ByteRange, config: &Config, reading: &Reading<'_>) {
         let owner = self.state.owner();
         let would_help =
@@ -184,7 +190,8 @@ impl Image {
         self.state.access() == Access::Write && self.state.owner().lock.has_writer()
     }
 
-    /// Whether a request that changes nothing may acquire a free lock. With `exclusive` only the claim acquires it.
+    /// Whether a request that changes nothing may acquire a free lock. With `exclusive` only the claim
+    /// acquires it.
     fn may_take_free_lock(&self, config: &Config) -> bool {
         !config.is_exclusive
             && self.state.header().readiness.is_ready_but_for(Reason::NotLocked)
@@ -241,8 +248,9 @@ impl Image {
         range: ByteRange,
         may_unmap: bool,
     ) -> Result<(), Error> {
-        // DIVERGES: zeroes on an image with mirror snapshots are data, unless the request may unmap. Between two snapshots
-        // rbd-mirror misses that an object was truncated or removed, and its copy keeps the old data.
+        // DIVERGES: zeroes on an image with mirror snapshots are data, unless the request may unmap. Between
+        // two snapshots rbd-mirror misses that an object was truncated or removed, and its copy keeps the old
+        // data.
         let check_may_deallocate =
             || if may_unmap || !self.state.has_mirror_snapshot() { Ok(()) } else { Err(Errno::ENOTSUP) };
         // Before the throttle, which will count the writes that the block layer sends instead.
@@ -299,7 +307,8 @@ impl Image {
         if size <= self.state.size() {
             return Ok(());
         }
-        // DIVERGES: a smaller image stays so. QEMU takes this range for a part of the image, so another client has cut it off.
+        // DIVERGES: a smaller image stays so. QEMU takes this range for a part of the image, so another
+        // client has cut it off.
         if size <= reported_size {
             return Err(Errno::EINVAL.into());
         }
@@ -319,7 +328,8 @@ impl Image {
     }
 
     /// Has the worker acquire a free lock, which protects the flushed writes from a rollback. Does not wait.
-    // DIVERGES: a flush acquires only a free lock. A request for it would take the lock from a VM after `qemu-img resize`.
+    // DIVERGES: a flush acquires only a free lock. A request for it would take the lock from a VM after
+    // `qemu-img resize`.
     fn lock_for_flush(&self) {
         let owner = self.state.owner();
         if self.may_write() && self.may_take_free_lock(&self.state.config()) && owner.lock.want_to_keep() {
@@ -348,7 +358,8 @@ impl Image {
         self.write_back(rq, Some(range)).await
     }
 
-    /// Writes back the dirty objects of a range; without a range, all. After an error it continues with the other objects.
+    /// Writes back the dirty objects of a range; without a range, all. After an error it continues with the
+    /// other objects.
     ///
     /// # Errors
     /// The first one.
@@ -428,7 +439,8 @@ impl Image {
         })
     }
 
-    /// Acquires a free lock, as librbd does, also for a read-only node. Without the lock each query of a hole takes a round trip.
+    /// Acquires a free lock, as librbd does, also for a read-only node. Without the lock each query of a hole
+    /// takes a round trip.
     async fn lock_for_block_status(&self, rq: &Request) {
         let state = &self.state;
         // Other clients may have a use for the lock of an image that this client could not write to.
@@ -445,7 +457,8 @@ impl Image {
         }
     }
 
-    /// Runs an operation for QEMU, or for the request of another client. See [`Operations::execute`](super::operations::Operations::execute).
+    /// Runs an operation for QEMU, or for the request of another client. See
+    /// [`Operations::execute`](super::operations::Operations::execute).
     ///
     /// # Errors
     /// Why the operation is refused or has failed.
@@ -497,7 +510,8 @@ impl Image {
         result
     }
 
-    /// Has another client that owns the lock run an operation, and refreshes. False if this client has to run the operation.
+    /// Has another client that owns the lock run an operation, and refreshes. False if this client has to run
+    /// the operation.
     async fn forward(&self, rq: &Request, operation: &Operation) -> Result<bool, Error> {
         // The owner knows nothing of cached writes.
         if self.state.access() == Access::Read || !self.cache.is_clean() {
@@ -534,7 +548,8 @@ impl Image {
     /// How the image is encrypted, also if this driver doesn't decrypt it.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn probe(&self, rq: &Request) -> Result<Option<Probe>, Errno> {
         let start = read_start(rq, self.chain.ancestry().walk(self.state.data()), 0, PROBE_SIZE).await?;
         Ok(start.first_chunk().and_then(Probe::new))

@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Gives out guards under which the image may be changed, and acquires and releases the exclusive lock for that. Source: RBD format document,
-//! section 12.
+//! Gives out guards under which the image may be changed, and acquires and releases the exclusive lock for
+//! that. Source: RBD format document, section 12.
 //!
-//! After an acquisition the header and the object map are read again. Before a release all dirty bytes are written, and no operation is on its
-//! way to an OSD. While a journal has to be replayed, only the replay gets guards; others get [`Restart::ReplayDue`].
-//! The lock order is: the write context, then the cookie of the exclusive lock.
+//! After an acquisition the header and the object map are read again. Before a release all dirty bytes are
+//! written, and no operation is on its way to an OSD. While a journal has to be replayed, only the replay
+//! gets guards; others get [`Restart::ReplayDue`]. The lock order is: the write context, then the cookie of
+//! the exclusive lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
@@ -32,9 +33,10 @@ use crate::errno::Errno;
 use crate::host::stats::{Count, Wait};
 use crate::host::{Mutex, Request, RwLock};
 
-/// How long the main loop waits for another client to release the lock. The time that the cluster takes to answer does not count. A request in
-/// a coroutine waits as long as the owner lives.
-// DIVERGES: the main loop gives up on an owner that keeps the lock. It may be a node of this process, which needs the main loop.
+/// How long the main loop waits for another client to release the lock. The time that the cluster takes to
+/// answer does not count. A request in a coroutine waits as long as the owner lives.
+// DIVERGES: the main loop gives up on an owner that keeps the lock. It may be a node of this process, which
+// needs the main loop.
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an acquisition waits for a watch before it checks why there is none.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,7 +73,8 @@ impl ExclusiveLock {
         self.state.owner()
     }
 
-    /// Takes a shared guard to change objects. The header is current then, and this client owns the lock if the image has one.
+    /// Takes a shared guard to change objects. The header is current then, and this client owns the lock if
+    /// the image has one.
     ///
     /// # Errors
     /// Why nothing can be written.
@@ -91,8 +94,8 @@ impl ExclusiveLock {
         }
     }
 
-    /// Keeps a lock that only the read-ahead has wanted, if the cluster confirms it: from now on the lock counts without a lease. False if
-    /// another client has broken the lock.
+    /// Keeps a lock that only the read-ahead has wanted, if the cluster confirms it: from now on the lock
+    /// counts without a lease. False if another client has broken the lock.
     async fn keep(&self, rq: &Request) -> Result<bool, Error> {
         let owner = self.owner();
         if owner.lock.state() == State::Locked && owner.find_own_cookie(rq).await?.is_none() {
@@ -103,10 +106,12 @@ impl ExclusiveLock {
         Ok(true)
     }
 
-    /// Acquires a free lock for block status if `is_allowed`, and keeps it, as librbd does. Concurrent queries wait for one attempt.
+    /// Acquires a free lock for block status if `is_allowed`, and keeps it, as librbd does. Concurrent
+    /// queries wait for one attempt.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn acquire_for_status(
         &self,
         rq: &Request,
@@ -125,8 +130,8 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// As [`ExclusiveLock::shared`], for work that another request may do meanwhile. `None` as soon as `is_needed` is false, so that the lock is
-    /// not requested for nothing.
+    /// As [`ExclusiveLock::shared`], for work that another request may do meanwhile. `None` as soon as
+    /// `is_needed` is false, so that the lock is not requested for nothing.
     ///
     /// # Errors
     /// Why nothing can be written.
@@ -168,8 +173,9 @@ impl ExclusiveLock {
         Ok(None)
     }
 
-    /// Takes the exclusive guard to change the header. Then this client owns the lock, the header is current, and all acknowledged writes are
-    /// durable. Outside of coroutines the node has to be drained, as the waiting thread would have to complete the writes in flight.
+    /// Takes the exclusive guard to change the header. Then this client owns the lock, the header is current,
+    /// and all acknowledged writes are durable. Outside of coroutines the node has to be drained, as the
+    /// waiting thread would have to complete the writes in flight.
     /// `None` if `is_needed` is false once writes are blocked.
     ///
     /// # Errors
@@ -206,7 +212,8 @@ impl ExclusiveLock {
         Ok(Some(guard))
     }
 
-    /// Writes all dirty bytes back, for a caller with the exclusive guard. Acquires the lock again if it was lost.
+    /// Writes all dirty bytes back, for a caller with the exclusive guard. Acquires the lock again if it was
+    /// lost.
     ///
     /// # Errors
     /// The librados error; what could not be written stays dirty.
@@ -226,8 +233,8 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// Acquires the lock before any write needs it, if this client has to keep it. For the worker; blocks, but does not wait for an owner that
-    /// has not answered the roll call: the worker tries again later.
+    /// Acquires the lock before any write needs it, if this client has to keep it. For the worker; blocks,
+    /// but does not wait for an owner that has not answered the roll call: the worker tries again later.
     ///
     /// # Errors
     /// Why nothing can be written.
@@ -252,11 +259,13 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// Ends a blocklisting, if the lock is still this client's: watches the header again, names the new watch in the lock, and reads what an
-    /// acquisition reads. False if another client has broken the lock. The caller has no guard.
+    /// Ends a blocklisting, if the lock is still this client's: watches the header again, names the new watch
+    /// in the lock, and reads what an acquisition reads. False if another client has broken the lock. The
+    /// caller has no guard.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn resume(&self, rq: &Request) -> Result<bool, Error> {
         let (owner, mut guard) = (self.owner(), self.state.context().block_writes(rq).await?);
         owner.transition(Event::Free);
@@ -407,7 +416,8 @@ impl ExclusiveLock {
         let Some(watch) = self.working_watch(rq).await? else { return Ok(Next::Again) };
         let mut cookie = self.owner().cookie.write(rq).await?;
         if self.owner().watcher.working_handle() != Some(watch) {
-            // The watcher has renewed the cookie already, and would not do so again for a lock with the old handle.
+            // The watcher has renewed the cookie already, and would not do so again for a lock with the old
+            // handle.
             return Ok(Next::Again);
         }
         let taken = self.owner().try_acquire(rq, watch, &mut cookie, attempts).await;
@@ -423,7 +433,8 @@ impl ExclusiveLock {
         self.ownership.fetch_add(1, Ordering::AcqRel);
         self.state.stats().add(Count::LockAcquisitions, 1);
         context.journal.iter().for_each(|journal| journal.abandon());
-        // This may take long, so the cookie is unlocked meanwhile. The lock has to name a new watch soon, or other clients take this one for dead.
+        // This may take long, so the cookie is unlocked meanwhile. The lock has to name a new watch soon, or
+        // other clients take this one for dead.
         let loaded = self.load(rq, context).await;
         let owner = self.owner();
         let mut cookie = owner.cookie.write(rq).await?;
@@ -440,17 +451,20 @@ impl ExclusiveLock {
             return Ok(Next::Acquired);
         }
         drop(cookie);
-        // The watch was lost meanwhile, so other clients may have taken this one for dead. The next attempt finds a lock that is kept.
+        // The watch was lost meanwhile, so other clients may have taken this one for dead. The next attempt
+        // finds a lock that is kept.
         if loaded.is_err() || !owner.keeps_lock() {
             self.unlock(rq, context).await;
         }
         loaded.map(|()| Next::Again)
     }
 
-    /// Refreshes, and loads the object map. The caller has the exclusive guard, and the cluster has granted the lock.
+    /// Refreshes, and loads the object map. The caller has the exclusive guard, and the cluster has granted
+    /// the lock.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn load(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         self.state.advance_epoch();
         self.refresh.refresh(rq, context).await?;
@@ -460,10 +474,12 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// One writer: acquires the lock again that this client has released for an earlier client, if it is free. For the worker; blocks.
+    /// One writer: acquires the lock again that this client has released for an earlier client, if it is
+    /// free. For the worker; blocks.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn reacquire(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
         // Further clients may be waiting for the lock.
@@ -471,10 +487,12 @@ impl ExclusiveLock {
         self.acquire_free(rq).await
     }
 
-    /// Acquires the lock if it is free, and this client wants it. Asks no owner, and breaks no lock. The caller has no guard.
+    /// Acquires the lock if it is free, and this client wants it. Asks no owner, and breaks no lock. The
+    /// caller has no guard.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn acquire_free(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
         if !owner.lock.is_missed() {
@@ -531,8 +549,8 @@ impl ExclusiveLock {
         self.owner().transition(if is_free { Event::Free } else { Event::Doubt });
     }
 
-    /// Releases the lock when the writes in flight have completed, and notifies the other clients. Then writes stay blocked for `grace`, or
-    /// until another client has acquired the lock. Blocks.
+    /// Releases the lock when the writes in flight have completed, and notifies the other clients. Then
+    /// writes stay blocked for `grace`, or until another client has acquired the lock. Blocks.
     ///
     /// # Errors
     /// If dirty bytes can't be written; then the lock stays.
@@ -540,7 +558,8 @@ impl ExclusiveLock {
         self.release_if(rq, grace, |_| true).await
     }
 
-    /// As [`ExclusiveLock::release`], for another client's request. This client may have begun to keep the lock since its promise.
+    /// As [`ExclusiveLock::release`], for another client's request. This client may have begun to keep the
+    /// lock since its promise.
     ///
     /// # Errors
     /// As [`ExclusiveLock::release`].
@@ -548,7 +567,8 @@ impl ExclusiveLock {
         self.release_if(rq, GRACE, |_| self.owner().owes_lock()).await
     }
 
-    /// Releases a lock that only reads have wanted, once it no longer pays. For the worker, about once a second; blocks.
+    /// Releases a lock that only reads have wanted, once it no longer pays. For the worker, about once a
+    /// second; blocks.
     ///
     /// # Errors
     /// As [`ExclusiveLock::release`].
@@ -560,8 +580,9 @@ impl ExclusiveLock {
         self.release_if(rq, Duration::ZERO, |_| lock.for_reads.is_active()).await
     }
 
-    /// Releases a lock that the cluster may still have for this client, unless a write has confirmed the ownership meanwhile. A lock that
-    /// this client keeps must not be free for a moment, so it is confirmed instead.
+    /// Releases a lock that the cluster may still have for this client, unless a write has confirmed the
+    /// ownership meanwhile. A lock that this client keeps must not be free for a moment, so it is confirmed
+    /// instead.
     ///
     /// # Errors
     /// As [`ExclusiveLock::release`].
@@ -595,8 +616,9 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// Releases the locks of the object map and of the image, for a caller with the exclusive guard who has written the cache back. False if
-    /// there was no lock, or if the cluster may still have it; then the worker tries again.
+    /// Releases the locks of the object map and of the image, for a caller with the exclusive guard who has
+    /// written the cache back. False if there was no lock, or if the cluster may still have it; then the
+    /// worker tries again.
     pub(super) async fn unlock(&self, rq: &Request, context: &mut WriteContext) -> bool {
         let owner = self.owner();
         let was_owner =
@@ -628,7 +650,8 @@ impl ExclusiveLock {
             return false;
         };
         if timed_out.is_err() {
-            // An OSD could execute a write of this client after those of the next owner, so the lock stays, if it is still there.
+            // An OSD could execute a write of this client after those of the next owner, so the lock stays,
+            // if it is still there.
             *cookie = owner.find_own_cookie(rq).await.unwrap_or(*cookie);
             owner.transition(if cookie.is_some() { Event::Doubt } else { Event::Free });
             return false;

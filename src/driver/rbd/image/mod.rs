@@ -85,15 +85,16 @@ struct NodeState {
     orphans: Mutex<Vec<ParentSpec>>,
 }
 
-/// What the image knows of its writer, beside [`ManagedLock::has_writer`](crate::driver::rbd::owner::lock::ManagedLock::has_writer).
+/// What the image knows of its writer, beside
+/// [`ManagedLock::has_writer`](crate::driver::rbd::owner::lock::ManagedLock::has_writer).
 #[derive(Debug, Default)]
 struct ClaimState {
     /// Whether the node has a writer by the permissions that QEMU has last committed.
     is_committed: AtomicBool,
     /// The lock has been claimed since that became due.
     is_claimed: AtomicBool,
-    /// The node has had a writer. QEMU takes the permission from such a node and gives it back where a failure aborts the process: at the end
-    /// of a block job, and after a failed migration.
+    /// The node has had a writer. QEMU takes the permission from such a node and gives it back where a
+    /// failure aborts the process: at the end of a block job, and after a failed migration.
     has_had_writer: AtomicBool,
     /// The node has been inactive, so a VM is stopped while the node gets a writer.
     has_migrated: AtomicBool,
@@ -170,8 +171,8 @@ impl Image {
         self.node.remove_orphan.get_or_init(|| remove);
     }
 
-    /// Has a background job remove an orphan. The main loop must not wait for the parent's lock: its owner may be another node of this
-    /// process, whose writes need the main loop.
+    /// Has a background job remove an orphan. The main loop must not wait for the parent's lock: its owner
+    /// may be another node of this process, whose writes need the main loop.
     pub(crate) fn remove_orphan_later(&self, orphan: ParentSpec) {
         self.node.orphans.lock().push(orphan);
         self.state.owner().jobs.add(Job::RemoveOrphans);
@@ -205,7 +206,8 @@ impl Image {
         self.operations.replay().set_inactive(old.operations.replay().is_inactive());
     }
 
-    /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of the lock need not blocklist it.
+    /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of
+    /// the lock need not blocklist it.
     pub(crate) fn is_usable(&self) -> bool {
         self.state.header().check_not_blocklisted().is_ok() && !self.state.timed_out().has_lost_track()
     }

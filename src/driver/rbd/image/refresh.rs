@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Keeping up with the image's header: reading it again, reopening the parents, and validating reads against it. Source: RBD format
-//! document, sections 7.3 and 9.
+//! Keeping up with the image's header: reading it again, reopening the parents, and validating reads against
+//! it. Source: RBD format document, sections 7.3 and 9.
 //!
-//! When another client removes the image or the snapshot that is read, a missing object is no hole. And an OSD answers a read of a removed
-//! snapshot with the newest data, unless the object was written with another snapshot since.
+//! When another client removes the image or the snapshot that is read, a missing object is no hole. And an
+//! OSD answers a read of a removed snapshot with the newest data, unless the object was written with another
+//! snapshot since.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::Arc;
@@ -30,14 +31,14 @@ use crate::host::{RangeLock, Request};
 
 /// How long the other clients have to acknowledge `HeaderUpdate`, in milliseconds.
 const NOTIFY_TIMEOUT: u64 = 5000;
-/// How often the parents are opened while one names a removed image, as it does for a moment during its flatten. This is no deadline, as an
-/// outage delays the flatten as well as the attempts.
+/// How often the parents are opened while one names a removed image, as it does for a moment during its
+/// flatten. This is no deadline, as an outage delays the flatten as well as the attempts.
 const REOPEN_ATTEMPTS: u32 = 24;
-/// The first pause between two attempts to reopen the parents. Each further pause is longer by as much, as an attempt reads all headers of
-/// the chain. Together the pauses take 30 s.
+/// The first pause between two attempts to reopen the parents. Each further pause is longer by as much, as an
+/// attempt reads all headers of the chain. Together the pauses take 30 s.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
-/// The reasons to read the header before a write. The watch is restored only after a refresh is required, so the order matters to a reader
-/// who looks at one after the other.
+/// The reasons to read the header before a write. The watch is restored only after a refresh is required, so
+/// the order matters to a reader who looks at one after the other.
 const HEADER_IN_DOUBT: [Reason; 2] = [Reason::WatchLost, Reason::NeedsRefresh];
 
 /// Brings the layers below up to date with the header.
@@ -79,7 +80,8 @@ impl Refresh {
         }
     }
 
-    /// Records that another client may have changed the header, the lock and the object map. Any thread; does not block.
+    /// Records that another client may have changed the header, the lock and the object map. Any thread; does
+    /// not block.
     pub(super) fn invalidate(&self) {
         self.announced.fetch_add(1, Ordering::AcqRel);
         self.doubt_header();
@@ -92,7 +94,8 @@ impl Refresh {
         self.lock_changed();
     }
 
-    /// Whether the header is current as far as notifications tell: the watch works, and a refresh has followed each announced change.
+    /// Whether the header is current as far as notifications tell: the watch works, and a refresh has
+    /// followed each announced change.
     pub(super) fn is_current(&self) -> bool {
         self.state.is_watched()
             && !self.state.header().readiness.has(Reason::WatchLost)
@@ -105,13 +108,15 @@ impl Refresh {
         self.state.owner().jobs.add(Job::Refresh);
     }
 
-    /// Records that the exclusive lock may have another owner, and wakes the tasks that wait for it. Any thread; does not block.
+    /// Records that the exclusive lock may have another owner, and wakes the tasks that wait for it. Any
+    /// thread; does not block.
     pub(super) fn lock_changed(&self) {
         self.state.owner().watcher.count_lock_notification();
         self.chain.drop_unlocked_map();
     }
 
-    /// Requires a refresh unless this client owns the exclusive lock: the notification of a new size may have been lost.
+    /// Requires a refresh unless this client owns the exclusive lock: the notification of a new size may have
+    /// been lost.
     pub(super) fn doubt_size(&self) {
         if self.state.owner().lock.state() == Lock::Disabled || !self.state.is_lock_owner() {
             self.state.require_refresh();
@@ -127,9 +132,9 @@ impl Refresh {
         self.refresh_if_required(rq, &mut guard).await
     }
 
-    /// Takes the exclusive guard for a refresh. That waits for the writes in flight, which may wait for another pool, and keeps all later
-    /// writes out. So while writes are in flight this first tries to refresh beside them; `None` if that has succeeded. Without a
-    /// watch each call reads the header.
+    /// Takes the exclusive guard for a refresh. That waits for the writes in flight, which may wait for
+    /// another pool, and keeps all later writes out. So while writes are in flight this first tries to
+    /// refresh beside them; `None` if that has succeeded. Without a watch each call reads the header.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -159,7 +164,8 @@ impl Refresh {
         self.state.header().readiness.is_ready_but_for_any(HEADER_IN_DOUBT.into_iter())
     }
 
-    /// Refreshes under a shared guard, if nothing has changed in the header but its metadata. Returns whether that is so.
+    /// Refreshes under a shared guard, if nothing has changed in the header but its metadata. Returns whether
+    /// that is so.
     async fn refresh_if_unchanged(&self, rq: &Request, context: &WriteContext) -> Result<bool, Error> {
         let state = &self.state;
         let (required, announced) = (state.refreshes_required(), self.announced.load(Ordering::Acquire));
@@ -212,7 +218,8 @@ impl Refresh {
     /// What the header says now, and its snapshots.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn read_header(&self, rq: &Request) -> Result<(State, Vec<Snapshot>), Error> {
         self.read_header_and(rq, None).await
     }
@@ -262,8 +269,9 @@ impl Refresh {
         Ok(())
     }
 
-    /// Whether a discard may continue although a refresh is required: nothing has changed in the header, except that snapshots were removed. A
-    /// refresh waits for all writes, and in a full pool those wait for discards.
+    /// Whether a discard may continue although a refresh is required: nothing has changed in the header,
+    /// except that snapshots were removed. A refresh waits for all writes, and in a full pool those wait for
+    /// discards.
     pub(super) async fn can_be_skipped(&self, rq: &Request, context: &WriteContext) -> bool {
         self.is_ready_but_for_header()
             && self.read_header(rq).await.is_ok_and(|(header, snapshots)| {
@@ -297,7 +305,8 @@ impl Refresh {
         }
     }
 
-    /// The ancestry for a link. It has the open parents, unless they are outdated or the link names another parent, as after a migration.
+    /// The ancestry for a link. It has the open parents, unless they are outdated or the link names another
+    /// parent, as after a migration.
     async fn open_ancestry(
         &self,
         rq: &Request,
@@ -322,13 +331,15 @@ impl Refresh {
                 self.failed_reopens.store(0, Ordering::Relaxed);
                 Ok(ancestry(Arc::new(opened)))
             }
-            // A parent names a removed image. The outdated chain stays, so only requests that need the parents wait.
+            // A parent names a removed image. The outdated chain stays, so only requests that need the
+            // parents wait.
             (Err(error), Some(old)) if error.errno() == Errno::ENOENT => Ok(ancestry(old)),
             (Err(error), _) => Err(error),
         }
     }
 
-    /// Reopens outdated parents, unless another request has done so. Between the attempts other requests can write. The caller has no guard.
+    /// Reopens outdated parents, unless another request has done so. Between the attempts other requests can
+    /// write. The caller has no guard.
     ///
     /// # Errors
     /// As [`Refresh::refresh`]; `ENOENT` if a parent names a removed image in [`REOPEN_ATTEMPTS`] attempts.
@@ -358,10 +369,12 @@ impl Refresh {
         Ok(!is_outdated())
     }
 
-    /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so this reopens the parents in place.
+    /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so
+    /// this reopens the parents in place.
     ///
     /// # Errors
-    /// The librados error; [`Restart::LockLost`]; [`Restart::ReplayDue`]. What could not be written stays dirty.
+    /// The librados error; [`Restart::LockLost`]; [`Restart::ReplayDue`]. What could not be written stays
+    /// dirty.
     pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         while self.cache.is_dirty() {
             if self.state.needs_replay() {
@@ -388,7 +401,8 @@ impl Refresh {
     /// Checks that the result of a read is still that of the image. The caller has no guard.
     ///
     /// # Errors
-    /// `ENOENT` if the image or the snapshot was removed; [`Restart::Again`] if the image has another parent now; the librados error.
+    /// `ENOENT` if the image or the snapshot was removed; [`Restart::Again`] if the image has another parent
+    /// now; the librados error.
     pub(super) async fn validate(&self, rq: &Request, sources: Sources) -> Result<(), Error> {
         // Rare branches are on the heap, which keeps the future of a read small.
         if sources.has_unconfirmed_hole {
@@ -407,7 +421,8 @@ impl Refresh {
     ///
     /// # Errors
     /// `ENOENT` if it was removed; the librados error.
-    // DIVERGES: reads of a snapshot check the header. Only the header tells that the data is still the snapshot's.
+    // DIVERGES: reads of a snapshot check the header. Only the header tells that the data is still the
+    // snapshot's.
     pub(super) async fn validate_snapshot(&self, rq: &Request) -> Result<(), Error> {
         if self.state.data().snapshot.is_none() {
             return Ok(());
@@ -437,7 +452,8 @@ impl Refresh {
         self.revalidation.check_if_due(rq, async || self.look_for_removal(rq).await).await
     }
 
-    /// Finds out whether the image or the snapshot was removed, and follows a change of its parent. False if the header has not answered in time.
+    /// Finds out whether the image or the snapshot was removed, and follows a change of its parent. False if
+    /// the header has not answered in time.
     async fn look_for_removal(&self, rq: &Request) -> Result<bool, Error> {
         match if_answered(self.exists(rq).await) {
             Err(error) if error.errno() != Errno::ENOENT => {
@@ -476,8 +492,8 @@ impl Refresh {
         }
     }
 
-    /// Notifies the other clients that the header has changed, and waits for their acknowledgements. A client that doesn't answer is gone, or
-    /// refreshes when its watch is back.
+    /// Notifies the other clients that the header has changed, and waits for their acknowledgements. A client
+    /// that doesn't answer is gone, or refreshes when its watch is back.
     pub(super) async fn notify_header_update(&self, rq: &Request) {
         self.notifying.fetch_add(1, Ordering::AcqRel);
         drop(self.state.header().notify(rq, &Message::HeaderUpdate, NOTIFY_TIMEOUT).await);

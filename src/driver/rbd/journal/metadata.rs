@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The header of a journal: who reads the journal and how far, which sets of objects exist, and whether the image is primary.
+//! The header of a journal: who reads the journal and how far, which sets of objects exist, and whether the
+//! image is primary.
 
 use std::ffi::{CStr, CString};
 use std::ops::Range;
@@ -22,7 +23,8 @@ use crate::host::stats::Stats;
 use crate::host::Request;
 use crate::range::as_u64;
 
-/// How long the readers of the journal have to acknowledge a notification, in milliseconds. They get it also if they are slower.
+/// How long the readers of the journal have to acknowledge a notification, in milliseconds. They get it also
+/// if they are slower.
 const NOTIFY_TIMEOUT: u64 = 1000;
 /// How many objects are removed at a time; those of several sets, however wide these are.
 const REMOVED_AT_A_TIME: u64 = 1024;
@@ -141,12 +143,14 @@ impl JournalHeader {
     /// Stores the commit position of the image. The caller owns the exclusive lock.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn commit(&self, rq: &Request, position: &Position) -> Result<(), Errno> {
         self.call(rq, &header::commit(position)).await
     }
 
-    /// Has the other readers of the journal read the header again. One that misses this does so when its watch is back.
+    /// Has the other readers of the journal read the header again. One that misses this does so when its
+    /// watch is back.
     pub(super) async fn notify(&self, rq: &Request) {
         drop(self.pool.notify(rq, &self.object, Vec::new(), NOTIFY_TIMEOUT).await);
     }
@@ -169,11 +173,12 @@ impl JournalHeader {
         header::data_object(self.pool.id(), &self.image, number)
     }
 
-    /// Disconnects the mirrors that are more than `max_sets` sets behind, unless that is 0, and removes the sets that all connected clients
-    /// have applied. Then notifies the clients.
+    /// Disconnects the mirrors that are more than `max_sets` sets behind, unless that is 0, and removes the
+    /// sets that all connected clients have applied. Then notifies the clients.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn trim(&self, rq: &Request, max_sets: u64) -> Result<(), Error> {
         let Metadata { layout, minimum_set, active_set, clients, .. } = self.read(rq).await?;
         let mut needed = active_set;
@@ -185,7 +190,8 @@ impl JournalHeader {
             {
                 self.call(rq, &header::disconnect(&client.id)).await?;
                 self.stats.warning(&format!(
-                    "rbd image '{}': the mirror '{}' is disconnected from the journal, as it lags by more than rbd_journal_max_concurrent_object_sets",
+                    "rbd image '{}': the mirror '{}' is disconnected from the journal, as it lags by more \
+                     than rbd_journal_max_concurrent_object_sets",
                     self.name,
                     client.id.escape_ascii()
                 ));
@@ -248,7 +254,8 @@ impl JournalHeader {
     /// Waits until no change of the header that has timed out is on its way.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
         unless_gone(self.pool.exists_in_order(rq, &self.object)?.await.and_then(Errno::check)).map(drop)
     }
@@ -259,7 +266,8 @@ fn batch_of(layout: Layout) -> u64 {
     layout.set_of(REMOVED_AT_A_TIME)
 }
 
-/// Refuses an image whose journal says that it is not primary. Any other trouble with the journal shows at its replay.
+/// Refuses an image whose journal says that it is not primary. Any other trouble with the journal shows at
+/// its replay.
 ///
 /// # Errors
 /// [`FeatureError::NonPrimary`].
@@ -274,7 +282,8 @@ pub(crate) async fn check_primary(rq: &Request, image: &Header) -> Result<(), Er
 /// Creates the journal of a new image.
 ///
 /// # Errors
-/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+/// blocklisting.
 pub(crate) async fn create(lookup: Lookup<'_>, image: &ImageId, layout: Layout) -> Result<(), Errno> {
     for call in header::create(layout) {
         lookup.call(&header::object(image), &call).await?;

@@ -3,8 +3,9 @@
 
 //! Reads the entries after the commit position, in their order.
 //!
-//! The entries of a tag are spread over the objects of a set in turn. A client that dies may leave later entries without an earlier one. None
-//! of those was applied, so a tag ends at its first missing entry; a mirror skips the same ones.
+//! The entries of a tag are spread over the objects of a set in turn. A client that dies may leave later
+//! entries without an earlier one. None of those was applied, so a tag ends at its first missing entry; a
+//! mirror skips the same ones.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -21,10 +22,12 @@ use crate::driver::rbd::format::FormatError;
 use crate::host::Request;
 use crate::range::as_u64;
 
-/// A writer stops when an object is full, but its last append may be as long as a full object, and has padding.
+/// A writer stops when an object is full, but its last append may be as long as a full object, and has
+/// padding.
 const MAX_OBJECT_FACTOR: usize = 2;
 const MAX_PADDING: usize = 1 << 20;
-/// How many bytes the lanes keep in memory together, beside one longer entry. The objects of a default journal fit.
+/// How many bytes the lanes keep in memory together, beside one longer entry. The objects of a default
+/// journal fit.
 const MAX_LOADED: usize = 132 << 20;
 /// How many consecutive sets may have no object. A set only ends with a full object, so writers leave none.
 const MAX_EMPTY_SETS: u64 = 16;
@@ -272,8 +275,8 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// Moves all lanes behind the newest gap of [`MAX_EMPTY_SETS`] sets, which an interrupted trim leaves. The time of the pass then depends
-    /// on the objects that exist, and not on the numbers in the header.
+    /// Moves all lanes behind the newest gap of [`MAX_EMPTY_SETS`] sets, which an interrupted trim leaves.
+    /// The time of the pass then depends on the objects that exist, and not on the numbers in the header.
     ///
     /// # Errors
     /// [`Error::Journal`] if the gap is behind the commit position.
@@ -290,7 +293,8 @@ impl<'a> Player<'a> {
             } else if oldest.saturating_sub(set) >= MAX_EMPTY_SETS {
                 if position.0.first().is_none_or(|(object, _)| layout.set_of(*object) < oldest) {
                     return Err(self.header.damaged(format_args!(
-                        "its active set is {active_set}, but the {MAX_EMPTY_SETS} sets before set {oldest} have no object"
+                        "its active set is {active_set}, but the {MAX_EMPTY_SETS} sets before set {oldest} \
+                         have no object"
                     )));
                 }
                 for lane in self.lanes.iter_mut().filter(|lane| lane.set < oldest) {

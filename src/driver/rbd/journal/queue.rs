@@ -3,9 +3,10 @@
 
 //! The entries of one tag on their way: queued, appended, *safe*, applied. No I/O.
 //!
-//! An entry is safe when it and all earlier ones are durable. Each splay offset has a few appends in flight. Entries that come meanwhile go out
-//! together in the next one. An append succeeds only after the previous append, so an object never has a gap. A new set begins only when the old one is complete, as a
-//! reader never returns to an older set.
+//! An entry is safe when it and all earlier ones are durable. Each splay offset has a few appends in flight.
+//! Entries that come meanwhile go out together in the next one. An append succeeds only after the previous
+//! append, so an object never has a gap. A new set begins only when the old one is complete, as a reader
+//! never returns to an older set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -14,9 +15,11 @@ use crate::driver::rbd::format::journal::entry::{self, EntryId, OVERHEAD};
 use crate::driver::rbd::format::journal::header::{Layout, Position};
 use crate::errno::Errno;
 
-/// Appends end at a multiple of this many bytes, so that an OSD need not read a block in order to complete it.
+/// Appends end at a multiple of this many bytes, so that an OSD need not read a block in order to complete
+/// it.
 const ALIGNMENT: usize = 4096;
-/// The most appends in flight for one object. With fewer, entries would wait for the round trips of earlier ones.
+/// The most appends in flight for one object. With fewer, entries would wait for the round trips of earlier
+/// ones.
 const MAX_IN_FLIGHT: usize = 4;
 
 /// The entries of one tag.
@@ -31,7 +34,8 @@ pub(super) struct Queue {
     active_set: u64,
     /// The number of the first entry in each set, and the set; the oldest first. Never empty.
     sets: VecDeque<(u64, u64)>,
-    /// The changes that are not applied yet: the number of each one's first entry, and the number behind its last one.
+    /// The changes that are not applied yet: the number of each one's first entry, and the number behind its
+    /// last one.
     unapplied: BTreeMap<u64, u64>,
     /// The commit position before this tag.
     base: Position,
@@ -45,7 +49,8 @@ struct Lane {
     queued: VecDeque<Append>,
     /// The appends that are in flight, or have failed; the oldest first.
     sent: VecDeque<Start>,
-    /// The buffer of an earlier append, empty. New memory costs more in page faults than copying the entries does.
+    /// The buffer of an earlier append, empty. New memory costs more in page faults than copying the entries
+    /// does.
     buffer: Vec<u8>,
 }
 
@@ -92,7 +97,8 @@ impl Queue {
         self.sets.back().map_or(self.active_set, |(_, set)| *set)
     }
 
-    /// Begins a change, and returns the number of its first entry. The commit position stays before that until [`Queue::set_applied`].
+    /// Begins a change, and returns the number of its first entry. The commit position stays before that
+    /// until [`Queue::set_applied`].
     pub(super) fn begin_change(&mut self) -> u64 {
         self.unapplied.insert(self.next, self.next);
         self.next

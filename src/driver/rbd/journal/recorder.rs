@@ -3,7 +3,8 @@
 
 //! Appends the changes of the lock's owner, and commits the position. Runs in coroutines, on any thread.
 //!
-//! No thread sends the appends: each request that waits for its entries submits whatever may go out, for the other requests, too.
+//! No thread sends the appends: each request that waits for its entries submits whatever may go out, for the
+//! other requests, too.
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +29,8 @@ use crate::host::stats::Wait;
 use crate::host::{Completion, Mutex, RangeLock, Request, Signal};
 use crate::range::{as_u64, ByteRange};
 
-/// The sizes of a guest's sectors in bytes. An entry may have the smaller one, whatever `rbd_journal_max_payload_bytes` says.
+/// The sizes of a guest's sectors in bytes. An entry may have the smaller one, whatever
+/// `rbd_journal_max_payload_bytes` says.
 const SECTOR: usize = 512;
 const LARGE_SECTOR: usize = 4096;
 
@@ -71,7 +73,8 @@ enum Step {
 }
 
 impl State {
-    /// Ends an operation that was in flight. Returns the requests to wake: those that are done, and one to submit the next operations.
+    /// Ends an operation that was in flight. Returns the requests to wake: those that are done, and one to
+    /// submit the next operations.
     fn end(&mut self, result: Result<(), Errno>) -> Vec<Signal> {
         self.in_flight = self.in_flight.saturating_sub(1);
         if let Err(errno) = result {
@@ -87,11 +90,13 @@ impl State {
 }
 
 impl Journal {
-    /// Begins a new tag behind `position`, up to which the caller has replayed and committed. `sizes` are those of the objects in the active
-    /// set. The caller owns the exclusive lock. Blocks on a monitor if the journal's pool isn't known.
+    /// Begins a new tag behind `position`, up to which the caller has replayed and committed. `sizes` are
+    /// those of the objects in the active set. The caller owns the exclusive lock. Blocks on a monitor if the
+    /// journal's pool isn't known.
     ///
     /// # Errors
-    /// The librados error; [`Restart::Again`] if another tag has begun since `metadata` was read; [`Error::Journal`].
+    /// The librados error; [`Restart::Again`] if another tag has begun since `metadata` was read;
+    /// [`Error::Journal`].
     pub(crate) async fn start(
         rq: &Request,
         owner: &Arc<Owner>,
@@ -124,7 +129,8 @@ impl Journal {
         })
     }
 
-    /// The most bytes of a write that one event has. These are whole sectors, as a replay may find only the first events of a write.
+    /// The most bytes of a write that one event has. These are whole sectors, as a replay may find only the
+    /// first events of a write.
     pub(crate) fn max_write(&self) -> usize {
         let payload = self.layout.object_size().saturating_sub(OVERHEAD);
         let data =
@@ -133,8 +139,8 @@ impl Journal {
         data.saturating_sub(data.checked_rem(sector).unwrap_or(0)).max(SECTOR)
     }
 
-    /// Appends the events of a change of the image's data within `ranges`, and calls `apply` when they are safe. The ranges are in
-    /// ascending order, and don't overlap. The caller has a guard.
+    /// Appends the events of a change of the image's data within `ranges`, and calls `apply` when they are
+    /// safe. The ranges are in ascending order, and don't overlap. The caller has a guard.
     ///
     /// # Errors
     /// The librados error; those of `apply`; [`Restart::ReplayDue`].
@@ -162,8 +168,8 @@ impl Journal {
         applied.await.inspect_err(|_| self.abandon())
     }
 
-    /// Appends the events of one change, and waits until they are safe. `events` gets the number of the first entry, which is returned
-    /// unless there is no event. After an error the caller abandons the journal.
+    /// Appends the events of one change, and waits until they are safe. `events` gets the number of the first
+    /// entry, which is returned unless there is no event. After an error the caller abandons the journal.
     async fn append<'e, E: Iterator<Item = Event<'e>>>(
         &self,
         rq: &Request,
@@ -240,7 +246,8 @@ impl Journal {
             _ if state.queue.safe() >= end => return Step::Done(Ok(())),
             // No operation outlives the requests that it was sent for.
             Some(errno) if state.in_flight == 0 => {
-                // `EILSEQ`: an object does not have what this client has appended, as after `rbd journal reset`.
+                // `EILSEQ`: an object does not have what this client has appended, as after
+                // `rbd journal reset`.
                 let errno = errno.filter(|errno| errno.code() != libc::EILSEQ);
                 return Step::Done(Err(errno.map_or(Restart::ReplayDue.into(), Error::from)));
             }
@@ -287,15 +294,18 @@ impl Journal {
         drop(woken);
     }
 
-    /// Whether this client has applied an entry to the image. No later entry has changed the bytes of one that is not applied.
+    /// Whether this client has applied an entry to the image. No later entry has changed the bytes of one
+    /// that is not applied.
     pub(crate) fn has_applied(&self, entry: EntryId) -> bool {
         self.state.lock().queue.is_applied(entry)
     }
 
-    /// Waits until no change of an abandoned journal is on its way, so that the next owner of the lock replays all that it ever has.
+    /// Waits until no change of an abandoned journal is on its way, so that the next owner of the lock
+    /// replays all that it ever has.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
         let (set, is_sending) = {
             let state = self.state.lock();
@@ -310,11 +320,12 @@ impl Journal {
         self.header.settle(rq).await
     }
 
-    /// Stores the commit position, if it has moved. Returns whether it has. Also frees unused buffers. The caller has a guard, and is the
-    /// only one who commits.
+    /// Stores the commit position, if it has moved. Returns whether it has. Also frees unused buffers. The
+    /// caller has a guard, and is the only one who commits.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn commit(&self, rq: &Request) -> Result<bool, Errno> {
         self.state.lock().queue.free_buffers();
         let position = self.state.lock().queue.position();
@@ -333,7 +344,8 @@ impl Journal {
     /// Removes the journal. The caller has the exclusive guard.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn remove(&self, rq: &Request) -> Result<(), Error> {
         // After a crash no replay may apply the entries that are left over newer ones.
         self.commit(rq).await?;
@@ -349,23 +361,26 @@ impl Journal {
         position != *committed && at.elapsed() >= self.owner.settings.config().journal.commit_age
     }
 
-    /// Removes the entries that no client needs any more, and notifies the mirrors. Needs neither a guard nor the lock.
+    /// Removes the entries that no client needs any more, and notifies the mirrors. Needs neither a guard nor
+    /// the lock.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn trim(&self, rq: &Request) -> Result<(), Error> {
         self.header.trim(rq, self.owner.settings.config().journal.max_concurrent_object_sets).await
     }
 }
 
-/// An operation that the journal has as begun. Without [`OpRecord::finish`] the next replay completes the operation, as a mirror does.
+/// An operation that the journal has as begun. Without [`OpRecord::finish`] the next replay completes the
+/// operation, as a mirror does.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct OpRecord(Option<(Arc<Journal>, u64)>);
 
 impl OpRecord {
-    /// Appends the beginning of an operation, if the image has a journal. The caller has the exclusive guard, and has checked what could
-    /// refuse the operation: a mirror stops at an operation that has failed.
+    /// Appends the beginning of an operation, if the image has a journal. The caller has the exclusive guard,
+    /// and has checked what could refuse the operation: a mirror stops at an operation that has failed.
     ///
     /// # Errors
     /// The librados error; [`Restart::ReplayDue`].
@@ -383,7 +398,8 @@ impl OpRecord {
         Ok(Self(first.map(|first| (Arc::clone(journal), first))))
     }
 
-    /// As [`OpRecord::finish`], for an operation that may have changed the image before it has failed. Only a success is appended.
+    /// As [`OpRecord::finish`], for an operation that may have changed the image before it has failed. Only a
+    /// success is appended.
     ///
     /// # Errors
     /// That of `result`.
@@ -391,8 +407,8 @@ impl OpRecord {
         self.finish(rq, Ok(result?)).await
     }
 
-    /// Appends the result of the operation, if that is certain, and passes it on. A refusal must have left the image unchanged. The caller
-    /// has the exclusive guard.
+    /// Appends the result of the operation, if that is certain, and passes it on. A refusal must have left
+    /// the image unchanged. The caller has the exclusive guard.
     ///
     /// # Errors
     /// That of `result`.

@@ -41,8 +41,9 @@ pub(super) struct RawChain<'a> {
 }
 
 impl<'a> RawChain<'a> {
-    /// Loads the ciphers as librbd does: the first passphrase is the image's, the next one its parent's. The last one is tried for all further
-    /// parents, up to one that is not encrypted. Blocks for some seconds for each key. `name` is the image's, for messages.
+    /// Loads the ciphers as librbd does: the first passphrase is the image's, the next one its parent's. The
+    /// last one is tried for all further parents, up to one that is not encrypted. Blocks for some seconds
+    /// for each key. `name` is the image's, for messages.
     ///
     /// # Errors
     /// What is wrong, and with which image.
@@ -94,7 +95,8 @@ impl<'a> RawChain<'a> {
         }
     }
 
-    /// Loads the cipher of one image, or takes that of its child if the child shows the same header. `None` for a plain image.
+    /// Loads the cipher of one image, or takes that of its child if the child shows the same header. `None`
+    /// for a plain image.
     async fn load_one(
         self,
         depth: usize,
@@ -134,8 +136,8 @@ impl<'a> RawChain<'a> {
         Ok(Some((probe, header)))
     }
 
-    /// Why an image is refused that has the header of a clone and no parent. A flatten with the passphrase changes the header of the image,
-    /// but not that of its snapshots.
+    /// Why an image is refused that has the header of a clone and no parent. A flatten with the passphrase
+    /// changes the header of the image, but not that of its snapshots.
     async fn refusal_without_parent(self, depth: usize) -> Result<EncryptionError, Errno> {
         let head = self.get(depth).ok_or(Errno::EINVAL)?.0.at_snapshot(NO_SNAPSHOT)?;
         let start = read_start(self.rq, Walk::new(&head, 0, None), 0, PROBE_SIZE).await?;

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reading all that is needed to use an image, once its header is known. Runs in the main loop, outside of coroutines, and blocks on the network.
+//! Reading all that is needed to use an image, once its header is known. Runs in the main loop, outside of
+//! coroutines, and blocks on the network.
 
 mod encryption;
 
@@ -39,10 +40,12 @@ pub(super) enum Keys {
     Known(Arc<Image>),
 }
 
-/// Reads the header, opens the parents and loads the encryption of an image, or of its snapshot named `snapshot`.
+/// Reads the header, opens the parents and loads the encryption of an image, or of its snapshot named
+/// `snapshot`.
 ///
 /// # Errors
-/// No such snapshot, a feature that rules out `access`, a parent or a key that can't be used; the librados error.
+/// No such snapshot, a feature that rules out `access`, a parent or a key that can't be used; the librados
+/// error.
 /// [`Restart::ParentMoved`] if the image's migration was executed meanwhile.
 pub(super) async fn load(
     rq: &Request,

@@ -3,8 +3,9 @@
 
 //! Acquiring and releasing the exclusive lock. Source: RBD format document, section 12.
 //!
-//! Only the lock keeps two clients from damaging an image. So this client acquires it in three cases only: the lock is free, its owner has
-//! released it, or its owner is provably dead and was blocklisted before the lock was broken. A lock that a user has set is never touched.
+//! Only the lock keeps two clients from damaging an image. So this client acquires it in three cases only:
+//! the lock is free, its owner has released it, or its owner is provably dead and was blocklisted before the
+//! lock was broken. A lock that a user has set is never touched.
 
 use std::ffi::CString;
 use std::mem;
@@ -77,7 +78,8 @@ impl Attempts {
 }
 
 impl Owner {
-    /// Applies an event to the lock's state, and schedules the release of a lock that becomes stale. Returns the previous state.
+    /// Applies an event to the lock's state, and schedules the release of a lock that becomes stale. Returns
+    /// the previous state.
     pub(crate) fn transition(&self, event: Event) -> State {
         let (before, after) = self.lock.transition(event, &self.header.readiness);
         if after != before {
@@ -98,21 +100,26 @@ impl Owner {
         before
     }
 
-    /// Records that another client owns the lock, or claims to. This client writes nothing until it has acquired the lock again.
+    /// Records that another client owns the lock, or claims to. This client writes nothing until it has
+    /// acquired the lock again.
     pub(crate) fn lose_lock(&self) {
         if self.transition(Event::Claim) == State::Locked {
             self.header.stats.warning(&format!(
-                "rbd image '{}' has lost its exclusive lock to another client, and takes it again before the next write",
+                "rbd image '{}' has lost its exclusive lock to another client, and takes it again before the \
+                 next write",
                 self.header.text()
             ));
         }
     }
 
-    /// One attempt to acquire the lock: locks it if it is free, requests it from a live owner, or breaks the lock of a dead owner.
+    /// One attempt to acquire the lock: locks it if it is free, requests it from a live owner, or breaks the
+    /// lock of a dead owner.
     ///
     /// # Errors
-    /// `EBUSY` for a lock that a user has set, unless a request waits, `EROFS` if the owner refuses for longer than `attempts` allows, a newcomer is refused, or a rollback finds a live owner,
-    /// `EACCES` without the permission to blocklist a dead owner, `ECANCELED` if a claim has ended; the librados error.
+    /// `EBUSY` for a lock that a user has set, unless a request waits, `EROFS` if the owner refuses for
+    /// longer than `attempts` allows, a newcomer is refused, or a rollback finds a live owner, `EACCES`
+    /// without the permission to blocklist a dead owner, `ECANCELED` if a claim has ended; the librados
+    /// error.
     pub(crate) async fn try_acquire(
         &self,
         rq: &Request,
@@ -164,7 +171,8 @@ impl Owner {
         let answers = self.header.notify(rq, &message, REQUEST_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
         if !reply.was_watching(client) {
-            // The reply lists every watcher, and must list this client, too. So the notification has reached nobody.
+            // The reply lists every watcher, and must list this client, too. So the notification has reached
+            // nobody.
             return Ok(Next::Wait(RETRY));
         }
         if attempts.motive == Motive::Rollback {
@@ -180,7 +188,8 @@ impl Owner {
                 return Ok(Next::Wait(RELEASE_TIMEOUT));
             }
             if code.saturating_neg() != libc::EROFS {
-                // The owner releases the lock later. `rbd group snap create` first makes the snapshots of all images of the group.
+                // The owner releases the lock later. `rbd group snap create` first makes the snapshots of all
+                // images of the group.
                 return Ok(Next::Wait(RETRY));
             }
             if attempts.motive == Motive::Request && self.refused_for(owner_id) < REFUSAL_TIMEOUT {
@@ -193,7 +202,8 @@ impl Owner {
             return Ok(Next::Wait(RETRY));
         }
         if self.header.is_own(owner_id.instance) {
-            // The lock of an earlier watch must never be free in between: an OSD may still execute a write of this client that has timed out.
+            // The lock of an earlier watch must never be free in between: an OSD may still execute a write of
+            // this client that has timed out.
             *cookie = Some(watch);
             return Ok(if self.set_cookie(rq, &owner.cookie, watch).await? {
                 Next::Acquired
@@ -220,8 +230,9 @@ impl Owner {
     // DIVERGES: a lock that goes back and forth gives a warning.
     fn warn_of_second_writer(&self, other: &Locker) {
         self.header.stats.warning(&format!(
-            "rbd image '{}' passes its exclusive lock back and forth with {}. If that is a second VM, stop one of them: together they destroy \
-             the file system. The setting rbd_default_map_options=exclusive prevents this",
+            "rbd image '{}' passes its exclusive lock back and forth with {}. If that is a second VM, stop \
+             one of them: together they destroy the file system. The setting \
+             rbd_default_map_options=exclusive prevents this",
             self.header.text(),
             describe(other)
         ));
@@ -232,7 +243,8 @@ impl Owner {
         self.other_owner.lock().clone()
     }
 
-    /// Acquires the lock if it is free. The lock takes space, so in a full pool this fails unless it `may_wait`.
+    /// Acquires the lock if it is free. The lock takes space, so in a full pool this fails unless it
+    /// `may_wait`.
     pub(crate) async fn acquire_if_free(
         &self,
         rq: &Request,
@@ -317,10 +329,12 @@ impl Owner {
         }
     }
 
-    /// Asks the cluster whether this client owns the lock. If so, returns the watch handle in the lock's cookie.
+    /// Asks the cluster whether this client owns the lock. If so, returns the watch handle in the lock's
+    /// cookie.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn find_own_cookie(&self, rq: &Request) -> Result<Cookie, Errno> {
         let info = self.header.lock_info(rq).await.map_err(|error| error.errno())?;
         let is_own = |owner: &Locker| self.header.is_own(u64::try_from(owner.entity.number).unwrap_or(0));
@@ -335,10 +349,12 @@ impl Owner {
         }
     }
 
-    /// Names `watch` in a lock that this client has owned all along, in one step with the check of that. False if the lock is not its own.
+    /// Names `watch` in a lock that this client has owned all along, in one step with the check of that.
+    /// False if the lock is not its own.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn confirm_lock(
         &self,
         rq: &Request,
@@ -351,8 +367,8 @@ impl Owner {
         Ok(cookie.is_some())
     }
 
-    /// Asks the cluster whether this client owns the lock with its present watch, for no request. Unless this fails, a thread of the library
-    /// calls `ended` with the answer, which is `EBUSY` for no.
+    /// Asks the cluster whether this client owns the lock with its present watch, for no request. Unless this
+    /// fails, a thread of the library calls `ended` with the answer, which is `EBUSY` for no.
     ///
     /// # Errors
     /// `ENOTCONN` without a watch; the library's.
@@ -367,7 +383,8 @@ impl Owner {
         self.header.pool.ask_detached(&self.header.object, op, canceller, ended)
     }
 
-    /// Puts the handle of a new watch into the lock's cookie, or detects that the lock was lost while this client had no watch.
+    /// Puts the handle of a new watch into the lock's cookie, or detects that the lock was lost while this
+    /// client had no watch.
     pub(crate) async fn renew_cookie(&self, rq: &Request, watch: u64) {
         let Ok(mut cookie) = self.cookie.write(rq).await else {
             self.transition(Event::Doubt);
@@ -376,7 +393,8 @@ impl Owner {
         let Some(old) = cookie.filter(|old| *old != watch) else { return };
         match self.set_cookie(rq, &lock::auto_cookie(old), watch).await {
             Ok(true) => *cookie = Some(watch),
-            // The cookie differs: another client owns the lock, or this client still does and the reply to an earlier update was lost.
+            // The cookie differs: another client owns the lock, or this client still does and the reply to an
+            // earlier update was lost.
             Ok(false) => self.lose_lock(),
             Err(_) => {
                 self.transition(Event::Doubt);
@@ -384,14 +402,16 @@ impl Owner {
         }
     }
 
-    /// Notifies the other clients of a change of the lock. A client that misses the notification finds out when it queries the lock.
+    /// Notifies the other clients of a change of the lock. A client that misses the notification finds out
+    /// when it queries the lock.
     pub(crate) async fn notify_lock(&self, rq: &Request, message: impl FnOnce(ClientId) -> Message) {
         if let Some(client) = self.client() {
             drop(self.header.notify(rq, &message(client), NOTIFY_TIMEOUT).await);
         }
     }
 
-    /// Gives a final result to each requester that must not do its operation itself. Call this before the lock is released.
+    /// Gives a final result to each requester that must not do its operation itself. Call this before the
+    /// lock is released.
     pub(crate) async fn complete_requests_with_key(&self, rq: &Request) {
         for (request, result) in self.requests.results_before_release() {
             let result = result.map_or_else(Errno::to_ret, |()| 0);

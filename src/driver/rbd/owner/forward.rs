@@ -23,8 +23,8 @@ const TIMEOUT: u64 = 5000;
 const REPEAT: Duration = Duration::from_secs(10);
 
 impl Owner {
-    /// Has the owner of the lock run an operation, and waits as long as the owner lives. Returns false if this client has to run the
-    /// operation itself.
+    /// Has the owner of the lock run an operation, and waits as long as the owner lives. Returns false if
+    /// this client has to run the operation itself.
     ///
     /// # Errors
     /// The owner's result; `EBUSY` for a lock that a user has set; the librados error.

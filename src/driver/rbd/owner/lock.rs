@@ -3,8 +3,9 @@
 
 //! The state machine of the exclusive lock. No I/O.
 //!
-//! If an image has an exclusive lock, only the lock's owner writes. The cluster knows the owner by its watch, whose handle is in the lock's
-//! cookie. This table has all transitions; any other event leaves the state as it is.
+//! If an image has an exclusive lock, only the lock's owner writes. The cluster knows the owner by its watch,
+//! whose handle is in the lock's cookie. This table has all transitions; any other event leaves the state as
+//! it is.
 //!
 //! | state | event | next state |
 //! | --- | --- | --- |
@@ -25,7 +26,8 @@ use super::read_lock::ReadLock;
 use crate::driver::rbd::cluster::readiness::{Readiness, Reason};
 use crate::host::Mutex;
 
-/// The watch handle in the cookie under which this client may hold the lock. `None` if this client certainly does not hold it.
+/// The watch handle in the cookie under which this client may hold the lock. `None` if this client certainly
+/// does not hold it.
 pub(crate) type Cookie = Option<u64>;
 
 /// The state of the lock, as this client sees it.
@@ -36,16 +38,18 @@ pub(crate) enum State {
     Disabled,
     /// This client does not have the lock.
     Unlocked,
-    /// This client requests the lock, or has just acquired it and reads the header and object map that the last owner has left. Nothing is
-    /// written yet.
+    /// This client requests the lock, or has just acquired it and reads the header and object map that the
+    /// last owner has left. Nothing is written yet.
     Acquiring,
     /// This client has the lock, and writes.
     Locked,
     /// This client releases the lock as soon as its writes have completed.
     Releasing,
-    /// A reply was lost, so the cluster may or may not list this client as the owner. Writes wait until that is resolved.
+    /// A reply was lost, so the cluster may or may not list this client as the owner. Writes wait until that
+    /// is resolved.
     Unknown,
-    /// This client owned the lock, and another client claims to own it now. Writes wait until that is resolved.
+    /// This client owned the lock, and another client claims to own it now. Writes wait until that is
+    /// resolved.
     Claimed,
 }
 
@@ -64,7 +68,8 @@ pub(crate) enum Event {
     Free,
     /// This client begins to release the lock.
     Release,
-    /// The outcome of a lock operation is unknown, or the state that this client caches as the owner may be wrong.
+    /// The outcome of a lock operation is unknown, or the state that this client caches as the owner may be
+    /// wrong.
     Doubt,
     /// Another client says that it has the lock.
     Claim,
@@ -112,7 +117,8 @@ impl State {
         matches!(self, Self::Disabled | Self::Locked)
     }
 
-    /// Whether the cluster lists, or may list, this client as the owner although this client does not use the lock.
+    /// Whether the cluster lists, or may list, this client as the owner although this client does not use the
+    /// lock.
     pub(crate) fn is_stale(self) -> bool {
         matches!(self, Self::Unknown | Self::Claimed)
     }
@@ -176,7 +182,8 @@ impl ManagedLock {
         is_due
     }
 
-    /// Has block status or a flush want the lock, unless this client has it or is acquiring it. True if the caller has to try it.
+    /// Has block status or a flush want the lock, unless this client has it or is acquiring it. True if the
+    /// caller has to try it.
     pub(crate) fn want_to_keep(&self) -> bool {
         let mut inner = self.inner.lock();
         let is_due = inner.state == State::Unlocked;
@@ -206,8 +213,9 @@ impl ManagedLock {
         inner.has_writer && inner.is_wanted
     }
 
-    /// Identifies a *tenure*: a time in which this client owns the lock without any doubt, and knows the header. No other client can change the
-    /// image's data then, unless it breaks the lock. `None` outside of a tenure.
+    /// Identifies a *tenure*: a time in which this client owns the lock without any doubt, and knows the
+    /// header. No other client can change the image's data then, unless it breaks the lock. `None` outside of
+    /// a tenure.
     pub(crate) fn tenure(&self, readiness: &Readiness) -> Option<u64> {
         let inner = self.inner.lock();
         readiness.period().filter(|_| inner.state == State::Locked)

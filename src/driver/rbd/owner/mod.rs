@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Coordination with the other clients of an open image: the watch, the exclusive lock, and the object map, which only the lock's owner
-//! updates.
+//! Coordination with the other clients of an open image: the watch, the exclusive lock, and the object map,
+//! which only the lock's owner updates.
 
 pub(super) mod acquire;
 mod forward;

@@ -1,13 +1,16 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The object map of the image's head, maintained by the owner of the exclusive lock. Source: RBD format document, section 13.
+//! The object map of the image's head, maintained by the owner of the exclusive lock. Source: RBD format
+//! document, section 13.
 //!
-//! The map may list an object that does not exist, but never omits an existing object. So an object is marked as existing before its first
-//! write (pre-update), and as absent after its removal (post-update). If an update fails, the map is flagged as invalid instead.
+//! The map may list an object that does not exist, but never omits an existing object. So an object is marked
+//! as existing before its first write (pre-update), and as absent after its removal (post-update). If an
+//! update fails, the map is flagged as invalid instead.
 //!
-//! A write looks up its object and is submitted under one read guard of the states. A removal changes the state first, under the write
-//! guard. So a write that has found its object in the map was sent before the removal.
+//! A write looks up its object and is submitted under one read guard of the states. A removal changes the
+//! state first, under the write guard. So a write that has found its object in the map was sent before the
+//! removal.
 
 use std::ffi::{CStr, CString};
 use std::ops::Range;
@@ -88,8 +91,9 @@ fn counter(in_flight: &[AtomicU32; COUNTERS], object: u64) -> &AtomicU32 {
 }
 
 impl LockedMap {
-    /// Locks and loads the map, after this client has acquired the exclusive lock. `flags` are the header's flags, and `needed` is how many
-    /// objects the image can have. Returns `None` if the map can be neither loaded nor recreated; it is flagged as invalid then.
+    /// Locks and loads the map, after this client has acquired the exclusive lock. `flags` are the header's
+    /// flags, and `needed` is how many objects the image can have. Returns `None` if the map can be neither
+    /// loaded nor recreated; it is flagged as invalid then.
     pub(crate) async fn load(
         owner: &Owner,
         rq: &Request,
@@ -102,7 +106,8 @@ impl LockedMap {
         let mut is_valid = flags.object_map_is_valid();
         let states = match load_locked(header, rq, &object).await {
             Ok(Some(states)) if states.len() >= needed => Ok(states),
-            // Another client holds the map's lock, and so the exclusive lock, too; or this client was blocklisted.
+            // Another client holds the map's lock, and so the exclusive lock, too; or this client was
+            // blocklisted.
             Err(errno) if errno == Errno::EBUSY || errno.code() == libc::ESHUTDOWN => {
                 return Err(errno.into())
             }
@@ -182,8 +187,9 @@ impl LockedMap {
         self.update(owner, rq, &range, State::Exists, None).await
     }
 
-    /// Marks an object as existing, before a copyup creates it. With `is_clean` an absent object is marked as unchanged since the newest
-    /// snapshot. With `waits` this waits for space in a full pool, so that a client that is killed there leaves no false mark.
+    /// Marks an object as existing, before a copyup creates it. With `is_clean` an absent object is marked as
+    /// unchanged since the newest snapshot. With `waits` this waits for space in a full pool, so that a
+    /// client that is killed there leaves no false mark.
     pub(crate) async fn pre_update_copyup(
         &self,
         owner: &Owner,
@@ -199,7 +205,8 @@ impl LockedMap {
         self.update_if(owner, rq, &range, (new, current), waits && self.is_absent(object)).await
     }
 
-    /// Sets the state of an existing object in memory, for a rebuild. No write of the object is submitted while `is_clean` runs.
+    /// Sets the state of an existing object in memory, for a rebuild. No write of the object is submitted
+    /// while `is_clean` runs.
     pub(crate) async fn rebuild(
         &self,
         rq: &Request,
@@ -213,12 +220,14 @@ impl LockedMap {
         is_clean.map(drop)
     }
 
-    /// How often this client has flagged the map as invalid since it was loaded. A rebuild that began before the last time is void.
+    /// How often this client has flagged the map as invalid since it was loaded. A rebuild that began before
+    /// the last time is void.
     pub(crate) fn invalidations(&self) -> u32 {
         self.invalidations.load(Ordering::Acquire)
     }
 
-    /// Stores a map that was rebuilt in memory, with `count` objects, and flags it as valid. No write is in flight.
+    /// Stores a map that was rebuilt in memory, with `count` objects, and flags it as valid. No write is in
+    /// flight.
     pub(crate) async fn commit_rebuild(&self, owner: &Owner, rq: &Request, count: u64) -> Result<(), Error> {
         let mut states = self.states().clone();
         if !states.resize(count, State::Exists) {
@@ -234,8 +243,9 @@ impl LockedMap {
         Ok(())
     }
 
-    /// Counts writes of objects as in flight; call this before the writes look up their objects' states. The guard calls `objects` again
-    /// when it is dropped, and must get the same objects then; so `objects` must not depend on the map.
+    /// Counts writes of objects as in flight; call this before the writes look up their objects' states. The
+    /// guard calls `objects` again when it is dropped, and must get the same objects then; so `objects` must
+    /// not depend on the map.
     pub(crate) fn begin<O: Iterator<Item = u64>, F: Fn() -> O>(&self, objects: F) -> InFlight<'_, O, F> {
         for object in objects() {
             self.counter(object).fetch_add(1, Ordering::Relaxed);
@@ -262,9 +272,10 @@ impl LockedMap {
         self.counter(object).load(Ordering::Acquire) > 0
     }
 
-    /// Removes objects with `remove`, marking them as pending before and as absent afterwards. In a full pool an OSD executes a removal at
-    /// once, while an earlier write waits for space and then creates the object again. So an object is marked as existing afterwards if
-    /// a write of it may be in flight; the argument of `remove` says whether that is so for any object.
+    /// Removes objects with `remove`, marking them as pending before and as absent afterwards. In a full pool
+    /// an OSD executes a removal at once, while an earlier write waits for space and then creates the object
+    /// again. So an object is marked as existing afterwards if a write of it may be in flight; the argument
+    /// of `remove` says whether that is so for any object.
     pub(crate) async fn remove(
         &self,
         owner: &Owner,
@@ -330,8 +341,8 @@ impl LockedMap {
         Ok(())
     }
 
-    /// Updates the map in the cluster; [`Restart::LockLost`] if this client has lost the lock. An update that fails otherwise may still be
-    /// applied, so the map is flagged as invalid then.
+    /// Updates the map in the cluster; [`Restart::LockLost`] if this client has lost the lock. An update that
+    /// fails otherwise may still be applied, so the map is flagged as invalid then.
     pub(crate) async fn guarded(&self, owner: &Owner, rq: &Request, call: &calls::Call) -> Result<(), Error> {
         self.settle(owner, rq, self.locked(owner, rq, call, false).await?).await
     }
@@ -351,7 +362,8 @@ impl LockedMap {
         }
     }
 
-    /// Changes the map in the cluster, if this client has the lock; else [`Restart::LockLost`]. The inner result is the OSD's answer.
+    /// Changes the map in the cluster, if this client has the lock; else [`Restart::LockLost`]. The inner
+    /// result is the OSD's answer.
     async fn locked(
         &self,
         owner: &Owner,
@@ -374,7 +386,8 @@ impl LockedMap {
         }
     }
 
-    /// Changes the number of objects in the map. Objects that are cut off have to be absent; added objects start as absent.
+    /// Changes the number of objects in the map. Objects that are cut off have to be absent; added objects
+    /// start as absent.
     pub(crate) async fn resize(&self, owner: &Owner, rq: &Request, count: u64) -> Result<(), Error> {
         if count == self.states().len() {
             return Ok(());
@@ -387,7 +400,8 @@ impl LockedMap {
         }
     }
 
-    /// Flags the map as invalid. If that fails, the state of the stored map is unknown, and this client has to acquire the lock again.
+    /// Flags the map as invalid. If that fails, the state of the stored map is unknown, and this client has
+    /// to acquire the lock again.
     pub(crate) async fn invalidate(&self, owner: &Owner, rq: &Request) -> Result<(), Error> {
         self.set_invalid();
         self.invalidations.fetch_add(1, Ordering::AcqRel);
@@ -436,8 +450,8 @@ async fn load_locked(header: &Header, rq: &Request, object: &CStr) -> Result<Opt
     }
 }
 
-/// Acquires the map's lock. Only the owner of the exclusive lock calls this, so any other holder of the map's lock is stale, and its lock
-/// is broken.
+/// Acquires the map's lock. Only the owner of the exclusive lock calls this, so any other holder of the map's
+/// lock is stale, and its lock is broken.
 async fn lock_map(header: &Header, rq: &Request, object: &CStr) -> Result<(), Errno> {
     let mut again = true;
     loop {
@@ -460,17 +474,19 @@ async fn lock_map(header: &Header, rq: &Request, object: &CStr) -> Result<(), Er
     }
 }
 
-/// The beginning of each change of the map. An OSD may execute a change that has timed out after the next owner has taken over; that owner
-/// breaks the map's lock first, so the change fails.
+/// The beginning of each change of the map. An OSD may execute a change that has timed out after the next
+/// owner has taken over; that owner breaks the map's lock first, so the change fails.
 fn while_locked(op: WriteOp) -> WriteOp {
     let assert = lock::assert_locked(b"", b"");
     op.exec(assert.class, assert.method, &assert.input)
 }
 
-/// Locks the map of an image, and gives it a new content; without one, removes it. For the owner of the exclusive lock.
+/// Locks the map of an image, and gives it a new content; without one, removes it. For the owner of the
+/// exclusive lock.
 ///
 /// # Errors
-/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+/// blocklisting.
 pub(crate) async fn replace(
     header: &Header,
     rq: &Request,

@@ -13,7 +13,8 @@ use crate::errno::Errno;
 pub(super) struct Precedence {
     /// No guest has run on the node, here or on the source of a migration.
     pub(super) is_new: bool,
-    /// The instance ids of the clients that were there before this one began to keep the lock, and may write. `None` before the roll call.
+    /// The instance ids of the clients that were there before this one began to keep the lock, and may write.
+    /// `None` before the roll call.
     pub(super) earlier: Option<HashSet<u64>>,
     /// The client that this one has last promised the lock to.
     pub(super) promised_to: Option<u64>,

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Asking the other clients of an image to pause their writes for a snapshot. Source: RBD format document, section 11.7.
+//! Asking the other clients of an image to pause their writes for a snapshot. Source: RBD format document,
+//! section 11.7.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,7 +23,8 @@ impl Owner {
         RequestId { client, number: LAST.fetch_add(1, Ordering::Relaxed).wrapping_add(1) }
     }
 
-    /// Notifies Quiesce, and waits until all watchers have acknowledged it. [`Owner::notify_unquiesce`] has to follow, also after an error.
+    /// Notifies Quiesce, and waits until all watchers have acknowledged it. [`Owner::notify_unquiesce`] has
+    /// to follow, also after an error.
     ///
     /// # Errors
     /// The answer of a client that refuses; `ETIMEDOUT` if a client does not answer.
@@ -44,7 +46,8 @@ impl Owner {
         Err(Errno::from_code(libc::ETIMEDOUT).into())
     }
 
-    /// Notifies Unquiesce, so that the other clients resume writing. A client that misses the notification resumes after a timeout.
+    /// Notifies Unquiesce, so that the other clients resume writing. A client that misses the notification
+    /// resumes after a timeout.
     pub(crate) async fn notify_unquiesce(&self, rq: &Request, request: RequestId) {
         drop(self.header.notify(rq, &Message::Unquiesce(request), TIMEOUT).await);
     }

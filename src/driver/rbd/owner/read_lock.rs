@@ -3,10 +3,12 @@
 
 //! The exclusive lock for a node that only reads. No I/O.
 //!
-//! The lock lets reads use the read-ahead and the object map. It has a price: the next writer blocklists an owner that is frozen, and waits
-//! for the watch of an owner that was killed. So a reader takes only a free lock, and keeps it only while it saves round trips.
+//! The lock lets reads use the read-ahead and the object map. It has a price: the next writer blocklists an
+//! owner that is frozen, and waits for the watch of an owner that was killed. So a reader takes only a free
+//! lock, and keeps it only while it saves round trips.
 //!
-//! Block status is the exception. librbd keeps a lock that block status has taken, which protects a running copy from a rollback.
+//! Block status is the exception. librbd keeps a lock that block status has taken, which protects a running
+//! copy from a rollback.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,7 +18,8 @@ use crate::host::Mutex;
 /// The lock is released after a period in which it has saved fewer than [`USEFUL`] round trips.
 const PERIOD: Duration = Duration::from_secs(2);
 const USEFUL: u64 = 4;
-/// About the operations of an acquisition and a release. After a lock that has saved fewer round trips, reads do without one for [`PAUSE`].
+/// About the operations of an acquisition and a release. After a lock that has saved fewer round trips, reads
+/// do without one for [`PAUSE`].
 const COST: u64 = 16;
 const PAUSE: Duration = Duration::from_secs(60);
 
@@ -99,7 +102,8 @@ impl ReadLock {
         }
     }
 
-    /// Whether the lock has to be released, as it no longer pays. Call this about once a second while the client owns the lock.
+    /// Whether the lock has to be released, as it no longer pays. Call this about once a second while the
+    /// client owns the lock.
     pub(crate) fn has_stopped_paying(&self, now: Instant) -> bool {
         let (mut times, saved) = (self.times.lock(), self.saved.load(Ordering::Relaxed));
         let (begun, saved_before) = times.period;

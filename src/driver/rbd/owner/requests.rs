@@ -1,12 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The requests of other clients that the lock's owner runs, or has run. No I/O. Source: RBD format document, section 11.5.
+//! The requests of other clients that the lock's owner runs, or has run. No I/O. Source: RBD format document,
+//! section 11.5.
 //!
-//! A requester sends its request again when it hears nothing for a while, with the same id. The operation must not run twice then.
+//! A requester sends its request again when it hears nothing for a while, with the same id. The operation
+//! must not run twice then.
 //!
-//! A requester that sees the owner give up the lock does the work itself, unless it has a result by then. It may have no key. So a request that needs the
-//! image's key always gets a final result, before the lock is released.
+//! A requester that sees the owner give up the lock does the work itself, unless it has a result by then. It
+//! may have no key. So a request that needs the image's key always gets a final result, before the lock is
+//! released.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -65,7 +68,8 @@ pub(crate) struct Ticket {
     requests: Arc<Requests>,
     id: RequestId,
     needs_key: bool,
-    /// The operation has not run yet. Otherwise it has succeeded, and only the notification of that is repeated.
+    /// The operation has not run yet. Otherwise it has succeeded, and only the notification of that is
+    /// repeated.
     is_running: bool,
 }
 
@@ -89,8 +93,9 @@ impl Requests {
         Admission::Serve(Ticket { requests: Arc::clone(self), id, needs_key, is_running: result.is_none() })
     }
 
-    /// The results that have to be notified before the lock is released: those of the requests that need the image's key, and whose requesters
-    /// may still wait. An operation that has not ended has `ECANCELED`, and is canceled.
+    /// The results that have to be notified before the lock is released: those of the requests that need the
+    /// image's key, and whose requesters may still wait. An operation that has not ended has `ECANCELED`, and
+    /// is canceled.
     pub(crate) fn results_before_release(&self) -> Vec<(RequestId, Result<(), Errno>)> {
         let state = &mut *self.state.lock();
         let with_key = || state.tickets.iter().filter(|(_, needs_key)| *needs_key).map(|(id, _)| *id);

@@ -3,9 +3,10 @@
 
 //! One writer: finds the clients that opened the image earlier. Source: RBD format document, section 12.10.
 //!
-//! The map option `exclusive` keeps out the clients that come later, and takes nothing from a client that was there before. A *roll call*
-//! finds the earlier clients, and asks nobody for the lock. A *newcomer* is refused if one of them is known to write. A watch alone may be that of
-//! an idle VM or of a reader. So its client refuses no newcomer, and gets the lock whenever it asks.
+//! The map option `exclusive` keeps out the clients that come later, and takes nothing from a client that was
+//! there before. A *roll call* finds the earlier clients, and asks nobody for the lock. A *newcomer* is
+//! refused if one of them is known to write. A watch alone may be that of an idle VM or of a reader. So its
+//! client refuses no newcomer, and gets the lock whenever it asks.
 
 use std::collections::HashSet;
 
@@ -32,7 +33,8 @@ impl Owner {
         self.precedence.lock().is_new = false;
     }
 
-    /// Forgets the earlier clients, as this client does not keep the lock now. Whoever comes meanwhile is earlier, too.
+    /// Forgets the earlier clients, as this client does not keep the lock now. Whoever comes meanwhile is
+    /// earlier, too.
     pub(crate) fn forget_earlier(&self) {
         self.precedence.lock().earlier = None;
     }
@@ -43,8 +45,8 @@ impl Owner {
         is_new && self.settings.config().is_exclusive
     }
 
-    /// Makes the roll call, unless that was done for the node's writer. False if it has to be repeated: the lock's owner has not answered a
-    /// newcomer, and is either dead or slow; or this client has no watch.
+    /// Makes the roll call, unless that was done for the node's writer. False if it has to be repeated: the
+    /// lock's owner has not answered a newcomer, and is either dead or slow; or this client has no watch.
     ///
     /// # Errors
     /// `EROFS` if a newcomer is refused; the librados error.
@@ -117,7 +119,8 @@ impl Owner {
         self.keeps_lock() && self.precedence.lock().earlier.as_ref().is_some_and(is_later)
     }
 
-    /// The error for a refusal. For a writer a refusal is final: what its guest knows of the disk is outdated, also when the other VM has ended.
+    /// The error for a refusal. For a writer a refusal is final: what its guest knows of the disk is
+    /// outdated, also when the other VM has ended.
     pub(super) fn refuse(&self, refusal: Refusal) -> Error {
         if self.keeps_lock() {
             self.precedence.lock().refusal = Some(refusal.clone());

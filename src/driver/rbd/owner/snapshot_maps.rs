@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The object maps of snapshots. Creating a snapshot copies the head's map, removing a snapshot merges its map into the next newer map, and
-//! a rollback restores the snapshot's map. Source: RBD format document, section 13.
+//! The object maps of snapshots. Creating a snapshot copies the head's map, removing a snapshot merges its
+//! map into the next newer map, and a rollback restores the snapshot's map. Source: RBD format document,
+//! section 13.
 
 use std::ffi::CStr;
 
@@ -26,8 +27,8 @@ impl LockedMap {
         owner.header.change_object(rq, copy, |op| op.write_full(&self.states().encode())).await
     }
 
-    /// Updates the maps after the snapshot `id` was created. With `fast_diff` the head's objects become clean. Unless the map was `copied`,
-    /// the snapshot's map is flagged as invalid.
+    /// Updates the maps after the snapshot `id` was created. With `fast_diff` the head's objects become
+    /// clean. Unless the map was `copied`, the snapshot's map is flagged as invalid.
     pub(crate) async fn snapshot(
         &self,
         owner: &Owner,
@@ -46,8 +47,9 @@ impl LockedMap {
         Ok(())
     }
 
-    /// Merges `removed`, the map of the newest snapshot, into the head's map before that snapshot is removed: objects that were dirty in
-    /// the snapshot become dirty again. Without `removed` these objects are unknown, so the head's map is flagged as invalid.
+    /// Merges `removed`, the map of the newest snapshot, into the head's map before that snapshot is removed:
+    /// objects that were dirty in the snapshot become dirty again. Without `removed` these objects are
+    /// unknown, so the head's map is flagged as invalid.
     pub(crate) async fn merge(
         &self,
         owner: &Owner,
@@ -97,7 +99,8 @@ impl LockedMap {
     }
 }
 
-/// As [`LockedMap::merge`], for a snapshot that is not the newest: merges `removed` into the map of `next`, the next newer snapshot.
+/// As [`LockedMap::merge`], for a snapshot that is not the newest: merges `removed` into the map of `next`,
+/// the next newer snapshot.
 pub(crate) async fn merge(
     header: &Header,
     rq: &Request,
@@ -132,8 +135,8 @@ pub(crate) async fn of_snapshot(
     load_unlocked(header, rq, &id.object_map(Some(snapshot.info.id))).await
 }
 
-/// As [`of_snapshot`], for a client without the exclusive lock. `rbd feature enable` flags the maps and then creates empty ones, so the flags
-/// are read again after the map.
+/// As [`of_snapshot`], for a client without the exclusive lock. `rbd feature enable` flags the maps and then
+/// creates empty ones, so the flags are read again after the map.
 pub(crate) async fn of_parent(
     header: &Header,
     rq: &Request,
@@ -161,14 +164,16 @@ pub(crate) async fn of_head(
     }
 }
 
-/// Marks an object as existing in the maps of `snapshots` before a copyup creates it for them: each has its id, and whether the object
-/// differs from that of the snapshot before; the oldest is first. The image's own map already has the object.
-/// A map that can't be updated is marked as invalid.
+/// Marks an object as existing in the maps of `snapshots` before a copyup creates it for them: each has its
+/// id, and whether the object differs from that of the snapshot before; the oldest is first. The image's own
+/// map already has the object. A map that can't be updated is marked as invalid.
 ///
-/// A fast diff reports zeroes for an object that is in an older map and not in a newer map, although a clone shows its parent's data there.
-/// So with `fast_diff` the updates go out one after the other, the newest first. Once an update has failed on a map that a diff could use,
-/// the older maps are only flagged as invalid.
-// DIVERGES: the maps of snapshots are updated in order; librbd updates ten at a time, and a diff in between reports zeroes.
+/// A fast diff reports zeroes for an object that is in an older map and not in a newer map, although a clone
+/// shows its parent's data there. So with `fast_diff` the updates go out one after the other, the newest
+/// first. Once an update has failed on a map that a diff could use, the older maps are only flagged as
+/// invalid.
+// DIVERGES: the maps of snapshots are updated in order; librbd updates ten at a time, and a diff in between
+// reports zeroes.
 pub(crate) async fn before_copyup(
     header: &Header,
     rq: &Request,
@@ -199,8 +204,8 @@ pub(crate) async fn before_copyup(
     Ok(())
 }
 
-/// Sets the state of one object in the map of a snapshot. Only an absent object becomes clean: a deep copy may be repeated after the guest
-/// has changed the object.
+/// Sets the state of one object in the map of a snapshot. Only an absent object becomes clean: a deep copy
+/// may be repeated after the guest has changed the object.
 pub(crate) async fn set(
     header: &Header,
     rq: &Request,

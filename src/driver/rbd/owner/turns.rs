@@ -5,15 +5,18 @@
 
 use crate::host::Mutex;
 
-/// How often the same client has to hand the lock over. A migration and the way back take fewer turns, and a tool releases the lock unasked.
+/// How often the same client has to hand the lock over. A migration and the way back take fewer turns, and a
+/// tool releases the lock unasked.
 const TURNS: u32 = 3;
 
-/// The client that has last handed the lock over, and how often it has done so. The count stays once it has reached [`TURNS`].
+/// The client that has last handed the lock over, and how often it has done so. The count stays once it has
+/// reached [`TURNS`].
 #[derive(Debug, Default)]
 pub(super) struct Turns(Mutex<(u64, u32)>);
 
 impl Turns {
-    /// Counts that the client with this instance id hands the lock over on request. True once at most: when the user has to be warned.
+    /// Counts that the client with this instance id hands the lock over on request. True once at most: when
+    /// the user has to be warned.
     pub(super) fn count(&self, instance: u64) -> bool {
         let mut last = self.0.lock();
         let (other, turns) = *last;

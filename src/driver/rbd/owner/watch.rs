@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The watch on an open image's header. The watch delivers the notifications of the image's other clients, and its handle identifies the
-//! owner of the lock. Source: RBD format document, sections 11 and 12.8.
+//! The watch on an open image's header. The watch delivers the notifications of the image's other clients,
+//! and its handle identifies the owner of the lock. Source: RBD format document, sections 11 and 12.8.
 //!
 //! Each image has a thread that registers a lost watch again. This file does not interpret notifications.
 
@@ -27,8 +27,9 @@ pub(crate) struct ImageWatcher {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None` before the first registration, for a reader that may not watch, and during a re-registration. Never overwrite a watch under
-    /// the mutex: dropping a watch waits for its callbacks, which need the mutex.
+    /// `None` before the first registration, for a reader that may not watch, and during a re-registration.
+    /// Never overwrite a watch under the mutex: dropping a watch waits for its callbacks, which need the
+    /// mutex.
     watch: Option<Watch>,
     /// The first watch was registered. From then on only the watch thread registers watches.
     has_first: bool,
@@ -37,7 +38,8 @@ struct State {
     is_unrecoverable: bool,
     /// The watch thread is to try again, as this client is no longer blocklisted.
     is_revived: bool,
-    /// The error with which the cluster has denied the last registration, as the Ceph user has lost the permission to watch.
+    /// The error with which the cluster has denied the last registration, as the Ceph user has lost the
+    /// permission to watch.
     refusal: Option<Errno>,
     /// Counts the notifications that may be about the lock.
     lock_notifications: u64,
@@ -63,7 +65,8 @@ impl ImageWatcher {
     /// Registers the first watch, unless that was done before. Blocks on the network.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) fn register(&self, header: &Header, events: &Arc<dyn Watcher>) -> Result<(), Errno> {
         if self.state.lock().has_first {
             return Ok(());
@@ -80,13 +83,15 @@ impl ImageWatcher {
     /// Marks the watch as lost, which holds writes back. Any thread; does not block.
     pub(crate) fn lose(&self, header: &Header) {
         let mut state = self.state.lock();
-        // Both under the mutex: the watch thread assumes that a watch that is not marked as lost receives notifications.
+        // Both under the mutex: the watch thread assumes that a watch that is not marked as lost receives
+        // notifications.
         state.is_lost = true;
         header.readiness.set(Reason::WatchLost, true);
         self.wake(&mut state);
     }
 
-    /// Has the watch registered again, also if that has failed for good: a blocklisting has ended it. Does not block.
+    /// Has the watch registered again, also if that has failed for good: a blocklisting has ended it. Does
+    /// not block.
     pub(crate) fn revive(&self, header: &Header) {
         let mut state = self.state.lock();
         if state.has_first {
@@ -96,8 +101,9 @@ impl ImageWatcher {
         }
     }
 
-    /// Clears [`Reason::WatchLost`] after a re-registration, unless the new watch is lost, too. The caller must have requested a refresh
-    /// before: the header may have changed while there was no watch. Does not block.
+    /// Clears [`Reason::WatchLost`] after a re-registration, unless the new watch is lost, too. The caller
+    /// must have requested a refresh before: the header may have changed while there was no watch. Does not
+    /// block.
     pub(crate) fn mark_restored(&self, header: &Header) {
         let state = self.state.lock();
         if !state.is_lost {
@@ -105,9 +111,10 @@ impl ImageWatcher {
         }
     }
 
-    /// The main loop of the watch thread: registers a lost watch again, until the watcher is closed. `renewed` is called with the handle of
-    /// each new watch, and has to call [`ImageWatcher::mark_restored`]. `failed` is called with an error after which no watch can be registered any
-    /// more.
+    /// The main loop of the watch thread: registers a lost watch again, until the watcher is closed.
+    /// `renewed` is called with the handle of each new watch, and has to call
+    /// [`ImageWatcher::mark_restored`]. `failed` is called with an error after which no watch can be
+    /// registered any more.
     pub(crate) fn keep_registered(
         &self,
         header: &Header,
@@ -127,7 +134,8 @@ impl ImageWatcher {
 
     /// Waits until the watch is lost; false when the watcher is closed.
     fn wait_until_lost(&self) -> bool {
-        // `watch` is `None` during the first registration; `register` wakes this thread when it has stored the watch.
+        // `watch` is `None` during the first registration; `register` wakes this thread when it has stored
+        // the watch.
         let works = |state: &mut State| {
             !state.is_closed && !state.is_revived && (!state.is_lost || state.watch.is_none())
         };
@@ -136,7 +144,8 @@ impl ImageWatcher {
         !state.is_closed
     }
 
-    /// Replaces the lost watch, and retries until that succeeds. Returns the new handle, even if the new watch is already lost.
+    /// Replaces the lost watch, and retries until that succeeds. Returns the new handle, even if the new
+    /// watch is already lost.
     fn register_again(&self, header: &Header, events: &Arc<dyn Watcher>) -> Result<u64, Errno> {
         let mut state = self.state.lock();
         let old = state.watch.take();
@@ -184,7 +193,8 @@ impl ImageWatcher {
         self.state.lock().working_handle()
     }
 
-    /// Waits for a working watch and returns its handle, though the watch may be lost again by then. `None` after `timeout`.
+    /// Waits for a working watch and returns its handle, though the watch may be lost again by then. `None`
+    /// after `timeout`.
     ///
     /// # Errors
     /// This client has lost the permission to watch, or the image is being closed; `ENOMEM`.
@@ -221,7 +231,8 @@ impl ImageWatcher {
         self.wait(rq, timeout, |state| (state.lock_notifications != seen).then_some(())).await.map(drop)
     }
 
-    /// Waits until `until` returns a value. `None` after `timeout`, or if the watcher is closed or no watch can be registered any more.
+    /// Waits until `until` returns a value. `None` after `timeout`, or if the watcher is closed or no watch
+    /// can be registered any more.
     async fn wait<T>(
         &self,
         rq: &Request,

@@ -3,10 +3,12 @@
 
 //! The token bucket of one limit. No I/O, and no clock. Source: RBD format document, section 8.5.
 //!
-//! Requests get their tokens in the order in which they ask. The bucket needs no queue for that: it counts the tokens that were ever demanded
-//! and granted, and a request keeps the count at which its own are granted.
+//! Requests get their tokens in the order in which they ask. The bucket needs no queue for that: it counts
+//! the tokens that were ever demanded and granted, and a request keeps the count at which its own are
+//! granted.
 //!
-//! The bucket also knows the *spare* tokens: what the limit has allowed, less what the cluster was asked for. Only they pay for the read-ahead.
+//! The bucket also knows the *spare* tokens: what the limit has allowed, less what the cluster was asked for.
+//! Only they pay for the read-ahead.
 
 use std::time::{Duration, Instant};
 
@@ -94,7 +96,8 @@ impl Bucket {
         self.granted = self.granted.max(ticket.0);
     }
 
-    /// For how long a ticket has to wait under the present limit, and that limit; `None` if the ticket is granted.
+    /// For how long a ticket has to wait under the present limit, and that limit; `None` if the ticket is
+    /// granted.
     pub(super) fn wait(&self, ticket: Ticket) -> Option<(Duration, Limit)> {
         let (limit, _) = self.limit?;
         let missing = ticket.0.checked_sub(self.granted).filter(|missing| *missing > 0)?;
@@ -230,7 +233,8 @@ mod tests {
                 clocked.bucket.demand(tokens);
                 clocked.pass(Duration::from_millis(milliseconds));
                 for (then, granted) in &seen {
-                    let (time, granted) = ((clocked.now - *then).as_nanos(), clocked.bucket.granted - granted);
+                    let (time, granted) =
+                        ((clocked.now - *then).as_nanos(), clocked.bucket.granted - granted);
                     prop_assert!(granted <= time * u128::from(rate) + parts(rate * factor * seconds));
                     prop_assert!(granted <= (time + PARTS) * u128::from(rate * factor));
                 }

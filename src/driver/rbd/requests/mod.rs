@@ -60,7 +60,8 @@ impl Requests {
         Ok(())
     }
 
-    /// Whether the limits allow the read-ahead to fetch `bytes`. It only gets what the guest leaves of them. Does not wait.
+    /// Whether the limits allow the read-ahead to fetch `bytes`. It only gets what the guest leaves of them.
+    /// Does not wait.
     pub(crate) fn admit_fetch(&self, qos: &Qos, bytes: u64) -> bool {
         !qos.is_limited || self.throttle.admit_fetch(qos, bytes)
     }

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The objects of an image whose operations were slow lately, some that were fast at the same time, and which of them a monitor is asked
-//! about. No I/O.
+//! The objects of an image whose operations were slow lately, some that were fast at the same time, and which
+//! of them a monitor is asked about. No I/O.
 //!
-//! `qemu-block-rs top` compares the OSDs of the two sets. So no choice here depends on where an object is. When a cluster is slow, all its
-//! clients ask at once. So an image has a small budget of look-ups, and asks hardly anything unless some operations are fast.
+//! `qemu-block-rs top` compares the OSDs of the two sets. So no choice here depends on where an object is.
+//! When a cluster is slow, all its clients ask at once. So an image has a small budget of look-ups, and asks
+//! hardly anything unless some operations are fast.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -16,15 +17,19 @@ use crate::host::stats::{SlowOperation, Stats};
 
 /// All times are nanoseconds of `clock::coarse`.
 const SECOND: u64 = 1_000_000_000;
-/// An operation is slow if it has a quarter of the worst latency of its round, and this much. It is fast if it has an eighth at most.
+/// An operation is slow if it has a quarter of the worst latency of its round, and this much. It is fast if
+/// it has an eighth at most.
 const LEAST_SLOW: u64 = SECOND / 50;
 /// The worst latency counts up to this limit, so that a stuck operation makes no slow one look fast.
 const WORST: u64 = 2 * SECOND;
-/// A round counts if its slow operations have taken this long together. An operation that takes this long alone needs no fast one beside it.
+/// A round counts if its slow operations have taken this long together. An operation that takes this long
+/// alone needs no fast one beside it.
 const TROUBLE: u64 = SECOND / 5;
-/// How many objects a round adds, of slow and fast reads and writes each. One hiccup delays many operations, and must not weigh as many.
+/// How many objects a round adds, of slow and fast reads and writes each. One hiccup delays many operations,
+/// and must not weigh as many.
 const NEW_PER_ROUND: usize = 3;
-/// How long an object is kept after its last operation, and how many slow and fast ones each: before the look-up, and after it.
+/// How long an object is kept after its last operation, and how many slow and fast ones each: before the
+/// look-up, and after it.
 const KEPT: [(u64, usize); 2] = [(12 * SECOND, 20), (120 * SECOND, 24)];
 /// How long an answer is valid.
 const VALID: u64 = 300 * SECOND;
@@ -35,7 +40,8 @@ const PERIOD: u64 = 4 * SECOND;
 const BATCH: usize = 12;
 /// How many objects are looked up while none is fast.
 const WITHOUT_FAST: usize = 2;
-/// The object that has waited longest is looked up again after this time, as OSDs may have gone down since. So its answer is never much older.
+/// The object that has waited longest is looked up again after this time, as OSDs may have gone down since.
+/// So its answer is never much older.
 const AGAIN: u64 = 5 * SECOND;
 /// The least time between two look-ups for the log.
 const LOG_PERIOD: u64 = 300 * SECOND;
@@ -223,7 +229,8 @@ impl SlowObjects {
         Some(entry.last.address.clone())
     }
 
-    /// Whether the object that has waited longest has too few OSDs, which needs no comparison with other objects.
+    /// Whether the object that has waited longest has too few OSDs, which needs no comparison with other
+    /// objects.
     pub(crate) fn waits_for_inactive_group(&self) -> bool {
         self.longest_waiting()
             .and_then(|(_, entry)| entry.placement.as_ref())
@@ -277,7 +284,8 @@ impl SlowObjects {
         self.entries.iter().find(|entry| *entry.last.address.object == *object)?.placement.as_ref()
     }
 
-    /// Shows the objects in the node's statistics: first those that are held back or were looked up, and the newest first.
+    /// Shows the objects in the node's statistics: first those that are held back or were looked up, and the
+    /// newest first.
     pub(crate) fn publish(&self, stats: &Stats, now: u64) {
         for is_slow in [true, false] {
             let mut side: Vec<_> = self.entries.iter().filter(|entry| entry.is_slow == is_slow).collect();
@@ -294,7 +302,8 @@ mod tests {
 
     const MILLISECOND: u64 = SECOND / 1000;
 
-    /// How many look-ups there are in each second, if each one has reads of new objects with these latencies in milliseconds.
+    /// How many look-ups there are in each second, if each one has reads of new objects with these latencies
+    /// in milliseconds.
     fn look_ups(seconds: usize, latencies: &[u64]) -> Vec<usize> {
         let (mut objects, mut numbers, mut now) = (SlowObjects::default(), 0.., 1000 * SECOND);
         let round = |_| {

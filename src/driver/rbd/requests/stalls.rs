@@ -3,8 +3,8 @@
 
 //! Decides what to log about stalled requests. No I/O.
 //!
-//! A *stall* lasts as long as any request of the image has waited for the threshold. It gets one line at its beginning and one at its end,
-//! however many requests wait.
+//! A *stall* lasts as long as any request of the image has waited for the threshold. It gets one line at its
+//! beginning and one at its end, however many requests wait.
 
 use std::fmt;
 use std::mem::{discriminant, Discriminant};
@@ -81,7 +81,8 @@ pub(crate) struct StallLog {
 }
 
 impl StallLog {
-    /// A request has waited for `age`, which is at least the threshold. Returns the line for it, if one is due.
+    /// A request has waited for `age`, which is at least the threshold. Returns the line for it, if one is
+    /// due.
     pub(crate) fn waiting(&mut self, now: Instant, io: Io, age: Duration, cause: Cause) -> Option<String> {
         self.quiet.retain(|(_, until)| now < *until);
         if self.current.is_some() || self.quiet.iter().any(|(kind, _)| *kind == discriminant(&cause)) {
@@ -108,7 +109,8 @@ mod tests {
 
     const THRESHOLD: Duration = Duration::from_secs(30);
 
-    /// The seconds at which there is a line, if a request has waited for the threshold whenever `cause` gives a cause.
+    /// The seconds at which there is a line, if a request has waited for the threshold whenever `cause` gives
+    /// a cause.
     fn lines(seconds: u64, cause: impl Fn(u64) -> Option<Cause>) -> Vec<u64> {
         let (mut log, begin) = (StallLog::default(), Instant::now() + THRESHOLD);
         let has_line = |second: &u64| {

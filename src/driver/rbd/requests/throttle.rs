@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Delays requests that exceed a limit. Runs in coroutines, on any thread; the coroutine sleeps, and the event loop continues.
+//! Delays requests that exceed a limit. Runs in coroutines, on any thread; the coroutine sleeps, and the
+//! event loop continues.
 //!
-//! A request waits only for time, holds no guard meanwhile, and gives nothing back when it ends. So no request that waits in the cluster, as a
-//! write to a full pool does, delays another one here.
+//! A request waits only for time, holds no guard meanwhile, and gives nothing back when it ends. So no
+//! request that waits in the cluster, as a write to a full pool does, delays another one here.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,8 @@ use crate::errno::Errno;
 use crate::host::{Mutex, Request};
 use crate::range::ByteRange;
 
-/// How often a waiting request looks for a drain and for new limits. QEMU tells a node of no drain that begins above it.
+/// How often a waiting request looks for a drain and for new limits. QEMU tells a node of no drain that
+/// begins above it.
 const CHECK: Duration = Duration::from_millis(50);
 
 /// The buckets of an image.
@@ -23,8 +25,8 @@ const CHECK: Duration = Duration::from_millis(50);
 pub(super) struct Throttle(Mutex<[Bucket; LIMITS]>);
 
 impl Throttle {
-    /// Waits until the limits allow a request, or until `is_draining`. `qos` gives the limits as they are at that moment, and `waits_for` is
-    /// told which one the request waits for.
+    /// Waits until the limits allow a request, or until `is_draining`. `qos` gives the limits as they are at
+    /// that moment, and `waits_for` is told which one the request waits for.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -53,7 +55,8 @@ impl Throttle {
         }
     }
 
-    /// Takes the spare tokens for a read of `bytes` that no request has asked for. False if a limit has too few.
+    /// Takes the spare tokens for a read of `bytes` that no request has asked for. False if a limit has too
+    /// few.
     pub(super) fn admit_fetch(&self, qos: &Qos, bytes: u64) -> bool {
         let (mut buckets, now, costs) = (self.0.lock(), Instant::now(), read_costs(qos, bytes));
         buckets.iter_mut().zip(qos.limits).for_each(|(bucket, limit)| bucket.advance(limit, now));
@@ -71,7 +74,8 @@ impl Throttle {
         self.0.lock().iter_mut().zip(costs).for_each(|(bucket, cost)| bucket.refund(cost.unwrap_or(0)));
     }
 
-    /// When a request has to check again, and the limit that delays it most; `None` if it may continue. The first call takes the tickets.
+    /// When a request has to check again, and the limit that delays it most; `None` if it may continue. The
+    /// first call takes the tickets.
     fn check(&self, qos: &Qos, io: Io, tickets: &mut Option<[Ticket; LIMITS]>) -> Option<(Instant, Limit)> {
         let (mut buckets, now) = (self.0.lock(), Instant::now());
         buckets.iter_mut().zip(qos.limits).for_each(|(bucket, limit)| bucket.advance(limit, now));

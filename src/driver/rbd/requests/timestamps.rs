@@ -3,8 +3,8 @@
 
 //! The times of access and modification in the header. Source: RBD format document, section 8.3.
 //!
-//! The first request of an interval sets a flag, and a background job does the rest. No request waits for that, and errors are ignored: a client may
-//! be allowed only to read.
+//! The first request of an interval sets a flag, and a background job does the rest. No request waits for
+//! that, and errors are ignored: a client may be allowed only to read.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -29,7 +29,8 @@ pub(crate) struct Timestamps {
 struct Stamp {
     /// There has been a request in this interval.
     is_used: AtomicBool,
-    /// When [`Timestamps::store`] has looked at the header in this interval, and how old the time there was then.
+    /// When [`Timestamps::store`] has looked at the header in this interval, and how old the time there was
+    /// then.
     checked: Mutex<Option<(Instant, Duration)>>,
 }
 
@@ -41,7 +42,8 @@ impl Timestamps {
         }
     }
 
-    /// Records a read, or a request that changes data. True if the worker has to call [`Timestamps::poll`] now.
+    /// Records a read, or a request that changes data. True if the worker has to call [`Timestamps::poll`]
+    /// now.
     pub(crate) fn record(&self, kind: Kind, config: &Config) -> bool {
         let (stamp, interval) =
             self.of(if kind == Kind::Read { Timestamp::Access } else { Timestamp::Modify }, config);
@@ -83,8 +85,8 @@ impl Stamp {
     }
 }
 
-/// Stores the present time unless the header has one that is newer than `interval`, as when many clients read one image. Returns the age of the
-/// time that the header has afterwards.
+/// Stores the present time unless the header has one that is newer than `interval`, as when many clients read
+/// one image. Returns the age of the time that the header has afterwards.
 async fn store_if_older(
     rq: &Request,
     header: &Header,

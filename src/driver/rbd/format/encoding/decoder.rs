@@ -178,8 +178,8 @@ impl<'a> Decoder<'a> {
         Ok(value)
     }
 
-    /// A list, set or map: a 32-bit count, then so many elements. `least` is the smallest size of an encoded element, at
-    /// least 1: a count that can't fit in what is left is refused before anything is allocated.
+    /// A list, set or map: a 32-bit count, then so many elements. `least` is the smallest size of an encoded
+    /// element, at least 1: a count that can't fit in what is left is refused before anything is allocated.
     ///
     /// # Errors
     /// If the input is too short, or `read` fails.
@@ -206,8 +206,9 @@ impl<'a> Decoder<'a> {
         Ok(list)
     }
 
-    /// A versioned structure: `read` gets the structure's version and its members. Bytes that `read` leaves are skipped, since a newer
-    /// writer may have added members. `known` is the newest version that `read` understands.
+    /// A versioned structure: `read` gets the structure's version and its members. Bytes that `read` leaves
+    /// are skipped, since a newer writer may have added members. `known` is the newest version that `read`
+    /// understands.
     ///
     /// # Errors
     /// If the input is too short, the structure needs a newer reader, or `read` fails.

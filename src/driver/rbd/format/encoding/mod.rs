@@ -3,8 +3,9 @@
 
 //! Ceph's wire encoding: little-endian numbers, counted strings and lists, structures with a version.
 //!
-//! Knows nothing of RBD. What is decoded comes from the cluster and is not trusted: nothing here panics, and no count or
-//! length in the input makes us allocate before that many bytes were seen. Source: RBD format document, section 2.
+//! Knows nothing of RBD. What is decoded comes from the cluster and is not trusted: nothing here panics, and
+//! no count or length in the input makes us allocate before that many bytes were seen. Source: RBD format
+//! document, section 2.
 
 mod decoder;
 mod encoder;

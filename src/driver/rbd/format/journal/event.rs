@@ -27,7 +27,8 @@ pub enum Event<'a> {
     OpStart(u64, Operation),
     /// The operation with that number has ended with 0 or a negative errno.
     OpFinish(u64, i32),
-    /// An event that changes nothing: a flush, a demotion or a promotion. librbd ignores events that it does not know, too.
+    /// An event that changes nothing: a flush, a demotion or a promotion. librbd ignores events that it does
+    /// not know, too.
     Nothing,
 }
 

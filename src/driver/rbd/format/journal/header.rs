@@ -19,7 +19,8 @@ pub const PAGE: usize = 64;
 /// Stands for a new class of tags.
 const NEW_CLASS: u64 = u64::MAX;
 
-/// How the entries are spread over objects. The entry `n` of a tag is in the object `set * splay_width + n % splay_width`.
+/// How the entries are spread over objects. The entry `n` of a tag is in the object
+/// `set * splay_width + n % splay_width`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
     /// The size at which an object is full, as a power of two; one of [`ORDERS`].
@@ -56,7 +57,8 @@ impl Layout {
     }
 }
 
-/// A commit position: for each splay offset the last entry that a client has applied, and its object. The newest is first.
+/// A commit position: for each splay offset the last entry that a client has applied, and its object. The
+/// newest is first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Position(pub Vec<(u64, EntryId)>);
 
@@ -117,7 +119,8 @@ pub fn create(layout: Layout) -> [Call; 3] {
     ]
 }
 
-/// The calls for [`layout`], for the minimum set and the active set, and for the id of the next tag; see [`number`].
+/// The calls for [`layout`], for the minimum set and the active set, and for the id of the next tag; see
+/// [`number`].
 #[must_use]
 pub fn get_all() -> [Call; 6] {
     [

@@ -100,7 +100,8 @@ fn write_whose_data_does_not_fill_its_range_is_refused() {
 #[test]
 fn client_of_the_image_has_its_tag_class_and_position() {
     let reply = hex("01000000 0101 44000000 00000000 13000000 0201 0d000000 00000000 0000000000000000 00 \
-                     0101 22000000 01000000 0101 18000000 0000000000000000 0100000000000000 0a00000000000000 00");
+                     0101 22000000 01000000 0101 18000000 0000000000000000 0100000000000000 0a00000000000000 \
+                     00");
     let position = Position(vec![(0, EntryId { tag: 1, number: 10 })]);
     let image = Client { id: Vec::new(), tag_class: Some(0), position, is_connected: true };
     assert_eq!(header::clients(&reply), Ok(vec![image]));

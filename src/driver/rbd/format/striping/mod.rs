@@ -3,9 +3,9 @@
 
 //! Where the bytes of an image are: from a range of the image to ranges of objects and back.
 //!
-//! An image is cut into blocks of the stripe unit. A stripe is one block in each of `stripe_count` objects; when these objects
-//! are full, the next set of objects follows. Without striping a block is an object, and a set is one object. Nothing here
-//! allocates or panics. Source: RBD format document, sections 4.4 and 10.
+//! An image is cut into blocks of the stripe unit. A stripe is one block in each of `stripe_count` objects;
+//! when these objects are full, the next set of objects follows. Without striping a block is an object, and a
+//! set is one object. Nothing here allocates or panics. Source: RBD format document, sections 4.4 and 10.
 
 mod objects;
 
@@ -32,8 +32,12 @@ pub enum LayoutError {
     /// Objects larger than any client can read.
     #[error("the image has objects of 2^{0} bytes, more than 2^{MAX_ORDER}")]
     Order(u8),
-    /// A stripe unit that doesn't divide the object size, a stripe count of 0, or an object set whose size overflows.
-    #[error("the image has an impossible striping pattern: unit {unit}, count {count}, objects of 2^{order} bytes")]
+    /// A stripe unit that doesn't divide the object size, a stripe count of 0, or an object set whose size
+    /// overflows.
+    #[error(
+        "the image has an impossible striping pattern: unit {unit}, count {count}, objects of 2^{order} \
+             bytes"
+    )]
     Stripes {
         /// The stripe unit in bytes.
         unit: u64,
@@ -43,9 +47,13 @@ pub enum LayoutError {
         order: u8,
     },
     /// Objects or a stripe unit that a new image can't have.
-    #[error("a new image needs objects of at least 2^{MIN_NEW_ORDER} bytes and a stripe unit of at least {MIN_NEW_STRIPE_UNIT}")]
+    #[error(
+        "a new image needs objects of at least 2^{MIN_NEW_ORDER} bytes and a stripe unit of at least \
+             {MIN_NEW_STRIPE_UNIT}"
+    )]
     BelowCreateMinimum,
-    /// Objects or stripe units that librbd never makes. A request would need time and memory for each of them.
+    /// Objects or stripe units that librbd never makes. A request would need time and memory for each of
+    /// them.
     #[error("the image has objects of 2^{order} bytes and a stripe unit of {unit}, which is too small")]
     BelowOpenMinimum {
         /// The stripe unit in bytes.
@@ -131,7 +139,8 @@ impl Layout {
         }
     }
 
-    /// The layout of a new image. A `unit` and `count` of 0 stand for no striping, and so does one object-sized block per stripe.
+    /// The layout of a new image. A `unit` and `count` of 0 stand for no striping, and so does one
+    /// object-sized block per stripe.
     ///
     /// # Errors
     /// If no new image can have it.
@@ -144,13 +153,15 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Checks the layout of an image that exists. Before Ceph 16, librbd took a stripe unit below [`MIN_NEW_STRIPE_UNIT`]. So only the number
-    /// of units in an object is limited, to the most that a new image can have; and the number of objects that share a sector, to the most that
-    /// the first limit allows with objects of the default size.
+    /// Checks the layout of an image that exists. Before Ceph 16, librbd took a stripe unit below
+    /// [`MIN_NEW_STRIPE_UNIT`]. So only the number of units in an object is limited, to the most that a new
+    /// image can have; and the number of objects that share a sector, to the most that the first limit allows
+    /// with objects of the default size.
     ///
     /// # Errors
     /// If the objects or the units are too small.
-    // DIVERGES: layouts with tiny pieces are refused. One request would take an operation for every few bytes.
+    // DIVERGES: layouts with tiny pieces are refused. One request would take an operation for every few
+    // bytes.
     pub fn for_open(self) -> Result<Self, LayoutError> {
         const MAX_UNITS: u64 = (1 << MAX_ORDER) / MIN_NEW_STRIPE_UNIT;
         const MAX_OBJECTS_OF_SECTOR: u64 = 1 << (MAX_ORDER - DEFAULT_ORDER);
@@ -230,7 +241,8 @@ impl Layout {
         (object, self.in_object(block / self.count, self.in_block(in_set)))
     }
 
-    /// The image offset of a byte of an object; `None` if `in_object` is beyond the object, or the offset does not fit in an `i64`.
+    /// The image offset of a byte of an object; `None` if `in_object` is beyond the object, or the offset
+    /// does not fit in an `i64`.
     #[must_use]
     pub fn offset(self, object: u64, in_object: u64) -> Option<u64> {
         if in_object >= self.object_size() {
@@ -280,8 +292,8 @@ impl Layout {
         self.in_object(stripes, if own == column { self.in_block(rest) } else { 0 })
     }
 
-    /// The ranges of the image that a range of an object holds, in ascending order. Bytes beyond the object's end or beyond the largest
-    /// image offset are left out. Adjacent ranges are merged.
+    /// The ranges of the image that a range of an object holds, in ascending order. Bytes beyond the object's
+    /// end or beyond the largest image offset are left out. Adjacent ranges are merged.
     pub fn image_ranges(self, object: u64, offset: u64, length: u64) -> impl Iterator<Item = ByteRange> {
         let mut at = offset;
         let end = offset.saturating_add(length).min(self.object_size());

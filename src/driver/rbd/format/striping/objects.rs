@@ -103,7 +103,8 @@ pub struct Objects {
 }
 
 impl Layout {
-    /// The objects that a range of the image touches, each with its one range, in the order of their first bytes in the image.
+    /// The objects that a range of the image touches, each with its one range, in the order of their first
+    /// bytes in the image.
     #[must_use]
     pub fn objects(self, range: ByteRange) -> Objects {
         let start = u64::try_from(range.offset()).unwrap_or_default();
@@ -142,7 +143,8 @@ impl Objects {
     /// The range of the object that has the block `first`, the first of its blocks that the request touches.
     fn object_range(&self, first: u64) -> ObjectRange {
         let layout = self.layout;
-        // The object's last block is the request's last block that is a whole number of stripes after `first`.
+        // The object's last block is the request's last block that is a whole number of stripes after
+        // `first`.
         let span = self.last.saturating_sub(first);
         let last = self.last.saturating_sub(span % layout.count);
         let head = if first == self.first { layout.in_block(self.low) } else { 0 };

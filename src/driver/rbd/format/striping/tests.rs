@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Tests of layouts and of walking through objects, against the formulas of the format document written out byte by byte.
+//! Tests of layouts and of walking through objects, against the formulas of the format document written out
+//! byte by byte.
 
 use std::collections::BTreeMap;
 
@@ -167,7 +168,11 @@ proptest! {
     }
 
     #[test]
-    fn objects_cover_every_byte_once_and_in_the_right_place(layout in small(), offset in 0..2000u64, bytes in 0..2000u64) {
+    fn objects_cover_every_byte_once_and_in_the_right_place(
+        layout in small(),
+        offset in 0..2000u64,
+        bytes in 0..2000u64,
+    ) {
         let mut found = bytes_by_objects(layout, range(offset, bytes));
         found.sort_unstable();
         let expected: Vec<_> = (0..bytes).map(|at| (at, layout.locate(offset + at))).collect();
@@ -175,7 +180,11 @@ proptest! {
     }
 
     #[test]
-    fn objects_come_once_each_and_in_the_order_of_the_request(layout in small(), offset in 0..2000u64, bytes in 1..2000u64) {
+    fn objects_come_once_each_and_in_the_order_of_the_request(
+        layout in small(),
+        offset in 0..2000u64,
+        bytes in 1..2000u64,
+    ) {
         let found: Vec<_> = layout.objects(range(offset, bytes)).collect();
         let mut numbers: Vec<_> = found.iter().map(|range| range.object).collect();
         prop_assert_eq!(found[0].first, 0);
@@ -186,13 +195,19 @@ proptest! {
     }
 
     #[test]
-    fn image_ranges_are_where_the_bytes_of_the_object_are(layout in small(), object in 0..20u64, offset in 0..80u64, length in 0..80u64) {
+    fn image_ranges_are_where_the_bytes_of_the_object_are(
+        layout in small(),
+        object in 0..20u64,
+        offset in 0..80u64,
+        length in 0..80u64,
+    ) {
         let mut found = Vec::new();
         for part in layout.image_ranges(object, offset, length) {
             found.extend(part.offset()..part.end());
         }
         let end = (offset + length).min(layout.object_size());
-        let expected: Vec<_> = (offset..end).map(|at| i64::try_from(layout.offset(object, at).unwrap()).unwrap()).collect();
+        let expected: Vec<_> =
+            (offset..end).map(|at| i64::try_from(layout.offset(object, at).unwrap()).unwrap()).collect();
         prop_assert_eq!(found, expected);
     }
 
@@ -215,7 +230,11 @@ proptest! {
     }
 
     #[test]
-    fn no_layout_panics_or_loses_a_byte(layout in any_layout(), offset in 0..=i64::MAX, bytes in 0..1_000_000i64) {
+    fn no_layout_panics_or_loses_a_byte(
+        layout in any_layout(),
+        offset in 0..=i64::MAX,
+        bytes in 0..1_000_000i64,
+    ) {
         let bytes = bytes.min(i64::MAX - offset);
         let request = ByteRange::new(offset, bytes).unwrap();
         // Tiny blocks make many objects; some are enough.
@@ -238,7 +257,12 @@ proptest! {
     }
 
     #[test]
-    fn any_object_and_any_numbers_do_not_panic(layout in any_layout(), object: u64, offset: u64, length: u64) {
+    fn any_object_and_any_numbers_do_not_panic(
+        layout in any_layout(),
+        object: u64,
+        offset: u64,
+        length: u64,
+    ) {
         let mut last = -1;
         for part in layout.image_ranges(object, offset, length).take(100) {
             prop_assert!(part.offset() > last);

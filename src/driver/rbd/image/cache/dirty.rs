@@ -3,14 +3,16 @@
 
 //! The dirty bytes of the write-back cache, by object. No I/O.
 //!
-//! An object has bytes that wait, and may have bytes in flight; at most one operation writes an object back at a time. The bytes of a failed
-//! operation wait again, as a generation below the bytes that were written since. Generations are merged if there is memory, and an operation
-//! writes all of them, the oldest first. So newer bytes always win, and no byte is dropped before it is durable.
+//! An object has bytes that wait, and may have bytes in flight; at most one operation writes an object back
+//! at a time. The bytes of a failed operation wait again, as a generation below the bytes that were written
+//! since. Generations are merged if there is memory, and an operation writes all of them, the oldest first.
+//! So newer bytes always win, and no byte is dropped before it is durable.
 //!
-//! An object whose last operation has failed is written after the other objects, and never together with them. So they don't wait for its
-//! timeout.
+//! An object whose last operation has failed is written after the other objects, and never together with
+//! them. So they don't wait for its timeout.
 //!
-//! A flush waits for its operations. *Detached* operations begin as soon as there are enough bytes, and no request waits for them.
+//! A flush waits for its operations. *Detached* operations begin as soon as there are enough bytes, and no
+//! request waits for them.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -29,7 +31,8 @@ use crate::range::{as_len, as_u64};
 /// An object with this many waiting bytes is written back without a flush.
 const MANY: usize = 1 << 20;
 
-/// An object with this many extents is written back before it gets more: an operation has 65,535 steps at most.
+/// An object with this many extents is written back before it gets more: an operation has 65,535 steps at
+/// most.
 const MAX_EXTENTS: usize = 16 << 10;
 
 /// The most bytes in detached operations. librados has a copy of all of them.
@@ -86,7 +89,8 @@ struct State {
     rounds: u64,
     /// When the worker last began to write objects back.
     making_room_since: Option<Instant>,
-    /// Requests have waited for room [`STALL`] or more after that, and the worker has not ended a round since.
+    /// Requests have waited for room [`STALL`] or more after that, and the worker has not ended a round
+    /// since.
     is_stalled: bool,
     /// How many objects are being written.
     sent: usize,
@@ -126,7 +130,8 @@ pub(super) enum Next {
     Write(Vec<u64>),
 }
 
-/// The bytes of an object, for the task that writes them. Unless that task marks them as durable, they wait again when this is dropped.
+/// The bytes of an object, for the task that writes them. Unless that task marks them as durable, they wait
+/// again when this is dropped.
 #[derive(Debug)]
 pub(super) struct Sending {
     dirty: Arc<DirtyObjects>,
@@ -185,7 +190,8 @@ impl State {
     }
 }
 
-/// How many dirty bytes are enough to begin a write-back. An early start shortens the next flush, but too early a start merges too little.
+/// How many dirty bytes are enough to begin a write-back. An early start shortens the next flush, but too
+/// early a start merges too little.
 fn enough_of(limit: usize) -> usize {
     limit / 8
 }
@@ -200,7 +206,8 @@ impl Object {
         self.sent.is_none() && !self.has_failed && bytes_of(&self.generations) > 0
     }
 
-    /// Whether bytes of the writes up to number `last` wait. Newer bytes are not written while older ones of their object are in flight.
+    /// Whether bytes of the writes up to number `last` wait. Newer bytes are not written while older ones of
+    /// their object are in flight.
     fn waits(&self, last: u64) -> bool {
         self.sent.is_none() && bytes_of(&self.generations) > 0 && self.oldest <= last
     }
@@ -269,8 +276,8 @@ impl DirtyObjects {
         dirty.keys().copied().filter(|object| objects.contains(object)).min()
     }
 
-    /// Copies a write, unless more than `limit` bytes would be dirty then. An empty cache takes any write. `copy(from, to)` fills `to` with
-    /// the bytes of the write from byte `from` on.
+    /// Copies a write, unless more than `limit` bytes would be dirty then. An empty cache takes any write.
+    /// `copy(from, to)` fills `to` with the bytes of the write from byte `from` on.
     ///
     /// # Errors
     /// `ENOMEM`; then a part of the bytes may have been taken.
@@ -317,7 +324,8 @@ impl DirtyObjects {
         Ok(if is_enough { Taken::YesAndEnough } else { Taken::Yes })
     }
 
-    /// Takes the bytes of a write-around that has failed, whatever the limit is. `copy` is that of [`DirtyObjects::take`].
+    /// Takes the bytes of a write-around that has failed, whatever the limit is. `copy` is that of
+    /// [`DirtyObjects::take`].
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -370,8 +378,9 @@ impl DirtyObjects {
         self.state.lock().is_stalled = false;
     }
 
-    /// Begins a stall and wakes the requests that wait for room, unless the worker began to write objects back less than [`STALL`] before `now`.
-    /// The worker may be waiting for a pool, an OSD or another client that these requests don't need.
+    /// Begins a stall and wakes the requests that wait for room, unless the worker began to write objects
+    /// back less than [`STALL`] before `now`. The worker may be waiting for a pool, an OSD or another client
+    /// that these requests don't need.
     pub(super) fn tick(&self, now: Instant) {
         let mut state = self.state.lock();
         let is_late =
@@ -385,7 +394,8 @@ impl DirtyObjects {
         for_room.into_iter().for_each(|(_, request)| request.complete(0));
     }
 
-    /// Completes with 0 when there may be more room, an object has failed or a stall begins, and with `-errno` if nothing can be written.
+    /// Completes with 0 when there may be more room, an object has failed or a stall begins, and with
+    /// `-errno` if nothing can be written.
     pub(super) fn wait_for_room(&self, rq: &Request) -> Completion {
         rq.submit(|token| {
             let mut state = self.state.lock();
@@ -406,7 +416,8 @@ impl DirtyObjects {
         state.rounds = state.rounds.saturating_add(1);
     }
 
-    /// Fails the requests that have waited for room since before the last round. Later ones have requested another round.
+    /// Fails the requests that have waited for room since before the last round. Later ones have requested
+    /// another round.
     pub(super) fn refuse_waiting(&self, errno: Errno) {
         let mut state = self.state.lock();
         let rounds = state.rounds;
@@ -422,7 +433,8 @@ impl DirtyObjects {
         self.state.lock().last
     }
 
-    /// The objects that are dirty now, in ascending order; behind them those whose last operation has failed, in the same order.
+    /// The objects that are dirty now, in ascending order; behind them those whose last operation has failed,
+    /// in the same order.
     pub(super) fn objects(&self) -> Vec<u64> {
         let state = self.state.lock();
         let (mut objects, mut failed) = (Vec::with_capacity(state.objects.len()), Vec::new());
@@ -436,8 +448,9 @@ impl DirtyObjects {
         objects
     }
 
-    /// What to do until the writes of `objects` up to number `last` are durable. The objects to write are in ascending order, and have either all
-    /// failed before, or none. A request is only told to wait when it has nothing to write, or two requests could wait for each other.
+    /// What to do until the writes of `objects` up to number `last` are durable. The objects to write are in
+    /// ascending order, and have either all failed before, or none. A request is only told to wait when it
+    /// has nothing to write, or two requests could wait for each other.
     pub(super) fn next(&self, rq: &Request, objects: &[u64], last: u64) -> Next {
         let mut state = self.state.lock();
         // An object may have failed since the caller has put them in order.
@@ -466,7 +479,8 @@ impl DirtyObjects {
         }))
     }
 
-    /// Takes the bytes of `objects` to write them, in that order. Skips an object that another request has taken meanwhile.
+    /// Takes the bytes of `objects` to write them, in that order. Skips an object that another request has
+    /// taken meanwhile.
     pub(super) fn take_waiting(self: &Arc<Self>, objects: &[u64], last: u64) -> Vec<Sending> {
         let mut state = self.state.lock();
         let take = |number: &u64| {
@@ -479,7 +493,8 @@ impl DirtyObjects {
         sending
     }
 
-    /// The objects that should be written now: those with many bytes, and all if there are enough bytes in all.
+    /// The objects that should be written now: those with many bytes, and all if there are enough bytes in
+    /// all.
     pub(super) fn due(&self) -> Vec<u64> {
         let is_enough = self.bytes() >= enough_of(self.limit.load(Ordering::Relaxed));
         let is_due = |object: &Object| object.has_many() || is_enough && object.is_ready();
@@ -492,7 +507,8 @@ impl DirtyObjects {
             .collect()
     }
 
-    /// Those of `objects` that may be written now, up to [`MAX_DETACHED_BYTES`]. Leaves out an object that is in flight or has failed.
+    /// Those of `objects` that may be written now, up to [`MAX_DETACHED_BYTES`]. Leaves out an object that is
+    /// in flight or has failed.
     pub(super) fn ready(&self, objects: &[u64]) -> Vec<u64> {
         let (state, mut ready, mut bytes) = (self.state.lock(), Vec::new(), 0_usize);
         for number in objects {
@@ -506,9 +522,10 @@ impl DirtyObjects {
         ready
     }
 
-    /// Takes the dirty bytes of `objects` for detached operations; the result is sorted by object. Skips an object that is in flight, has
-    /// failed, or has only writes newer than write number `last`. Stops at [`MAX_DETACHED_BYTES`] or [`MAX_DETACHED_OPS`]. `share` gives a
-    /// share of the caller's guard for each object.
+    /// Takes the dirty bytes of `objects` for detached operations; the result is sorted by object. Skips an
+    /// object that is in flight, has failed, or has only writes newer than write number `last`. Stops at
+    /// [`MAX_DETACHED_BYTES`] or [`MAX_DETACHED_OPS`]. `share` gives a share of the caller's guard for each
+    /// object.
     pub(super) fn take_detached(
         self: &Arc<Self>,
         objects: &[u64],
@@ -584,8 +601,8 @@ impl DirtyObjects {
         }
         state.sent = state.sent.saturating_sub(1);
         let limit = self.limit.load(Ordering::Relaxed);
-        // All waiting requests try again, so there should be room for several. With few operations in flight they are woken anyway, to
-        // request more write-back: one of those operations may never end.
+        // All waiting requests try again, so there should be room for several. With few operations in flight
+        // they are woken anyway, to request more write-back: one of those operations may never end.
         let has_room = self.bytes() <= limit.saturating_sub(limit / 8);
         let is_answered = has_failed || has_room || state.sent <= MAX_DETACHED_OPS / 2;
         let for_room = if is_answered { mem::take(&mut state.waiting) } else { Vec::new() };
@@ -598,8 +615,8 @@ impl DirtyObjects {
         for_room.into_iter().for_each(|(_, request)| request.complete(0));
     }
 
-    /// Drops what lies past the end of an image that has shrunk. `length` gives the new maximum length of an object, and `sector` is the size
-    /// of an encrypted sector. No operation is in flight.
+    /// Drops what lies past the end of an image that has shrunk. `length` gives the new maximum length of an
+    /// object, and `sector` is the size of an encrypted sector. No operation is in flight.
     pub(super) fn cut(&self, sector: usize, length: impl Fn(u64) -> u64) {
         let mut state = self.state.lock();
         state.objects.retain(|number, object| {
@@ -616,7 +633,8 @@ impl DirtyObjects {
         for_room.into_iter().for_each(|(_, request)| request.complete(0));
     }
 
-    /// Frees memory if there was no write since a call [`IDLE`] or more before `now`; else false. Nothing is dirty.
+    /// Frees memory if there was no write since a call [`IDLE`] or more before `now`; else false. Nothing is
+    /// dirty.
     pub(super) fn release_if_idle(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
         if now.saturating_duration_since(*state.clean_since.get_or_insert(now)) < IDLE {
@@ -642,7 +660,8 @@ impl DirtyObjects {
         drop(objects);
     }
 
-    /// Calls `found` with each dirty extent in a piece of a request, and with its offset in the request. The newest extents come last.
+    /// Calls `found` with each dirty extent in a piece of a request, and with its offset in the request. The
+    /// newest extents come last.
     ///
     /// # Errors
     /// Those of `found`.
@@ -721,7 +740,8 @@ mod tests {
                let dirty = Arc::<DirtyObjects>::default();
                let (mut cluster, mut expected): (Bytes, Bytes) = ([0; SIZE], [0; SIZE]);
                let mut sending: Option<Sending> = None;
-               let all = steps.into_iter().chain([Step::End(true, false), Step::Begin, Step::End(true, true)]);
+               let all =
+                   steps.into_iter().chain([Step::End(true, false), Step::Begin, Step::End(true, true)]);
                for (number, step) in all.enumerate() {
                    match step {
                        Step::Write(offset, length) => {

@@ -23,9 +23,11 @@ use crate::host::{Mutex, Request};
 use crate::iov::{GuestIov, Span};
 use crate::range::{as_len, ByteRange};
 
-/// A write of this many bytes is large: it is written around the cache, or else only copied while the cluster has little to do.
+/// A write of this many bytes is large: it is written around the cache, or else only copied while the cluster
+/// has little to do.
 const LARGE: usize = 1 << 20;
-/// The pause before the worker tries a full pool again. With a journal each attempt leaves a tag. A flush tries at once.
+/// The pause before the worker tries a full pool again. With a journal each attempt leaves a tag. A flush
+/// tries at once.
 const FULL_RETRY: Duration = Duration::from_secs(30);
 
 /// What the cache has done with a write.
@@ -91,7 +93,8 @@ impl Cache {
         &self.dirty
     }
 
-    /// Chooses whether writes may be acknowledged before they are durable. Nothing is dirty, and no write is in flight.
+    /// Chooses whether writes may be acknowledged before they are durable. Nothing is dirty, and no write is
+    /// in flight.
     pub(crate) fn set_enabled(&self, is_enabled: bool) {
         self.is_enabled.store(is_enabled, Ordering::Relaxed);
     }
@@ -108,7 +111,8 @@ impl Cache {
             && self.settings.max_dirty > 0
     }
 
-    /// Decides how a write within the image is acknowledged, and takes it unless it is written through. The cache is active. Does not wait.
+    /// Decides how a write within the image is acknowledged, and takes it unless it is written through. The
+    /// cache is active. Does not wait.
     pub(crate) fn write(&self, guard: &SharedGuard<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Admission {
         if self.write_around(guard, iov, range).is_some() {
             return Admission::Accepted;
@@ -134,7 +138,8 @@ impl Cache {
             .is_some_and(|first| self.objects.needs(guard, &first).journal)
     }
 
-    /// Submits a large write that is a single operation, and doesn't wait for it. `None` if the write doesn't qualify.
+    /// Submits a large write that is a single operation, and doesn't wait for it. `None` if the write doesn't
+    /// qualify.
     fn write_around(&self, guard: &SharedGuard<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Option<()> {
         let data = self.state.data();
         // Writes of whole objects can't be merged, so they count as large.
@@ -209,7 +214,8 @@ impl Cache {
         drop(room);
         // Without memory a part of the bytes may be dirty. The write-through writes that part back first.
         let Ok(taken) = taken else { return Admission::WriteThrough };
-        // After a failure or in a stall nobody knows when there is room. A write-through only waits for its own objects.
+        // After a failure or in a stall nobody knows when there is room. A write-through only waits for its
+        // own objects.
         let has_failed = taken == Taken::No && self.dirty.has_failed();
         if taken != Taken::Yes && !has_failed {
             self.request_room();
@@ -255,7 +261,8 @@ impl Cache {
         self.is_room_requested.store(false, Ordering::Relaxed);
     }
 
-    /// For the watchdog. While the worker makes no room, writes that find none are written through. Any thread; does not block.
+    /// For the watchdog. While the worker makes no room, writes that find none are written through. Any
+    /// thread; does not block.
     pub(crate) fn tick(&self, now: Instant) {
         self.dirty.tick(now);
     }
@@ -266,11 +273,13 @@ impl Cache {
         }
     }
 
-    /// The worker begins to write everything back. If nothing is dirty this returns false, and frees the memory of an idle cache.
+    /// The worker begins to write everything back. If nothing is dirty this returns false, and frees the
+    /// memory of an idle cache.
     pub(crate) fn begin_round(&self) -> bool {
         self.begin_making_room();
         self.is_timer_set.store(false, Ordering::Relaxed);
-        // This takes a mutex that every write takes. So a write whose bytes are not seen below finds the timer unset.
+        // This takes a mutex that every write takes. So a write whose bytes are not seen below finds the
+        // timer unset.
         self.dirty.begin_round();
         if self.is_dirty() {
             self.dirty.record_progress();
@@ -334,7 +343,8 @@ impl Cache {
             || self.is_dirty() && ranges().any(|range| self.dirty.has(range.object))
     }
 
-    /// The part of a range that lies in the first object set with acknowledged bytes that may not be durable; `None` without such bytes.
+    /// The part of a range that lies in the first object set with acknowledged bytes that may not be durable;
+    /// `None` without such bytes.
     pub(crate) fn first_cached_set(&self, range: ByteRange) -> Option<ByteRange> {
         let layout = self.state.layout();
         let objects = layout.objects_of_sets(range);
@@ -362,7 +372,8 @@ impl Cache {
         range.is_none_or(|range| before(range.end()) > before(range.offset()))
     }
 
-    /// The cache's part of a read. The caller gets it before it asks the cluster, whose answer may lack bytes that are written back meanwhile.
+    /// The cache's part of a read. The caller gets it before it asks the cluster, whose answer may lack bytes
+    /// that are written back meanwhile.
     ///
     /// # Errors
     /// That of a lost write-around in the range; `ENOMEM`.
@@ -380,7 +391,8 @@ impl Cache {
         Ok(overlay)
     }
 
-    /// Drops the dirty bytes past the end of an image that has shrunk to `size` bytes. The caller has the exclusive guard.
+    /// Drops the dirty bytes past the end of an image that has shrunk to `size` bytes. The caller has the
+    /// exclusive guard.
     pub(crate) fn truncate(&self, size: u64) {
         let data = self.state.data();
         self.dirty.cut(as_len(data.sector_size()), |object| data.layout().object_length(object, size));
@@ -395,7 +407,8 @@ impl Cache {
         let errno = self.state.header().check(loss.errno);
         if loss.is_new {
             self.state.stats().loss(&format!(
-                "rbd image '{}': {} bytes of acknowledged writes are lost, as the cluster has refused them: {errno}",
+                "rbd image '{}': {} bytes of acknowledged writes are lost, as the cluster has refused them: \
+                 {errno}",
                 self.state.header().text(),
                 loss.bytes
             ));
@@ -424,7 +437,8 @@ impl Cache {
         let (name, bytes) = (self.state.header().text(), self.bytes());
         if bytes > 0 {
             self.state.stats().loss(&format!(
-                "rbd image '{name}': {bytes} bytes of acknowledged writes are lost, as the image is closed and they can't be written"
+                "rbd image '{name}': {bytes} bytes of acknowledged writes are lost, as the image is closed \
+                 and they can't be written"
             ));
         }
         // Only a lack of memory fails the wait, and the connection must outlive the operations.

@@ -3,11 +3,12 @@
 
 //! Write-arounds: writes that are acknowledged as soon as librados has copied them. No I/O.
 //!
-//! librados resends an operation until an OSD answers. If the answer is an error, the bytes become dirty. Without memory for that they are
-//! lost: from then on there are no more write-arounds, every flush fails, and so does every read of the lost bytes.
+//! librados resends an operation until an OSD answers. If the answer is an error, the bytes become dirty.
+//! Without memory for that they are lost: from then on there are no more write-arounds, every flush fails,
+//! and so does every read of the lost bytes.
 //!
-//! A nearly full OSD may drop an operation, and execute it when librados resends it, after later ones. So no other write of the same bytes is
-//! sent while a write-around is in flight.
+//! A nearly full OSD may drop an operation, and execute it when librados resends it, after later ones. So no
+//! other write of the same bytes is sent while a write-around is in flight.
 
 use std::mem;
 use std::ops::Range;
@@ -33,7 +34,8 @@ pub(super) struct WriteArounds {
 #[derive(Debug, Default)]
 struct State {
     in_flight: Vec<Write>,
-    /// The lost writes. The capacity suffices for all writes in flight, so a library callback never allocates.
+    /// The lost writes. The capacity suffices for all writes in flight, so a library callback never
+    /// allocates.
     lost: Vec<Write>,
     /// The number of the last write.
     last: u64,
@@ -114,8 +116,8 @@ impl WriteArounds {
         !state.in_flight.is_empty() || state.loss.is_some()
     }
 
-    /// Begins a write, unless more than `limit` bytes would be in flight, a write in flight overlaps it, or bytes are lost. The limits of
-    /// detached operations apply, too.
+    /// Begins a write, unless more than `limit` bytes would be in flight, a write in flight overlaps it, or
+    /// bytes are lost. The limits of detached operations apply, too.
     pub(super) fn begin(self: &Arc<Self>, limit: usize, range: &ObjectRange) -> Option<WriteAround> {
         let (mut state, length) = (self.state.lock(), as_len(range.length));
         let write = Write::new(state.last.saturating_add(1), range);

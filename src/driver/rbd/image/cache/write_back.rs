@@ -3,11 +3,13 @@
 
 //! Writing dirty bytes to the cluster. The caller holds the guard.
 //!
-//! A flush writes back in its own coroutine. The worker does it when much is dirty, or after the maximum age. So does a task with the exclusive
-//! guard, before it changes the write context. Bytes that can't be written stay dirty, and every flush tries them again.
+//! A flush writes back in its own coroutine. The worker does it when much is dirty, or after the maximum age.
+//! So does a task with the exclusive guard, before it changes the write context. Bytes that can't be written
+//! stay dirty, and every flush tries them again.
 //!
-//! A write-back may wait for one object during a whole outage, and other requests then have to write the other objects. So it updates the
-//! object map before it takes any bytes, takes an object only when its turn has come, and gives it back as soon as it is written.
+//! A write-back may wait for one object during a whole outage, and other requests then have to write the
+//! other objects. So it updates the object map before it takes any bytes, takes an object only when its turn
+//! has come, and gives it back as soon as it is written.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -24,7 +26,8 @@ use crate::host::stats::Wait;
 use crate::host::Request;
 use crate::range::ByteRange;
 
-/// One write-back of the writes that were acknowledged before it began. It goes through their objects a window at a time.
+/// One write-back of the writes that were acknowledged before it began. It goes through their objects a
+/// window at a time.
 pub(crate) struct WriteBack<'a> {
     cache: &'a Cache,
     objects: Vec<u64>,
@@ -52,8 +55,9 @@ impl<'a> WriteBack<'a> {
         self.objects.len().div_ceil(WINDOW)
     }
 
-    /// Takes one step with a window: writes its objects, or drops the guard and waits for another request that writes them. True when the window
-    /// is durable; otherwise the caller repeats the call with a new guard.
+    /// Takes one step with a window: writes its objects, or drops the guard and waits for another request
+    /// that writes them. True when the window is durable; otherwise the caller repeats the call with a new
+    /// guard.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -67,7 +71,8 @@ impl<'a> WriteBack<'a> {
         let (now, later) = rest.split_at_checked(WINDOW).unwrap_or((rest, &[]));
         let objects = self.cache.objects();
         let needs = |object: &u64| objects.object_needs(&guard, *object);
-        // Later windows begin now as far as they need no waiting, or a large flush would take a round trip for each window.
+        // Later windows begin now as far as they need no waiting, or a large flush would take a round trip
+        // for each window.
         let is_prepared = |object: &u64| {
             let needs = needs(object);
             !needs.map_update && !needs.copies()
@@ -100,8 +105,8 @@ impl<'a> WriteBack<'a> {
         Ok(false)
     }
 
-    /// Writes objects side by side, so that an object that waits for a parent or an OSD holds no other one. With a journal the objects that
-    /// need no copyup are written together, as they share the appends.
+    /// Writes objects side by side, so that an object that waits for a parent or an OSD holds no other one.
+    /// With a journal the objects that need no copyup are written together, as they share the appends.
     async fn write(&self, rq: &Request, context: &WriteContext, objects: &[u64]) -> Result<(), Error> {
         if objects.len() == 1 {
             return send(self.cache, rq, context, objects, self.last).await;
@@ -122,7 +127,8 @@ impl<'a> WriteBack<'a> {
                     let sent = send(self.cache, rq, context, object, self.last).await;
                     is_stopped.set(is_stopped.get() || sent.as_ref().is_err_and(concerns_all_objects));
                     result = result.and(sent);
-                    // Only after the lane's first object, so that one object doesn't keep all others from being tried.
+                    // Only after the lane's first object, so that one object doesn't keep all others from
+                    // being tried.
                     if is_stopped.get() {
                         break;
                     }
@@ -132,7 +138,8 @@ impl<'a> WriteBack<'a> {
         };
         let lanes = plain.chunks(together).map(Lane::Plain).chain((0..copiers).map(|_| Lane::Copyups));
         let errors = Box::pin(rq.join_all(lanes, work)).await.into_iter().filter_map(Result::err);
-        // A failure comes before a restart, which it may have caused by abandoning the journal, and would cause again.
+        // A failure comes before a restart, which it may have caused by abandoning the journal, and would
+        // cause again.
         errors.min_by_key(Error::is_restart).map_or(Ok(()), Err)
     }
 
@@ -165,8 +172,9 @@ impl<'a> WriteBack<'a> {
         result
     }
 
-    /// Starts to write the objects that are due, without waiting for them, so that the cluster is never idle. False if nothing is in flight
-    /// afterwards, if that has failed, or in a stall: then the worker writes everything back.
+    /// Starts to write the objects that are due, without waiting for them, so that the cluster is never idle.
+    /// False if nothing is in flight afterwards, if that has failed, or in a stall: then the worker writes
+    /// everything back.
     pub(crate) async fn make_room(cache: &Cache, rq: &Request) -> bool {
         cache.begin_making_room();
         let Some(guard) = cache.state().try_shared().filter(|_| !cache.dirty().is_stalled()) else {
@@ -200,7 +208,8 @@ impl<'a> WriteBack<'a> {
         cache.dirty().wait_for_detached(rq).await
     }
 
-    /// After an error: tells the user once that acknowledged bytes can't be written, if this client is blocklisted.
+    /// After an error: tells the user once that acknowledged bytes can't be written, if this client is
+    /// blocklisted.
     pub(crate) fn report_if_blocklisted(cache: &Cache) {
         if cache.state().header().check_not_blocklisted().is_err() {
             cache.report("can't be written while this client is blocklisted");
@@ -221,7 +230,8 @@ fn concerns_all_objects(error: &Error) -> bool {
     !matches!(error, Error::Errno(errno) if errno.code() != libc::ETIMEDOUT)
 }
 
-/// Takes the waiting bytes of objects, which are in ascending order, writes them, and records the outcome of each object.
+/// Takes the waiting bytes of objects, which are in ascending order, writes them, and records the outcome of
+/// each object.
 async fn send(
     cache: &Cache,
     rq: &Request,
@@ -240,7 +250,8 @@ async fn send(
         index.ok().and_then(|index| sending.get(index)).inspect(|one| one.set_durable(is_durable));
     };
     let result = Journaled { rq, objects: cache.objects(), context }.write_extents(&objects, &outcome).await;
-    // An error before any operation, as of a deep copy, counts for all objects. Otherwise writes would continue waiting for their room.
+    // An error before any operation, as of a deep copy, counts for all objects. Otherwise writes would
+    // continue waiting for their room.
     if result.as_ref().is_err_and(|error| !error.is_restart())
         && sending.iter().all(|one| one.is_durable() != Some(false))
     {
@@ -249,7 +260,8 @@ async fn send(
     result
 }
 
-/// Starts to write one object. If the operation needs more by now, or a clone lacks the object after all, the bytes are dirty again.
+/// Starts to write one object. If the operation needs more by now, or a clone lacks the object after all, the
+/// bytes are dirty again.
 fn send_detached(cache: &Cache, context: &WriteContext, sending: Sending) -> Result<(), Errno> {
     let (range, generations) = (ObjectRange::of(sending.object(), 0, 0), sending.generations().to_vec());
     let ended = move |result: Result<(), Errno>| sending.set_durable(result.is_ok());

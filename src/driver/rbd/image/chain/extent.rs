@@ -3,8 +3,9 @@
 
 //! Cuts the parts of a walk into extents: the ranges of objects that one operation reads. No I/O.
 //!
-//! A missing object of a striped image shows its parent in one part for each stripe unit. Parts that are neighbours in an object of the parent
-//! share an extent, as with librbd. So the number of operations does not grow with the number of stripe units.
+//! A missing object of a striped image shows its parent in one part for each stripe unit. Parts that are
+//! neighbours in an object of the parent share an extent, as with librbd. So the number of operations does
+//! not grow with the number of stripe units.
 
 use super::walk::{Part, Walk};
 use crate::driver::rbd::format::striping::{ObjectRange, Objects};
@@ -12,7 +13,8 @@ use crate::range::Exact;
 
 /// How many ranges are searched for neighbours at a time: all stripe units of any object.
 const MAX_RANGES: usize = 1 << 16;
-/// Ranges with fewer bytes between them are neighbours. Only a stripe unit below a sector leaves a gap that small.
+/// Ranges with fewer bytes between them are neighbours. Only a stripe unit below a sector leaves a gap that
+/// small.
 const GAP: u64 = 512;
 /// The most bytes of an extent that ranges share. Limits the bounce buffer.
 const MAX_LENGTH: u64 = 1 << 20;
@@ -46,7 +48,8 @@ impl Extent {
         self.shared.iter().copied().chain(self.shared.is_empty().then_some((self.part, self.range)))
     }
 
-    /// Adds a member that does not begin before the extent, if it is a neighbour. Returns whether it was added.
+    /// Adds a member that does not begin before the extent, if it is a neighbour. Returns whether it was
+    /// added.
     fn join(&mut self, (part, next): Member) -> bool {
         let ObjectRange { object, offset, length, .. } = self.range;
         let (start, end) = (next.offset.saturating_sub(offset), next.offset.plus(next.length));

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The target of a live migration, as long as it needs its source: which of its objects can be read. Source: RBD format document, section 22.1.
+//! The target of a live migration, as long as it needs its source: which of its objects can be read. Source:
+//! RBD format document, section 22.1.
 //!
-//! A deep copy writes one version of an object after the other, the oldest first. Between two of them, and after a crash there, the object
-//! has the data of an old snapshot instead of the newer ones. So an object of the target only counts once its copy is complete; until then
-//! the source has the right data.
+//! A deep copy writes one version of an object after the other, the oldest first. Between two of them, and
+//! after a crash there, the object has the data of an old snapshot instead of the newer ones. So an object of
+//! the target only counts once its copy is complete; until then the source has the right data.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -37,7 +38,8 @@ pub(crate) struct MigrationTarget {
     copied: RwLock<Runs>,
 }
 
-/// A set of objects: the first and the last one of each run. `rbd migration execute` adds all objects of an image, which may be billions.
+/// A set of objects: the first and the last one of each run. `rbd migration execute` adds all objects of an
+/// image, which may be billions.
 #[derive(Debug, Default)]
 struct Runs(BTreeMap<u64, u64>);
 
@@ -82,10 +84,12 @@ impl MigrationTarget {
         &self.source
     }
 
-    /// Whether the target still needs its source. Otherwise `rbd migration commit` may be removing the source.
+    /// Whether the target still needs its source. Otherwise `rbd migration commit` may be removing the
+    /// source.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn needs_source(&self, rq: &Request) -> Result<bool, Error> {
         self.needs_source_by(Lookup { rq, pool: self.header_pool() }).await
     }
@@ -111,16 +115,18 @@ impl MigrationTarget {
         self.copied.write().unwrap_or_else(PoisonError::into_inner).insert(object);
     }
 
-    /// Whether a read has to call [`MigrationTarget::check_copied`] first. Without snapshots a deep copy is a single operation.
+    /// Whether a read has to call [`MigrationTarget::check_copied`] first. Without snapshots a deep copy is a
+    /// single operation.
     pub(super) fn may_be_incomplete(&self, object: u64) -> bool {
         self.newest.is_some() && !self.is_copied(object)
     }
 
-    /// Asks the cluster whether the deep copy of an object is complete, and records that. False also for some complete copies that no client
-    /// has changed since; the source has the same data then.
+    /// Asks the cluster whether the deep copy of an object is complete, and records that. False also for some
+    /// complete copies that no client has changed since; the source has the same data then.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) async fn check_copied(&self, rq: &Request, object: u64) -> Result<bool, Errno> {
         let is_copied = match &self.newest {
             None => self.head.exists(rq, object).await?,
@@ -132,7 +138,8 @@ impl MigrationTarget {
         Ok(is_copied)
     }
 
-    /// Whether an object was changed after the snapshot `newest`. Only the last step of a deep copy does that, and the changes behind it.
+    /// Whether an object was changed after the snapshot `newest`. Only the last step of a deep copy does
+    /// that, and the changes behind it.
     async fn has_changed_since(
         &self,
         rq: &Request,
@@ -147,7 +154,8 @@ impl MigrationTarget {
             if first.iter().all(|version| *version == then) {
                 return Ok(false);
             }
-            // A step of a deep copy between the answers makes them differ, too. It changes the version at `newest`, which is constant otherwise.
+            // A step of a deep copy between the answers makes them differ, too. It changes the version at
+            // `newest`, which is constant otherwise.
             let differs = version(rq, &self.head).await? != then
                 || match &self.later {
                     Some(later) => version(rq, later).await? != then,

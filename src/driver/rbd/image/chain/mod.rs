@@ -3,9 +3,11 @@
 
 //! The read path through the image and its parents: data, block status, and what is known of missing objects.
 //!
-//! This layer reads the parents' headers, but never the image's own. A read returns [`Sources`], which the refresh layer validates.
+//! This layer reads the parents' headers, but never the image's own. A read returns [`Sources`], which the
+//! refresh layer validates.
 //!
-//! The content of a snapshot is constant, but its objects are not. A copyup or a flatten creates objects, and a deep copy writes older versions first.
+//! The content of a snapshot is constant, but its objects are not. A copyup or a flatten creates objects, and
+//! a deep copy writes older versions first.
 //!
 //! | cached | valid | enforced by |
 //! | --- | --- | --- |
@@ -66,7 +68,8 @@ pub(super) struct Chain {
     parents: Mutex<Option<Arc<Parents>>>,
     /// See [`Ancestry::overlap`]. It changes under the mutex of `parents`.
     overlap: AtomicI64,
-    /// Lets an image without parents read without the mutex. An overlap of 0 is no proof: an empty source of a migration may have snapshots.
+    /// Lets an image without parents read without the mutex. An overlap of 0 is no proof: an empty source of
+    /// a migration may have snapshots.
     has_parents: AtomicBool,
     crypto: Arc<ChainCrypto>,
     refused: Arc<Refused>,
@@ -80,7 +83,8 @@ pub(super) struct Chain {
 /// What the result of a read relies on in the image's own header.
 #[derive(Debug, Default)]
 pub(super) struct Sources {
-    /// An object of the image was missing. That is only a hole if the image, or the snapshot, has not been removed.
+    /// An object of the image was missing. That is only a hole if the image, or the snapshot, has not been
+    /// removed.
     pub(super) has_unconfirmed_hole: bool,
     /// The ancestry, if a parent was read. A flatten may have removed that parent.
     pub(super) ancestry: Option<Ancestry>,
@@ -198,7 +202,8 @@ impl Chain {
         u64::try_from(self.overlap.load(Ordering::Acquire)).unwrap_or(0)
     }
 
-    /// Lowers the overlap to `size` bytes, as `set_size` does in the header. The caller has the exclusive guard.
+    /// Lowers the overlap to `size` bytes, as `set_size` does in the header. The caller has the exclusive
+    /// guard.
     pub(super) fn limit_overlap(&self, size: i64) {
         self.overlap.fetch_min(size, Ordering::AcqRel);
     }
@@ -208,7 +213,8 @@ impl Chain {
         self.ancestry().migration().map_or(0, |target| target.source().overlap)
     }
 
-    /// Raises the overlap of a migration's target that has grown to `size` bytes, as a refresh would. The caller has the exclusive guard.
+    /// Raises the overlap of a migration's target that has grown to `size` bytes, as a refresh would. The
+    /// caller has the exclusive guard.
     pub(super) fn restore_migration_overlap(&self, size: i64) {
         self.overlap
             .fetch_max(size.min(i64::try_from(self.source_size()).unwrap_or(i64::MAX)), Ordering::AcqRel);
@@ -257,7 +263,8 @@ impl Chain {
         let (data, part) = (self.state.data(), Part { depth: 0, range, at: 0 });
         let tenure = if config.reads_own_data_ahead { self.state.tenure() } else { None };
         let view = View { state: &self.state, config, tenure };
-        // Nearly every read is one operation that brings all bytes. So a reader is only set up after that first round.
+        // Nearly every read is one operation that brings all bytes. So a reader is only set up after that
+        // first round.
         let is_plain = |first: &ObjectRange| {
             first.is_all_of(range)
                 && data.crypto.is_none()
@@ -301,8 +308,9 @@ impl Chain {
         })
     }
 
-    /// Reads what the parents show in ranges of the image, one range behind the other in `memory`, and the last range first. Returns the
-    /// holes, whose memory stays untouched. With `is_raw` nothing is decrypted. For an image that is open for writing.
+    /// Reads what the parents show in ranges of the image, one range behind the other in `memory`, and the
+    /// last range first. Returns the holes, whose memory stays untouched. With `is_raw` nothing is decrypted.
+    /// For an image that is open for writing.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -340,8 +348,9 @@ impl Chain {
         self.caches.read_ahead()
     }
 
-    /// Checks what a read has got from the parents, by the rules of [`parent`]. Returns whether it has got anything. With
-    /// `has_old_map` the read has gone by a snapshot's map, which hides a later flatten as a parent's map does.
+    /// Checks what a read has got from the parents, by the rules of [`parent`]. Returns whether it has got
+    /// anything. With `has_old_map` the read has gone by a snapshot's map, which hides a later flatten as a
+    /// parent's map does.
     async fn validate_parents(
         &self,
         rq: &Request,
@@ -368,8 +377,8 @@ impl Chain {
         Ok(true)
     }
 
-    /// What the beginning of a range holds: data where the image or a parent has an object, else zeroes. As with QEMU's driver,
-    /// everything is data in an image without a valid object map.
+    /// What the beginning of a range holds: data where the image or a parent has an object, else zeroes. As
+    /// with QEMU's driver, everything is data in an image without a valid object map.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -470,8 +479,9 @@ impl Chain {
 
     /// Whether the owner of the lock may use its object map instead of a round trip.
     ///
-    /// A client that is cut off does not learn that its lock was broken. A writer trusts its map all the same, as librbd does. A lock for
-    /// reads counts only under a lease, as librbd may have no lock then, and wait for the cluster.
+    /// A client that is cut off does not learn that its lock was broken. A writer trusts its map all the
+    /// same, as librbd does. A lock for reads counts only under a lease, as librbd may have no lock then, and
+    /// wait for the cluster.
     fn trusts_lock(&self) -> bool {
         let owner = self.state.owner();
         let (for_reads, is_leased) =
@@ -488,12 +498,14 @@ impl Chain {
         self.state.data().snapshot.is_none() && !unlocked_map::lacks_valid_map(&self.state)
     }
 
-    /// Cancels the operations that belong to no request, and blocks until they have ended. No request may be in flight.
+    /// Cancels the operations that belong to no request, and blocks until they have ended. No request may be
+    /// in flight.
     pub(super) fn cancel(&self) {
         self.read_ahead().cancel(&self.state.header().pool);
     }
 
-    /// Looks at the write context for its object map; `None` unless this client owns the lock before and after.
+    /// Looks at the write context for its object map; `None` unless this client owns the lock before and
+    /// after.
     fn with_own_map<T>(&self, look: impl FnOnce(&WriteContext) -> T) -> Option<T> {
         let found = self.state.is_lock_owner().then(|| self.state.context().peek(look)).flatten();
         found.filter(|_| self.state.is_lock_owner())
@@ -502,7 +514,8 @@ impl Chain {
     /// A current object map for a client that does not own the lock; `None` if there is none.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) async fn load_unlocked_map(&self, rq: &Request) -> Result<Option<Arc<ObjectMap>>, Error> {
         self.unlocked_map.current(rq, &self.state).await
     }
@@ -512,7 +525,8 @@ impl Chain {
         self.unlocked_map.clear();
     }
 
-    /// Whether a missing object is known to be a hole, and not missing because the image or the snapshot was removed.
+    /// Whether a missing object is known to be a hole, and not missing because the image or the snapshot was
+    /// removed.
     fn is_hole(&self, object: u64) -> bool {
         self.state.check_not_removed().is_ok()
             && match self.state.data().snapshot {
@@ -522,7 +536,8 @@ impl Chain {
     }
 }
 
-/// Checks that objects which parents lack, each with its depth, are holes. Remembers the holes if that is certain.
+/// Checks that objects which parents lack, each with its depth, are holes. Remembers the holes if that is
+/// certain.
 async fn confirm_holes(rq: &Request, parents: &Parents, missing: &[(usize, u64)]) -> Result<(), Error> {
     let missing = || missing.iter().filter_map(|(depth, object)| Some((parents.get(*depth)?, *object)));
     if missing().any(|(parent, _)| parent.has_map()) {

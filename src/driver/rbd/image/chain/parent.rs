@@ -1,20 +1,23 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The parents of a clone: snapshots that have the data of the objects that the clone lacks. Source: RBD format document, sections 14.3 and 19.1.
+//! The parents of a clone: snapshots that have the data of the objects that the clone lacks. Source: RBD
+//! format document, sections 14.3 and 19.1.
 //!
-//! The open of a clone opens all its parents. The driver does not watch them. The content of a snapshot never changes, but its objects may: a
-//! flatten of a parent gives it the objects of the grandparent, which may be removed afterwards. Two rules follow:
+//! The open of a clone opens all its parents. The driver does not watch them. The content of a snapshot never
+//! changes, but its objects may: a flatten of a parent gives it the objects of the grandparent, which may be
+//! removed afterwards. Two rules follow:
 //!
-//! - An object that a parent lacks is a hole only if the parents' headers are unchanged afterwards. The parent remembers such a hole.
-//! - A remembered hole hides a later flatten, and an OSD may answer a read of a removed snapshot with newer data. So reads of a grandparent
-//!   check the headers again after a deadline.
+//! - An object that a parent lacks is a hole only if the parents' headers are unchanged afterwards. The
+//!   parent remembers such a hole.
+//! - A remembered hole hides a later flatten, and an OSD may answer a read of a removed snapshot with newer
+//!   data. So reads of a grandparent check the headers again after a deadline.
 //!
-//! A request skips an unreachable header, unless it has found an object missing that a map lists. The flatten shows in the headers of
-//! both images, so one that answers is enough.
+//! A request skips an unreachable header, unless it has found an object missing that a map lists. The flatten
+//! shows in the headers of both images, so one that answers is enough.
 //!
-//! The source of a live migration takes the place of its target's parent, and may be an image's head instead of a snapshot. The source counts as changed once the
-//! target does not need it any more.
+//! The source of a live migration takes the place of its target's parent, and may be an image's head instead
+//! of a snapshot. The source counts as changed once the target does not need it any more.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -48,7 +51,8 @@ use crate::range::as_u64;
 
 /// The most parents of an image.
 const MAX_PARENTS: usize = 256;
-/// How often the open of a chain opens a parent at most. It opens a parent again whose own parent has gone meanwhile.
+/// How often the open of a chain opens a parent at most. It opens a parent again whose own parent has gone
+/// meanwhile.
 const MAX_OPENS: usize = 4 * MAX_PARENTS;
 /// How many object maps of a migration's source are loaded side by side. Each reply may be large.
 const MAPS_AT_A_TIME: usize = 8;
@@ -57,7 +61,8 @@ const MAPS_AT_A_TIME: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ParentLink {
     pub(crate) spec: ParentSpec,
-    /// How many bytes of the image, from its beginning, show the parent; above 0 unless that is the source of a migration.
+    /// How many bytes of the image, from its beginning, show the parent; above 0 unless that is the source of
+    /// a migration.
     pub(crate) overlap: i64,
     /// The record of the migration, if the parent is its source.
     pub(crate) migration: Option<Arc<Source>>,
@@ -151,11 +156,13 @@ pub(crate) struct Parents {
 }
 
 impl Parents {
-    /// Opens the chain that begins with `first`, for the image with `header` and `data`. Blocks on the network.
+    /// Opens the chain that begins with `first`, for the image with `header` and `data`. Blocks on the
+    /// network.
     ///
-    /// The chain ends at a snapshot that is gone, and may be empty. A flatten first detaches an image from its parent, which may remove the
-    /// parent's snapshot and take minutes; only then it changes the image's header. No snapshot is removed while it has a clone, so an image that
-    /// names a removed snapshot has all its data.
+    /// The chain ends at a snapshot that is gone, and may be empty. A flatten first detaches an image from
+    /// its parent, which may remove the parent's snapshot and take minutes; only then it changes the image's
+    /// header. No snapshot is removed while it has a clone, so an image that names a removed snapshot has all
+    /// its data.
     ///
     /// `opens` counts the parents that were tried, also after an error.
     ///
@@ -206,11 +213,13 @@ impl Parents {
         Ok(Self { spec: first.spec.clone(), chain, outdated: OnceLock::new(), revalidation })
     }
 
-    /// Opens the source of the migration of the image with `header` and `data` at each of the source's snapshots, the oldest first. The source
-    /// and its parents are opened once for all of them. Blocks on the network. `opens` is as in [`Parents::open`].
+    /// Opens the source of the migration of the image with `header` and `data` at each of the source's
+    /// snapshots, the oldest first. The source and its parents are opened once for all of them. Blocks on the
+    /// network. `opens` is as in [`Parents::open`].
     ///
     /// # Errors
-    /// [`Restart::ParentMoved`] if the image does not need its source any more; [`Error::Parent`]; too many parents in all.
+    /// [`Restart::ParentMoved`] if the image does not need its source any more; [`Error::Parent`]; too many
+    /// parents in all.
     pub(crate) async fn open_snapshots(
         rq: &Request,
         header: &Header,
@@ -248,7 +257,8 @@ impl Parents {
             )
             .into());
         }
-        // All snapshots of an image have one parent. It is opened before their maps are read, which are complete if it is gone.
+        // All snapshots of an image have one parent. It is opened before their maps are read, which are
+        // complete if it is gone.
         let shared = match image
             .snapshots
             .values()
@@ -337,7 +347,8 @@ impl Parents {
         self.outdated.get().map_or(Ok(()), |_| Err(Restart::ParentMoved.into()))
     }
 
-    /// Checks that the headers are as they were at the open. Then each object that a parent has lacked so far is a hole.
+    /// Checks that the headers are as they were at the open. Then each object that a parent has lacked so far
+    /// is a hole.
     ///
     /// # Errors
     /// [`Restart::ParentMoved`] if they aren't; the librados error.
@@ -345,7 +356,8 @@ impl Parents {
         self.revalidate_within(rq, None).await.map(drop)
     }
 
-    /// As [`Parents::revalidate`], but waits only briefly for each header. Returns whether all headers have answered.
+    /// As [`Parents::revalidate`], but waits only briefly for each header. Returns whether all headers have
+    /// answered.
     pub(super) async fn revalidate_briefly(&self, rq: &Request) -> Result<bool, Error> {
         self.revalidate_within(rq, Some(PATIENCE)).await
     }
@@ -368,8 +380,8 @@ impl Parents {
         self.check_not_outdated()
     }
 
-    /// Reads the headers, and marks the chain as outdated if one has changed or is gone. Returns whether the result is certain, which it may
-    /// not be with a `patience`.
+    /// Reads the headers, and marks the chain as outdated if one has changed or is gone. Returns whether the
+    /// result is certain, which it may not be with a `patience`.
     async fn compare_headers(&self, rq: &Request, patience: Option<Duration>) -> Result<bool, Error> {
         let compare = async |rq: &Request, parent: &Arc<Parent>| parent.is_unchanged(rq, patience).await;
         let mut is_certain = true;
@@ -409,7 +421,8 @@ impl ParentImage {
         Ok(Self { header: Arc::new(header), data, state, snapshots, generation })
     }
 
-    /// The image at the snapshot `id`, or as it is now, with its object map. `room` is as in [`Parent::open`].
+    /// The image at the snapshot `id`, or as it is now, with its object map. `room` is as in
+    /// [`Parent::open`].
     async fn at(&self, rq: &Request, id: u64, room: &mut u64) -> Result<Parent, Error> {
         let (Self { header, data, state, .. }, snapshot) = (self, self.snapshots.get(&id));
         if snapshot.is_none() && id != NO_SNAPSHOT {
@@ -447,11 +460,12 @@ impl ParentImage {
 }
 
 impl Parent {
-    /// Opens the parent that `link` names. `child` is the header, the objects and the generation of the image with that link. `room` is
-    /// how many objects the maps of the chain may still have.
+    /// Opens the parent that `link` names. `child` is the header, the objects and the generation of the image
+    /// with that link. `room` is how many objects the maps of the chain may still have.
     ///
     /// # Errors
-    /// [`Restart::ParentMoved`] for a source that its target does not need any more; why the parent can't be used.
+    /// [`Restart::ParentMoved`] for a source that its target does not need any more; why the parent can't be
+    /// used.
     async fn open(
         rq: &Request,
         (header, data, generation): (&Header, &DataObjects, usize),
@@ -478,7 +492,8 @@ impl Parent {
         Ok(Self { target: Some(Arc::new(target)), ..opened? })
     }
 
-    /// Whether the header is as it was at the open, and a source is still needed; `None` if a header has not answered within `patience`.
+    /// Whether the header is as it was at the open, and a source is still needed; `None` if a header has not
+    /// answered within `patience`.
     async fn is_unchanged(&self, rq: &Request, patience: Option<Duration>) -> Result<Option<bool>, Error> {
         let handle = |pool: &PoolHandle| patience.map_or_else(|| pool.clone(), |time| pool.impatient(time));
         let answer = |result: Result<bool, Error>| {
@@ -502,8 +517,8 @@ impl Parent {
         Ok(if is_same == Some(true) { is_needed } else { is_same })
     }
 
-    /// Whether the header is as it was at the open. The count of clones matters, too: a flatten of the last clone lowers it and removes a
-    /// snapshot in the trash before it changes the clone's header.
+    /// Whether the header is as it was at the open. The count of clones matters, too: a flatten of the last
+    /// clone lowers it and removes a snapshot in the trash before it changes the clone's header.
     async fn has_same_header(&self, lookup: Lookup<'_>) -> Result<bool, Error> {
         let header = &self.header.object;
         let compare = async {

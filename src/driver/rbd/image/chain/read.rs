@@ -3,9 +3,10 @@
 
 //! Reading through a chain. Runs in coroutines, on any thread. Source: RBD format document, section 14.
 //!
-//! A [`Reader`] cuts the parts of its walk into extents of objects, and reads a window of them at a time. Where an object is known to be missing
-//! the walk descends at once, so objects of different images are read side by side. Where an object turns out to be missing, it descends for the
-//! next window. Objects that a cache may have are read through the caches, side by side with the window's own operations.
+//! A [`Reader`] cuts the parts of its walk into extents of objects, and reads a window of them at a time.
+//! Where an object is known to be missing the walk descends at once, so objects of different images are read
+//! side by side. Where an object turns out to be missing, it descends for the next window. Objects that a
+//! cache may have are read through the caches, side by side with the window's own operations.
 
 use std::ops::Range;
 
@@ -29,7 +30,8 @@ use crate::range::{as_len, ByteRange, Exact};
 pub(super) enum Existence {
     /// It does not exist.
     Absent,
-    /// It was missing the last time. The reader asks whether it exists and reads the parent at the same time, which saves a round trip.
+    /// It was missing the last time. The reader asks whether it exists and reads the parent at the same time,
+    /// which saves a round trip.
     Unlikely,
     Possible,
 }
@@ -53,7 +55,8 @@ impl OwnObjects for () {
 /// What a read has met.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
-    /// An object exists that was [`Existence::Unlikely`]. The memory has wrong bytes, and the read has to be repeated.
+    /// An object exists that was [`Existence::Unlikely`]. The memory has wrong bytes, and the read has to be
+    /// repeated.
     pub(super) is_mispredicted: bool,
     /// The greatest depth that has given data.
     pub(super) deepest: usize,
@@ -137,10 +140,12 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         self.walk.push(part);
     }
 
-    /// Adds a part that is one object of the image and one piece of memory, and that the caller has read with the result `ret`.
+    /// Adds a part that is one object of the image and one piece of memory, and that the caller has read with
+    /// the result `ret`.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(super) fn push_result(&mut self, part: Part, object: ObjectRange, ret: i64) -> Result<(), Errno> {
         self.complete(&Task { extent: Extent::new((part, object)), target: Target::Memory }, ret, None)
     }
@@ -193,7 +198,8 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         (self.outcome, self.own)
     }
 
-    /// Has each unchecked object read from the target of its migration if its deep copy is complete, and else from the source.
+    /// Has each unchecked object read from the target of its migration if its deep copy is complete, and else
+    /// from the source.
     async fn check_copied(&mut self, rq: &Request) -> Result<(), Errno> {
         let unchecked = std::mem::take(&mut self.unchecked);
         let check = async |rq: &Request, Extent { part, range, .. }: &Extent| {
@@ -228,8 +234,9 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         Source::new(&self.walk, task.extent.part.depth, context.view)
     }
 
-    /// Runs the cached tasks of a round, and returns their results. A round that reads a grandparent also checks the parents' headers if that
-    /// is due, so the caller's validation needs no further round trip. The result of that check comes last.
+    /// Runs the cached tasks of a round, and returns their results. A round that reads a grandparent also
+    /// checks the parents' headers if that is due, so the caller's validation needs no further round trip.
+    /// The result of that check comes last.
     async fn read_cached(&self, rq: &Request, round: &Round, lent: Option<&Lent<'_>>) -> Vec<i64> {
         let Some(context) = self.context else { return Vec::new() };
         let parents =
@@ -291,7 +298,8 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         None
     }
 
-    /// Whether the library can read into the request's memory. The guest must never see encrypted bytes there.
+    /// Whether the library can read into the request's memory. The guest must never see encrypted bytes
+    /// there.
     fn is_direct(&self, extent: &Extent) -> bool {
         let Extent { part, range: object, .. } = extent;
         !self.walk.decrypts(part.depth)
@@ -372,7 +380,8 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         Ok(())
     }
 
-    /// Fills the pieces of a range of an object, of which the first `left` bytes exist. Without a `source` these bytes are in place already.
+    /// Fills the pieces of a range of an object, of which the first `left` bytes exist. Without a `source`
+    /// these bytes are in place already.
     fn scatter(&mut self, part: Part, object: &ObjectRange, mut source: Option<&[u8]>, mut left: usize) {
         for piece in object.pieces() {
             let (at, length) = (part.at.plus(as_len(piece.at)), as_len(piece.length));
@@ -430,7 +439,8 @@ fn pieces(part: Part, object: &ObjectRange) -> impl Iterator<Item = Part> {
     })
 }
 
-/// Reads a range of the image at `depth` as it is stored, for a LUKS header. Takes missing objects for holes without a check.
+/// Reads a range of the image at `depth` as it is stored, for a LUKS header. Takes missing objects for holes
+/// without a check.
 ///
 /// # Errors
 /// The librados error; `ENOMEM`.

@@ -3,8 +3,9 @@
 
 //! The last open of parents that has failed after many steps. No I/O.
 //!
-//! Every write needs a refresh after one has failed, and every refresh opens the parents; every deep copy opens the snapshots of its source.
-//! So without this record each request, and each object of a write-back, would go through a forged chain again.
+//! Every write needs a refresh after one has failed, and every refresh opens the parents; every deep copy
+//! opens the snapshots of its source. So without this record each request, and each object of a write-back,
+//! would go through a forged chain again.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,8 @@ struct Refusal {
 }
 
 impl Refused {
-    /// Runs `open` for the chain that begins with `first`, unless that has failed a moment ago. `open` counts the parents that it tries.
+    /// Runs `open` for the chain that begins with `first`, unless that has failed a moment ago. `open` counts
+    /// the parents that it tries.
     ///
     /// # Errors
     /// Those of `open`, now or before.
@@ -57,7 +59,8 @@ impl Refused {
     }
 }
 
-/// Whether an error may end by itself: it is that of an outage, of the host, or of a parent in the middle of its flatten.
+/// Whether an error may end by itself: it is that of an outage, of the host, or of a parent in the middle of
+/// its flatten.
 fn is_passing(errno: Errno) -> bool {
     [libc::ETIMEDOUT, libc::ENOMEM, libc::ENOENT].contains(&errno.code())
 }

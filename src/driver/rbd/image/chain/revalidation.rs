@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The deadline until which headers count as unchanged. Nobody notifies a client of changes to a header that it does not watch, and a
-//! notification can get lost. So reads that depend on such a header read it again after the deadline.
+//! The deadline until which headers count as unchanged. Nobody notifies a client of changes to a header that
+//! it does not watch, and a notification can get lost. So reads that depend on such a header read it again
+//! after the deadline.
 //!
-//! Such a check is a precaution that librbd does not take, so an outage of a header must not stop the guest. A request waits for a check only
-//! for [`PATIENCE`], once in each outage. Then it trusts what it knows of that header.
+//! Such a check is a precaution that librbd does not take, so an outage of a header must not stop the guest.
+//! A request waits for a check only for [`PATIENCE`], once in each outage. Then it trusts what it knows of
+//! that header.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +15,14 @@ use crate::driver::rbd::error::Error;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Mutex, RangeLock, Request};
 
-/// The shortest validity. In this time no client can flatten a parent, remove the grandparent's snapshot, and write to the grandparent: the
-/// monitors alone collect changes for 50 ms (`paxos_min_wait`).
+/// The shortest validity. In this time no client can flatten a parent, remove the grandparent's snapshot, and
+/// write to the grandparent: the monitors alone collect changes for 50 ms (`paxos_min_wait`).
 const SHORTEST: Duration = Duration::from_millis(50);
-/// The validity is this multiple of the time that the check took. So few reads wait for a check, also on a slow cluster.
+/// The validity is this multiple of the time that the check took. So few reads wait for a check, also on a
+/// slow cluster.
 const FACTOR: u32 = 10;
-/// The longest validity. A client with a watch always has it, as it only misses a notification when it loses its connection.
+/// The longest validity. A client with a watch always has it, as it only misses a notification when it loses
+/// its connection.
 const LONGEST: Duration = Duration::from_secs(5);
 /// How long a request waits for the answer of one header.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
@@ -66,7 +70,8 @@ impl Revalidation {
         answer
     }
 
-    /// Runs `check` if the deadline has passed. Requests that come meanwhile share the result of a check that began after they came.
+    /// Runs `check` if the deadline has passed. Requests that come meanwhile share the result of a check that
+    /// began after they came.
     ///
     /// # Errors
     /// Those of `check`.
@@ -104,7 +109,8 @@ impl Revalidation {
     }
 }
 
-/// The result of a check on an [impatient](crate::backend::rados::PoolHandle::impatient) handle; `None` if the header has not answered in time.
+/// The result of a check on an [impatient](crate::backend::rados::PoolHandle::impatient) handle; `None` if
+/// the header has not answered in time.
 ///
 /// # Errors
 /// Any other error of the check.

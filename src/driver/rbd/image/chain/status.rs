@@ -27,8 +27,8 @@ const MAX_SET: u64 = 64;
 /// How many entries of an object map one call looks at.
 const MAX_ENTRIES: u64 = 1 << 20;
 
-/// The status of the beginning of a range, from that of its pieces. The first pieces are short, as the stats past the end of a status
-/// are wasted, and the next query sends them again.
+/// The status of the beginning of a range, from that of its pieces. The first pieces are short, as the stats
+/// past the end of a status are wasted, and the next query sends them again.
 ///
 /// # Errors
 /// Those of `find`.
@@ -53,11 +53,12 @@ pub(super) async fn by_pieces<E>(
     Ok(status)
 }
 
-/// The status of the beginning of a range, by asking for each object of one window. Calls `missing` with the number of each object that does
-/// not exist.
+/// The status of the beginning of a range, by asking for each object of one window. Calls `missing` with the
+/// number of each object that does not exist.
 ///
 /// # Errors
-/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+/// blocklisting.
 pub(super) async fn by_stat(
     rq: &Request,
     data: &DataObjects,
@@ -92,7 +93,8 @@ pub(super) async fn by_stat(
     Ok(BlockStatus { bytes, zero })
 }
 
-/// The beginning of a range, up to the end of its first `sets` object sets, or of those that one window of operations covers.
+/// The beginning of a range, up to the end of its first `sets` object sets, or of those that one window of
+/// operations covers.
 fn first_sets(layout: Layout, range: ByteRange, sets: i64) -> ByteRange {
     let set_size = i64::try_from(layout.set_size()).unwrap_or(i64::MAX);
     let count = i64::try_from(layout.stripe_count()).unwrap_or(i64::MAX);
@@ -101,7 +103,8 @@ fn first_sets(layout: Layout, range: ByteRange, sets: i64) -> ByteRange {
     at_most(layout, range.truncate(set_size.saturating_mul(sets).saturating_sub(in_set)), MAX_SET)
 }
 
-/// The beginning of a range that touches about `objects` objects at most. The header chooses the size of the image and of its object sets.
+/// The beginning of a range that touches about `objects` objects at most. The header chooses the size of the
+/// image and of its object sets.
 fn at_most(layout: Layout, range: ByteRange, objects: u64) -> ByteRange {
     let step = if layout.stripe_count() > objects { layout.stripe_unit() } else { layout.object_size() };
     range.truncate(i64::try_from(step.saturating_mul(objects)).unwrap_or(i64::MAX))

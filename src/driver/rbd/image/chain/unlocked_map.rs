@@ -1,15 +1,18 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The object map for a client that does not own the exclusive lock. Source: RBD format document, sections 13.7 and 21.1.
+//! The object map for a client that does not own the exclusive lock. Source: RBD format document,
+//! sections 13.7 and 21.1.
 //!
-//! An owner marks an object in the stored map before it writes the object, or else flags the map as invalid in the header. So a map lists the
-//! objects of all writes that were acknowledged before it was loaded, if the header had one version before and after the load. While the lock is
-//! free, the map stays current as long as the header keeps that version.
+//! An owner marks an object in the stored map before it writes the object, or else flags the map as invalid
+//! in the header. So a map lists the objects of all writes that were acknowledged before it was loaded, if
+//! the header had one version before and after the load. While the lock is free, the map stays current as
+//! long as the header keeps that version.
 //!
-//! No map is final, not even a snapshot's: a copyup or a deep copy adds objects, and a rebuild replaces the map. An older map is still right
-//! together with the parents of its time, which have the data of the added objects. So a map is dropped before the image gets other parents,
-//! and whenever another client notifies a change.
+//! No map is final, not even a snapshot's: a copyup or a deep copy adds objects, and a rebuild replaces the
+//! map. An older map is still right together with the parents of its time, which have the data of the added
+//! objects. So a map is dropped before the image gets other parents, and whenever another client notifies a
+//! change.
 
 use std::mem;
 use std::sync::Arc;
@@ -25,7 +28,8 @@ use crate::driver::rbd::image::state::ImageState;
 use crate::driver::rbd::owner::object_map::load_unlocked;
 use crate::host::{Mutex, Request};
 
-/// How long a map is good for the answer "data". That answer is never wrong, but it should follow the discards of an owner.
+/// How long a map is good for the answer "data". That answer is never wrong, but it should follow the
+/// discards of an owner.
 const RECENT: Duration = Duration::from_secs(1);
 
 /// The map that was loaded last.
@@ -73,7 +77,8 @@ impl UnlockedMap {
         self.0.lock().loaded.clone().filter(|loaded| loaded.checked.elapsed() < RECENT)
     }
 
-    /// A map that lists the objects of all writes that were acknowledged before this call; `None` if there is no valid map.
+    /// A map that lists the objects of all writes that were acknowledged before this call; `None` if there is
+    /// no valid map.
     pub(super) async fn current(
         &self,
         rq: &Request,
@@ -116,7 +121,8 @@ impl UnlockedMap {
         Ok(None)
     }
 
-    /// Returns a map if it has an entry for each object, and stores it unless the slot was cleared since `generation`.
+    /// Returns a map if it has an entry for each object, and stores it unless the slot was cleared since
+    /// `generation`.
     fn keep(&self, state: &ImageState, generation: u64, loaded: Loaded) -> Option<Arc<ObjectMap>> {
         let map = Some(Arc::clone(&loaded.map)).filter(|map| map.len() >= state.object_count())?;
         let mut slot = self.0.lock();
@@ -127,7 +133,8 @@ impl UnlockedMap {
     }
 }
 
-/// Whether the header, as it was last read, shows that the image or the open snapshot has no valid object map.
+/// Whether the header, as it was last read, shows that the image or the open snapshot has no valid object
+/// map.
 pub(super) fn lacks_valid_map(state: &ImageState) -> bool {
     let is_flagged = match state.data().snapshot {
         Some(id) => {
@@ -143,7 +150,8 @@ fn has_map(state: &ImageState) -> Option<bool> {
     state.context().peek(|context| context.features.contains(Features::OBJECT_MAP))
 }
 
-/// The version of the header object, and whether an owner may change the map; `None` unless the image or the snapshot has a valid map.
+/// The version of the header object, and whether an owner may change the map; `None` unless the image or the
+/// snapshot has a valid map.
 async fn version_if_usable(rq: &Request, state: &ImageState) -> Result<Option<(u64, bool)>, Error> {
     let snapshot = state.data().snapshot;
     let flags = calls::get_flags(snapshot.map_or(Version::Head, Version::Snapshot));

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The walk down a chain: the one place that knows which range of a parent shows where its child has no object. No I/O.
+//! The walk down a chain: the one place that knows which range of a parent shows where its child has no
+//! object. No I/O.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use crate::driver::rbd::config::Origin;
 use crate::driver::rbd::data::DataObjects;
 use crate::range::ByteRange;
 
-/// The parents of an image and its overlap, as they were at one moment. A request takes this before it asks the cluster: a flatten may copy
-/// an object and detach the parent at any time afterwards.
+/// The parents of an image and its overlap, as they were at one moment. A request takes this before it asks
+/// the cluster: a flatten may copy an object and detach the parent at any time afterwards.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ancestry {
     /// How many bytes of the image, from its beginning, show the direct parent where the image has no object.
@@ -128,8 +129,8 @@ impl<'a> Walk<'a> {
         self.top.take().or_else(|| self.below.pop())
     }
 
-    /// Continues in the next parent, as the image of `part` has no object there. Returns how many bytes at the beginning of the part show that
-    /// parent; the rest is zeroes.
+    /// Continues in the next parent, as the image of `part` has no object there. Returns how many bytes at
+    /// the beginning of the part show that parent; the rest is zeroes.
     pub(super) fn descend(&mut self, part: Part) -> usize {
         let depth = part.depth.saturating_add(1);
         let Some(next) = self.parent(depth) else { return 0 };

@@ -1,14 +1,16 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The rules of the I/O scheduler: which small writes go out at once, and which form a batch. No I/O; model-checked with loom.
+//! The rules of the I/O scheduler: which small writes go out at once, and which form a batch. No I/O;
+//! model-checked with loom.
 //!
-//! An OSD executes the operations on an object one after the other, and each costs much more than its bytes. So while [`MAX_IN_FLIGHT`] writes
-//! of an object are in flight, further ones are collected in a batch. When writes complete, one waiting request becomes the leader: it writes
-//! the batch, and completes the other requests. There is no timer.
+//! An OSD executes the operations on an object one after the other, and each costs much more than its bytes.
+//! So while [`MAX_IN_FLIGHT`] writes of an object are in flight, further ones are collected in a batch. When
+//! writes complete, one waiting request becomes the leader: it writes the batch, and completes the other
+//! requests. There is no timer.
 //!
-//! The requests of a batch complete together, so their successors arrive together. The first successor lets the event loop run once, and then
-//! leads all writes that have arrived meanwhile.
+//! The requests of a batch complete together, so their successors arrive together. The first successor lets
+//! the event loop run once, and then leads all writes that have arrived meanwhile.
 
 use std::collections::TryReserveError;
 use std::mem;
@@ -22,7 +24,8 @@ use std::sync::{Mutex, MutexGuard};
 
 /// How many writes of an object are in flight before further ones wait.
 const MAX_IN_FLIGHT: u32 = 2;
-/// A batch waits until no write of its object is in flight, or until it has this many bytes: then another operation costs little.
+/// A batch waits until no write of its object is in flight, or until it has this many bytes: then another
+/// operation costs little.
 const ENOUGH: usize = 256 << 10;
 
 /// The small writes of all objects. `C` is the content of a batch, and `W` wakes a waiting request.
@@ -149,8 +152,9 @@ impl<C: Default, W> Batches<C, W> {
         begins
     }
 
-    /// Decides on a write of `bytes` bytes of an object. Except for [`Step::Begin`], `collect` adds the write to the batch, or fails and changes
-    /// nothing. For [`Step::Wait`], `waiter` makes the handle that wakes the request.
+    /// Decides on a write of `bytes` bytes of an object. Except for [`Step::Begin`], `collect` adds the write
+    /// to the batch, or fails and changes nothing. For [`Step::Wait`], `waiter` makes the handle that wakes
+    /// the request.
     ///
     /// # Errors
     /// Those of `collect`, and a lack of memory. Then the write may go out without being counted.
@@ -180,7 +184,8 @@ impl<C: Default, W> Batches<C, W> {
         mem::replace(&mut writes.next, Object::new().next)
     }
 
-    /// Ends a write of an object. Returns the handle of the request that becomes the leader now, if there is one.
+    /// Ends a write of an object. Returns the handle of the request that becomes the leader now, if there is
+    /// one.
     pub(super) fn end(&self, object: u64, is_batch: bool) -> Option<W> {
         let mut all = self.lock();
         if is_batch {

@@ -3,7 +3,8 @@
 
 //! Keeps the buffers of extents that have been written, for the next extents. No I/O.
 //!
-//! The system has to find and to clear each page of new memory. For large writes that takes longer than copying their bytes.
+//! The system has to find and to clear each page of new memory. For large writes that takes longer than
+//! copying their bytes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -30,7 +30,8 @@ pub(crate) enum Change<'a> {
     Extents(&'a [Arc<Extents>]),
     /// As [`Change::Extents`], with the bytes as they are to be stored.
     Stored(&'a [Arc<Extents>]),
-    /// A step of a deep copy: gives an object that has the stored bytes `old`, or is missing, the bytes `new`.
+    /// A step of a deep copy: gives an object that has the stored bytes `old`, or is missing, the bytes
+    /// `new`.
     Version { old: &'a [u8], new: &'a [u8] },
     /// Truncates the object if the range reaches its end, and zeroes the range otherwise.
     Discard,
@@ -148,7 +149,8 @@ where
     }
 }
 
-/// Changes that write generations of extents to objects, which are in ascending order. `change` says whether the bytes have to be encrypted.
+/// Changes that write generations of extents to objects, which are in ascending order. `change` says whether
+/// the bytes have to be encrypted.
 pub(super) fn extent_changes<'a, G: AsRef<[Arc<Extents>]>>(
     objects: &'a [(u64, G)],
     change: fn(&'a [Arc<Extents>]) -> Change<'a>,
@@ -175,7 +177,8 @@ pub(super) enum Condition {
     Exists,
     /// The object has this version: `ERANGE` or `EOVERFLOW`.
     Version(u64),
-    /// The object is missing, or no change with a snapshot context of this `seq` or more has reached it: `ERANGE`.
+    /// The object is missing, or no change with a snapshot context of this `seq` or more has reached it:
+    /// `ERANGE`.
     OlderThan(u64),
     /// The object is missing: `EEXIST`. The operation creates it with this content.
     Create(NewObject),
@@ -208,7 +211,8 @@ impl Mutation<'_> {
     /// Which states in the object map allow the operation.
     pub(super) fn allowed_states(&self) -> &'static [State] {
         match self.change {
-            // The map may say that an object exists which doesn't, and a diff is only about content. A version may be a snapshot's alone.
+            // The map may say that an object exists which doesn't, and a diff is only about content. A
+            // version may be a snapshot's alone.
             Some(Change::Version { .. } | Change::Remove | Change::Sparsify { .. } | Change::Trim) => {
                 &[State::Absent, State::Exists, State::Pending, State::Clean]
             }

@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Copy-on-read: a background job copies up the objects for which a guest has read the parent. Source: RBD format document, section 15.3.
+//! Copy-on-read: a background job copies up the objects for which a guest has read the parent. Source: RBD
+//! format document, section 15.3.
 //!
-//! It is only an optimisation. So no request waits for it, it waits neither for space nor for the exclusive lock, and it ignores errors.
-//! It reads the parent without a guard: a refresh that waited for the parent's pool would stop all writes.
+//! It is only an optimisation. So no request waits for it, it waits neither for space nor for the exclusive
+//! lock, and it ignores errors. It reads the parent without a guard: a refresh that waited for the parent's
+//! pool would stop all writes.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::iter;

@@ -1,13 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Copyup: an object that a clone lacks gets the data that the parent shows there. Source: RBD format document, sections 15.3 and 15.4.
+//! Copyup: an object that a clone lacks gets the data that the parent shows there. Source: RBD format
+//! document, sections 15.3 and 15.4.
 //!
-//! The operation creates the object exclusively. It fails if another client, or an operation that has timed out, has created the object
-//! meanwhile; then the change goes to the existing object.
+//! The operation creates the object exclusively. It fails if another client, or an operation that has timed
+//! out, has created the object meanwhile; then the change goes to the existing object.
 //!
-//! An image with snapshots needs two operations. The first creates the object with an empty snapshot context, so that the snapshots have the
-//! data, too. The second makes the change. With one operation the snapshots would have no object, and a flatten would lose their data.
+//! An image with snapshots needs two operations. The first creates the object with an empty snapshot context,
+//! so that the snapshots have the data, too. The second makes the change. With one operation the snapshots
+//! would have no object, and a flatten would lose their data.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,7 +35,8 @@ use crate::host::stats::{Count, Wait};
 use crate::host::{Buffer, Pool, RangeLock, Request};
 use crate::range::{as_len, as_u64, ByteRange};
 
-/// The most bytes of a parent that one operation reads. The client receives one piece while the OSD reads the next.
+/// The most bytes of a parent that one operation reads. The client receives one piece while the OSD reads the
+/// next.
 const PIECE: i64 = 1 << 20;
 /// The most bytes of parent data that one request has in memory, unless a single object is larger.
 const MAX_BYTES: u64 = 64 << 20;
@@ -61,7 +64,8 @@ pub(crate) struct Copyup {
     /// The objects that are being copied up.
     locks: RangeLock,
     generations: Generations,
-    /// Buffers for parent data. A request takes them after the bounce buffer of its write, and before those of the chain.
+    /// Buffers for parent data. A request takes them after the bounce buffer of its write, and before those
+    /// of the chain.
     buffers: Pool<Buffer>,
 }
 
@@ -76,7 +80,8 @@ impl Copyup {
         &self.deep_copy
     }
 
-    /// Completes the deep copies of objects side by side. That comes before every change of an object of a migration's target.
+    /// Completes the deep copies of objects side by side. That comes before every change of an object of a
+    /// migration's target.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -104,8 +109,8 @@ impl Copyup {
         as_len(MAX_BYTES.checked_div(self.state.layout().object_size()).unwrap_or(0)).clamp(1, WINDOW)
     }
 
-    /// Changes an object with parent data that was missing a moment ago. Without a change the object only gets that data, unless it is all
-    /// zeroes.
+    /// Changes an object with parent data that was missing a moment ago. Without a change the object only
+    /// gets that data, unless it is all zeroes.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -124,7 +129,8 @@ impl Copyup {
             Purpose::Write | Purpose::Replay | Purpose::Rollback => {
                 Some(self.locks.lock(rq, one(object)).await?)
             }
-            // The holder of the lock may be waiting for space. Then both requests copy the object, as two clients would.
+            // The holder of the lock may be waiting for space. Then both requests copy the object, as two
+            // clients would.
             Purpose::Discard => self.locks.try_lock(one(object)),
         };
         let change_existing = async || self.change_existing(rq, context, pool, range, change).await;
@@ -155,8 +161,8 @@ impl Copyup {
         }
         let creating = context.pool(miss.when_full.with_data());
         creating.check_space()?;
-        // The map is updated as late as possible, and only if there is space. If this client dies before the object exists, `rbd flatten` of Ceph 16 trusts the map, and
-        // loses the parent's data.
+        // The map is updated as late as possible, and only if there is space. If this client dies before the
+        // object exists, `rbd flatten` of Ceph 16 trusts the map, and loses the parent's data.
         let is_clean =
             change.is_none() && context.has_snapshots() && context.features.contains(Features::FAST_DIFF);
         if let Some(map) = context.map.as_ref().filter(|_| context.needs_pre_update(object)) {
@@ -178,7 +184,8 @@ impl Copyup {
         Ok(())
     }
 
-    /// Gives an object its parent data if it is missing, so that neither the image nor its snapshots need the parent there.
+    /// Gives an object its parent data if it is missing, so that neither the image nor its snapshots need the
+    /// parent there.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -221,7 +228,8 @@ impl Copyup {
         .await
     }
 
-    /// Creates a missing object with its parent data, even if that is all zeroes. For an image without an object map.
+    /// Creates a missing object with its parent data, even if that is all zeroes. For an image without an
+    /// object map.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -236,8 +244,9 @@ impl Copyup {
         self.create_for_snapshots(rq, context, WhenFull::Wait, object, content).await
     }
 
-    /// After a rollback to a snapshot whose overlap is larger than the image's: gives the missing objects the parent data that only the
-    /// snapshot shows. `ancestry` is the snapshot's, and `overlap` is what its header says, in bytes.
+    /// After a rollback to a snapshot whose overlap is larger than the image's: gives the missing objects the
+    /// parent data that only the snapshot shows. `ancestry` is the snapshot's, and `overlap` is what its
+    /// header says, in bytes.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -372,8 +381,8 @@ impl Copyup {
         let mut holes = holes?;
         holes.sort_unstable_by_key(|hole| hole.start);
         let (content, mut extents) = (NewObject::new(replaced.clone())?, between(&holes, length));
-        // Each extent costs a write, and a striped parent may have a hole in every other stripe unit. A hole before the replaced bytes
-        // stays, as the parent's data may end there.
+        // Each extent costs a write, and a striped parent may have a hole in every other stripe unit. A hole
+        // before the replaced bytes stays, as the parent's data may end there.
         extents.dedup_by(|next, last| {
             let gap = next.start.saturating_sub(last.end);
             let is_joined = gap < BLOCK && !replaced.contains(&next.start);
@@ -398,7 +407,8 @@ impl Copyup {
         Ok(content.add_encrypted(plain, &data.encrypted(object, 0, plain)?.unwrap_or_default()))
     }
 
-    /// Reads an object of the LUKS header as the parent stores it. The content is empty if the image has a header of its own.
+    /// Reads an object of the LUKS header as the parent stores it. The content is empty if the image has a
+    /// header of its own.
     async fn read_shared_header(
         &self,
         rq: &Request,

@@ -1,12 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Deep copy: an object of a migration's target gets every version that the source has of its bytes. Source: RBD format document, section 22.1.
+//! Deep copy: an object of a migration's target gets every version that the source has of its bytes. Source:
+//! RBD format document, section 22.1.
 //!
-//! The versions are written the oldest first, each with the snapshot context of its time. An OSD refuses a step that is older than the
-//! object's last change. So a deep copy can be repeated, can follow an interrupted one of librbd, and never overwrites a guest's write.
+//! The versions are written the oldest first, each with the snapshot context of its time. An OSD refuses a
+//! step that is older than the object's last change. So a deep copy can be repeated, can follow an
+//! interrupted one of librbd, and never overwrites a guest's write.
 //!
-//! Afterwards the source is a parent like any other: where it only shows its own parent, the object is still missing, and needs a copyup.
+//! Afterwards the source is a parent like any other: where it only shows its own parent, the object is still
+//! missing, and needs a copyup.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,7 +56,8 @@ struct Version {
     exists: bool,
     /// Whether the target's object has to differ from the version before.
     differs: bool,
-    /// The bytes as they are to be stored, if they had to be read to find out `exists`. One version has them at most.
+    /// The bytes as they are to be stored, if they had to be read to find out `exists`. One version has them
+    /// at most.
     content: Option<Vec<u8>>,
 }
 
@@ -207,7 +211,8 @@ impl DeepCopy {
         record: &Arc<Source>,
         object: u64,
     ) -> Result<Vec<Version>, Error> {
-        // All of the source that the image or a later snapshot shows. A copyup would give what is left out here to the older snapshots, too.
+        // All of the source that the image or a later snapshot shows. A copyup would give what is left out
+        // here to the older snapshots, too.
         let later = self.later_snapshots(record).into_iter().map(|(_, size)| size);
         let head_size = later.fold(self.state.header_size().unsigned_abs(), u64::max);
         let snapshots = self.snapshots(rq, record).await?;
@@ -224,7 +229,8 @@ impl DeepCopy {
             sources.push((Ancestry { overlap, parents: Some(parents) }, snapshot));
         }
         let found = self.origins(rq, sources.iter().map(|(ancestry, _)| ancestry), object).await?;
-        // A flatten skips an object that exists. So, as after a copyup, one version with the object means that none needs the parent there.
+        // A flatten skips an object that exists. So, as after a copyup, one version with the object means
+        // that none needs the parent there.
         let copies_parent = lacks_parent || found.iter().any(|found| found.has_objects);
         let (mut versions, mut has_content) = (Vec::<Version>::new(), false);
         for ((ancestry, snapshot), Found { has_objects, inherited, is_same }) in
@@ -253,7 +259,8 @@ impl DeepCopy {
         Ok(versions)
     }
 
-    /// Compares the origins of an object in the versions of the source, the oldest first. About a window of operations is in flight.
+    /// Compares the origins of an object in the versions of the source, the oldest first. About a window of
+    /// operations is in flight.
     async fn origins(
         &self,
         rq: &Request,
@@ -286,8 +293,10 @@ impl DeepCopy {
         Ok(found)
     }
 
-    /// Whether the target will show less of the source's parent than the source does. `snapshots` are those of [`DeepCopy::snapshots`].
-    // DIVERGES: snapshots that `rbd migration prepare` has detached from their parent get its data; with librbd they lose it.
+    /// Whether the target will show less of the source's parent than the source does. `snapshots` are those
+    /// of [`DeepCopy::snapshots`].
+    // DIVERGES: snapshots that `rbd migration prepare` has detached from their parent get its data; with
+    // librbd they lose it.
     fn lacks_parent(&self, record: &Source, snapshots: &[Arc<Parents>]) -> bool {
         let own = self.state.snapshots();
         let detached: BTreeSet<u64> =
@@ -348,7 +357,8 @@ impl DeepCopy {
     /// The bytes of a version as they are to be stored, without the zeroes at their end.
     async fn read(&self, rq: &Request, version: &Version, object: u64) -> Result<Vec<u8>, Error> {
         let (data, size) = (self.state.data(), version.ancestry.overlap.unsigned_abs());
-        // Source and target have one key, and old snapshots may be from before the encryption. A parent may have another key.
+        // Source and target have one key, and old snapshots may be from before the encryption. A parent may
+        // have another key.
         let is_raw = version.inherited == 0 || data.is_header(object);
         let length = as_len(data.layout().object_length(object, size));
         let mut buffer = Buffer::with_length(length)?;

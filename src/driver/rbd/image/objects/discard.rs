@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Freeing ranges of objects: for discards, for writes of zeroes, and for a shrink. Source: RBD format document, section 16.
+//! Freeing ranges of objects: for discards, for writes of zeroes, and for a shrink. Source: RBD format
+//! document, section 16.
 
 use super::change::{changes, Change, Condition, Mutation, WHOLE_OBJECT};
 use super::request::{runs, Objects, Options, WhenMissing};
@@ -23,8 +24,8 @@ pub(crate) struct Discard<'a> {
 }
 
 impl Discard<'_> {
-    /// Frees ranges of objects for an operation, which has its own event in a journal. They read as zeroes afterwards. `ranges`
-    /// has to give the same ranges at each call, in ascending order.
+    /// Frees ranges of objects for an operation, which has its own event in a journal. They read as zeroes
+    /// afterwards. `ranges` has to give the same ranges at each call, in ascending order.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -35,7 +36,8 @@ impl Discard<'_> {
         self.unmap(Purpose::Write, ranges).await
     }
 
-    /// Creates objects without data, past the end of the image. `objects` has to give the same ones at each call, in ascending order.
+    /// Creates objects without data, past the end of the image. `objects` has to give the same ones at each
+    /// call, in ascending order.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -100,7 +102,8 @@ impl Discard<'_> {
         result
     }
 
-    /// Removes objects, with at most `concurrency` operations in flight. `objects` has to give the same ones at each call, in ascending order.
+    /// Removes objects, with at most `concurrency` operations in flight. `objects` has to give the same ones
+    /// at each call, in ascending order.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -127,7 +130,8 @@ impl Discard<'_> {
         let Some(map) = &context.map else {
             return for_each_batch(rq, concurrency, objects(), start, completed).await;
         };
-        // An update of the map leaves absent objects as they are. So one update serves a run, however scattered its objects are.
+        // An update of the map leaves absent objects as they are. So one update serves a run, however
+        // scattered its objects are.
         for run in runs(objects()) {
             let mut existing = run.filter(may_exist);
             let Some(first) = existing.next() else { continue };

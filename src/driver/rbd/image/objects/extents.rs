@@ -9,7 +9,8 @@ use super::buffer_pool::BufferPool;
 use crate::errno::Errno;
 use crate::range::{as_len, as_u64, Exact};
 
-/// An extent grows up to this length; to grow a longer one would copy too much. The extent that continues it gets this capacity at once.
+/// An extent grows up to this length; to grow a longer one would copy too much. The extent that continues it
+/// gets this capacity at once.
 const MAX_GROWN: usize = 256 << 10;
 
 /// Extents of one object, in ascending order. No two of them overlap.
@@ -33,7 +34,8 @@ impl Extent {
         self.offset.plus(as_u64(self.bytes.len()))
     }
 
-    /// Moves the bytes to a smaller buffer if they fill less than half of their buffer: the cache limits bytes, not capacity.
+    /// Moves the bytes to a smaller buffer if they fill less than half of their buffer: the cache limits
+    /// bytes, not capacity.
     fn shrink(&mut self) {
         let mut smaller = Vec::new();
         if self.bytes.len() < self.bytes.capacity() / 2 && smaller.try_reserve_exact(self.bytes.len()).is_ok()
@@ -69,7 +71,8 @@ impl Extents {
         (range.len() == self.bytes).then_some(range)
     }
 
-    /// Puts `length` bytes at `offset`, over older bytes. `copy(from, to)` fills `to` with the bytes of the write from byte `from` on.
+    /// Puts `length` bytes at `offset`, over older bytes. `copy(from, to)` fills `to` with the bytes of the
+    /// write from byte `from` on.
     ///
     /// # Errors
     /// `ENOMEM`; then everything is as it was.
@@ -146,7 +149,8 @@ impl Extents {
         })
     }
 
-    /// Drops the bytes from `end` on. A sector of `sector` bytes that contains `end` stays whole, and is filled with zeroes.
+    /// Drops the bytes from `end` on. A sector of `sector` bytes that contains `end` stays whole, and is
+    /// filled with zeroes.
     pub(crate) fn cut(&mut self, end: u64, sector: usize) {
         for extent in &mut self.list {
             let keep = as_len(end.saturating_sub(extent.offset)).min(extent.bytes.len());
@@ -297,7 +301,8 @@ mod tests {
             let mut read = [None; 400];
             for (offset, bytes) in extents.read(start.try_into().unwrap(), length.try_into().unwrap()) {
                 let offset = usize::try_from(offset).unwrap();
-                read[offset..offset + bytes.len()].copy_from_slice(&bytes.iter().copied().map(Some).collect::<Vec<_>>());
+                read[offset..offset + bytes.len()]
+                    .copy_from_slice(&bytes.iter().copied().map(Some).collect::<Vec<_>>());
             }
             prop_assert_eq!(&read[start..start + length], &model[start..start + length]);
             prop_assert!(read[..start].iter().chain(&read[start + length..]).all(Option::is_none));

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Which objects were copied up since a request began. A request that has found an object missing looks here before it reads the parent.
+//! Which objects were copied up since a request began. A request that has found an object missing looks here
+//! before it reads the parent.
 
 use std::array;
 use std::sync::atomic::{AtomicU64, Ordering};

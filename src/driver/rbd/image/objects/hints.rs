@@ -3,8 +3,9 @@
 
 //! Decides which operations carry an allocation hint. No I/O. Source: RBD format document, section 16.1.
 //!
-//! An OSD keeps a hint with its object, and a write with a hint costs the client more than one without. So the size goes only with the first
-//! write to each object. A compression hint goes with every write, as in librbd: any other client's hint erases it.
+//! An OSD keeps a hint with its object, and a write with a hint costs the client more than one without. So
+//! the size goes only with the first write to each object. A compression hint goes with every write, as in
+//! librbd: any other client's hint erases it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -28,7 +29,8 @@ impl Hints {
         Self((0..objects.clamp(MIN_OBJECTS, MAX_OBJECTS).div_ceil(64)).map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// The hint for an operation that is about to be sent. A hint creates its object, so only operations that do so anyway get one.
+    /// The hint for an operation that is about to be sent. A hint creates its object, so only operations that
+    /// do so anyway get one.
     pub(super) fn next(
         &self,
         config: &Config,

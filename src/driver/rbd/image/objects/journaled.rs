@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The guest's writes and discards: the journal records them, if the image has one, and then [`Objects`] applies them. Layers above
-//! only learn of the journal from [`Objects::needs`]. Source: RBD format document, section 22.4.
+//! The guest's writes and discards: the journal records them, if the image has one, and then [`Objects`]
+//! applies them. Layers above only learn of the journal from [`Objects::needs`]. Source: RBD format document,
+//! section 22.4.
 
 use std::sync::Arc;
 
@@ -86,7 +87,8 @@ impl Journaled<'_> {
         result
     }
 
-    /// Frees the whole blocks in a range of the image. In a full pool the parent may continue showing there, unless the image has a journal.
+    /// Frees the whole blocks in a range of the image. In a full pool the parent may continue showing there,
+    /// unless the image has a journal.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -118,7 +120,8 @@ impl Journaled<'_> {
                 .filter_map(move |range| whole_blocks(range, layout.object_size(), granularity))
         };
         let Some(journal) = &context.journal else { return discard.unmap(purpose, blocks).await };
-        // The events have the exact ranges, so a mirror zeroes the same bytes whatever its version and its settings are.
+        // The events have the exact ranges, so a mirror zeroes the same bytes whatever its version and its
+        // settings are.
         let exact = blocks().flat_map(|block| layout.image_ranges(block.object, block.offset, block.length));
         let events = ByteRange::merge(exact, 0).into_iter().map(|range| Event::Discard(range, 0));
         // A mirror has zeroes there, so the image needs them also in a full pool.
@@ -145,7 +148,8 @@ impl Journaled<'_> {
         stored.sort_unstable_by_key(|(object, _)| *object);
         let writes = image_writes(layout, &stored, i64::try_from(journal.max_write()).unwrap_or(i64::MAX));
         let events = writes.iter().map(|(range, bytes)| Event::Write(*range, bytes));
-        // The objects in between stay unlocked: in a full pool these writes wait until discards have freed space there.
+        // The objects in between stay unlocked: in a full pool these writes wait until discards have freed
+        // space there.
         let ranges =
             ByteRange::merge(writes.iter().map(|(range, _)| *range), layout.object_size().saturating_sub(1));
         journal.record(rq, &ranges, events, async || self.apply_stored(options, &stored).await).await

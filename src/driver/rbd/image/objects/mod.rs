@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Changes of data objects, in step with the object map. Runs in coroutines, on any thread. Source: RBD format document, sections 13.4, 15
-//! and 16.
+//! Changes of data objects, in step with the object map. Runs in coroutines, on any thread. Source: RBD
+//! format document, sections 13.4, 15 and 16.
 //!
-//! The caller holds a guard of the write context, and with it the exclusive lock if the image has one. From the top:
+//! The caller holds a guard of the write context, and with it the exclusive lock if the image has one. From
+//! the top:
 //!
 //! - [`Writer`] prepares a guest's write: it merges, encrypts, and reads the rest of a sector.
 //! - [`Journaled`] appends a write or a discard to the journal, if the image has one.
@@ -13,7 +14,8 @@
 //! - [`Unmark`] takes missing objects out of the object map again.
 //! - [`Objects`] runs the steps of every change: deep copy, object map, operation, copyup.
 //! - [`Copyup`](copyup::Copyup) gives an object its parent's data.
-//! - [`DeepCopy`](deep_copy::DeepCopy) gives an object of a migration's target the source's data, with all snapshots.
+//! - [`DeepCopy`](deep_copy::DeepCopy) gives an object of a migration's target the source's data, with all
+//!   snapshots.
 //! - [`Sender`](sender::Sender) submits an operation. No other code changes a data object.
 
 mod batches;

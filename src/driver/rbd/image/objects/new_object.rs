@@ -3,8 +3,9 @@
 
 //! The operation that creates an object of a clone with its parent's data. No I/O.
 //!
-//! The OSDs' method `copyup` needs all data in one piece, which would cost another copy. So the operation has a write for each extent. An OSD
-//! computes a checksum of the first write if that begins at offset 0, which takes time; so the beginning is written last.
+//! The OSDs' method `copyup` needs all data in one piece, which would cost another copy. So the operation has
+//! a write for each extent. An OSD computes a checksum of the first write if that begins at offset 0, which
+//! takes time; so the beginning is written last.
 
 use std::ops::Range;
 
@@ -49,7 +50,8 @@ impl NewObject {
         self
     }
 
-    /// Adds encrypted data from the beginning of the object on, with its zeroes. `plain` is the data before the encryption.
+    /// Adds encrypted data from the beginning of the object on, with its zeroes. `plain` is the data before
+    /// the encryption.
     pub(super) fn add_encrypted(mut self, plain: &[u8], encrypted: &[u8]) -> Self {
         let is_zero = runs(plain, 0..plain.len()).is_empty();
         (self.end, self.written_end) = (encrypted.len(), if is_zero { 0 } else { encrypted.len() });
@@ -62,7 +64,8 @@ impl NewObject {
         self.written_end == 0
     }
 
-    /// The operation. The object becomes as long as the parent's data, unless that is all zeroes; librbd does the same.
+    /// The operation. The object becomes as long as the parent's data, unless that is all zeroes; librbd does
+    /// the same.
     pub(super) fn finish(self) -> WriteOp {
         if self.is_zero() || self.written_end == self.end {
             return self.op;
@@ -70,14 +73,16 @@ impl NewObject {
         self.op.write(&[0], as_u64(self.end.saturating_sub(1)))
     }
 
-    /// The parts of `length` bytes from `start` on that are not replaced, relative to `start`, the last one first.
+    /// The parts of `length` bytes from `start` on that are not replaced, relative to `start`, the last one
+    /// first.
     fn kept(&self, start: usize, length: usize) -> impl Iterator<Item = Range<usize>> {
         let (from, to) = (self.replaced.start.saturating_sub(start), self.replaced.end.saturating_sub(start));
         [to..length, 0..from.min(length)].into_iter().filter(|part| !part.is_empty())
     }
 }
 
-/// Adds the steps that turn an object with the bytes `old` into one with the bytes `new`. Blocks that are equal stay shared with snapshots.
+/// Adds the steps that turn an object with the bytes `old` into one with the bytes `new`. Blocks that are
+/// equal stay shared with snapshots.
 pub(super) fn replace(op: WriteOp, old: &[u8], new: &[u8]) -> WriteOp {
     let differs = |range: &Range<usize>| {
         let old = old.get(range.start..range.end.min(old.len())).unwrap_or_default();

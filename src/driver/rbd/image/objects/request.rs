@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The steps of every change of data objects: deep copy, update of the object map, the operations, and copyups of the objects that a clone lacks.
+//! The steps of every change of data objects: deep copy, update of the object map, the operations, and
+//! copyups of the objects that a clone lacks.
 
 use std::iter;
 use std::ops::Range;
@@ -40,7 +41,8 @@ pub(super) struct Options<'a> {
     pub(super) purpose: Purpose,
     pub(super) when_full: WhenFull,
     pub(super) when_missing: WhenMissing,
-    /// Gets the number of each object that was tried, and whether it was changed. With this a failed object doesn't stop the others.
+    /// Gets the number of each object that was tried, and whether it was changed. With this a failed object
+    /// doesn't stop the others.
     pub(super) outcome: Option<&'a dyn Fn(u64, bool)>,
 }
 
@@ -120,7 +122,8 @@ impl Objects {
         &self.copyup
     }
 
-    /// Changes ranges of objects. Knows no journal: the caller has recorded the change, or the operation that it is a part of.
+    /// Changes ranges of objects. Knows no journal: the caller has recorded the change, or the operation that
+    /// it is a part of.
     ///
     /// # Errors
     /// The first error of librados or of `changes`; a `Restart`.
@@ -150,8 +153,8 @@ impl Objects {
         Box::pin(steps.copy_up(rq, &missing, generation, sent)).await
     }
 
-    /// Whether a change needs a copyup if its object is missing. A change of the whole object replaces all of the parent's data, but snapshots
-    /// have to keep that data.
+    /// Whether a change needs a copyup if its object is missing. A change of the whole object replaces all of
+    /// the parent's data, but snapshots have to keep that data.
     fn is_guarded(&self, context: &WriteContext, range: &ObjectRange) -> bool {
         self.chain.has_parent_data(range.object)
             && (range.length != self.state.layout().object_size() || context.has_snapshots())
@@ -180,7 +183,8 @@ impl Objects {
         self.needs(context, &ObjectRange::of(object, 0, 0))
     }
 
-    /// Marks objects as existing in the object map, before they are changed. `objects` are in ascending order.
+    /// Marks objects as existing in the object map, before they are changed. `objects` are in ascending
+    /// order.
     ///
     /// # Errors
     /// The librados error; [`Restart::LockLost`].
@@ -195,8 +199,9 @@ impl Objects {
         join_each(rq, WINDOW, runs(objects.filter(|object| context.needs_pre_update(*object))), update).await
     }
 
-    /// Starts a change that no request waits for; see [`Sender::start_detached`]. False if the change [may not be detached](Needs::may_detach),
-    /// or its object is not in the map. If a clone lacks the object after all, the change ends with `ENOENT`.
+    /// Starts a change that no request waits for; see [`Sender::start_detached`]. False if the change [may
+    /// not be detached](Needs::may_detach), or its object is not in the map. If a clone lacks the object
+    /// after all, the change ends with `ENOENT`.
     ///
     /// # Errors
     /// The library's.
@@ -252,14 +257,16 @@ impl<C: Changes> Steps<'_, C> {
         }
     }
 
-    /// A wrong guess reads a parent's object for nothing, so only a write of one object guesses. With a map there is no need to.
+    /// A wrong guess reads a parent's object for nothing, so only a write of one object guesses. With a map
+    /// there is no need to.
     fn may_guess(&self) -> bool {
         self.options.when_missing == WhenMissing::Create
             && self.context.map.is_none()
             && self.changes.ranges().nth(1).is_none()
     }
 
-    /// The objects that have to be marked in the object map before they are sent. A copyup marks its object itself.
+    /// The objects that have to be marked in the object map before they are sent. A copyup marks its object
+    /// itself.
     fn unmapped(&self) -> impl Iterator<Item = u64> + '_ {
         let needs_update = |range: &ObjectRange| {
             self.context.needs_pre_update(range.object) && matches!(self.first_step(range), Step::Send { .. })
@@ -322,8 +329,9 @@ impl<C: Changes> Steps<'_, C> {
         self.options.report(object, result.map(|()| true).map_err(Error::from))
     }
 
-    /// Runs the copyups, some at a time. `result` is that of the change so far. With [`Options::outcome`] an error of the cluster does not
-    /// stop the remaining copyups, unless it is a timeout: they could all take that long.
+    /// Runs the copyups, some at a time. `result` is that of the change so far. With [`Options::outcome`] an
+    /// error of the cluster does not stop the remaining copyups, unless it is a timeout: they could all take
+    /// that long.
     async fn copy_up(
         &self,
         rq: &Request,

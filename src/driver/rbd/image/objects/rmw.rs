@@ -3,8 +3,8 @@
 
 //! Read-modify-write of one encrypted sector.
 //!
-//! The node keeps its other writes out of the sector, and the exclusive lock keeps other clients out. Without that lock the write asserts that
-//! the object still has the version from before the read.
+//! The node keeps its other writes out of the sector, and the exclusive lock keeps other clients out. Without
+//! that lock the write asserts that the object still has the version from before the read.
 
 use std::iter;
 

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The I/O scheduler: lets small writes of a busy object wait, and merges them. [`Batches`] decides; this file connects it to requests.
+//! The I/O scheduler: lets small writes of a busy object wait, and merges them. [`Batches`] decides; this
+//! file connects it to requests.
 
 use super::batches::{Batch, Batches, Step};
 use super::extents::Extents;
@@ -116,7 +117,8 @@ impl Leader<'_> {
 
     /// Gives the other requests of the batch their result.
     pub(super) fn complete(self, result: &Result<(), Error>) {
-        // The next batch goes out first. Otherwise the writes that follow these requests would join it, and delay it.
+        // The next batch goes out first. Otherwise the writes that follow these requests would join it, and
+        // delay it.
         drop(self.slot);
         let ret = match result {
             Ok(()) => 0,

@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Submits the operations that change data objects, notifies the read-ahead of their completion, and remembers those that have timed out.
+//! Submits the operations that change data objects, notifies the read-ahead of their completion, and
+//! remembers those that have timed out.
 //!
-//! With `rados_osd_op_timeout` librados gives an operation up, but an OSD may still execute it later. So before another client gets the lock,
-//! or a snapshot is made, this client sends a read to each such object that is ordered with writes. An OSD executes the operations of one client
-//! on one object in order, so after its answer no older change is on its way.
+//! With `rados_osd_op_timeout` librados gives an operation up, but an OSD may still execute it later. So
+//! before another client gets the lock, or a snapshot is made, this client sends a read to each such object
+//! that is ordered with writes. An OSD executes the operations of one client on one object in order, so after
+//! its answer no older change is on its way.
 
 use std::collections::BTreeSet;
 use std::ffi::CStr;
@@ -32,7 +34,8 @@ pub(crate) struct Sender {
     listeners: Arc<Listeners>,
 }
 
-/// Who has to learn of the end of each operation. Holds no connection, so a thread of the library may drop it.
+/// Who has to learn of the end of each operation. Holds no connection, so a thread of the library may drop
+/// it.
 #[derive(Debug)]
 struct Listeners {
     timed_out: Arc<TimedOut>,
@@ -40,7 +43,8 @@ struct Listeners {
     refused: Refused,
 }
 
-/// The objects whose change a full pool has refused, and that the object map may list although they are missing.
+/// The objects whose change a full pool has refused, and that the object map may list although they are
+/// missing.
 #[derive(Debug, Default)]
 pub(crate) struct Refused(Mutex<BTreeSet<u64>>);
 
@@ -63,7 +67,8 @@ impl Refused {
 }
 
 impl Listeners {
-    /// Records the end of an operation, and returns its result. An operation that has failed may have been executed all the same.
+    /// Records the end of an operation, and returns its result. An operation that has failed may have been
+    /// executed all the same.
     fn ended(
         &self,
         object: u64,
@@ -114,7 +119,8 @@ impl Sender {
         allowed: &[State],
         call: impl FnOnce(&CStr) -> T,
     ) -> Result<T, Changed> {
-        // The read lock is held during the call, so a write that finds its object in the map is sent before any removal.
+        // The read lock is held during the call, so a write that finds its object in the map is sent before
+        // any removal.
         let states = context.map.as_ref().map(|map| map.states());
         if states
             .as_ref()
@@ -161,7 +167,8 @@ impl Sender {
         }?)
     }
 
-    /// Ends an operation of [`Sender::start`], and turns what the library has returned into a result. See [`Change::footprint`].
+    /// Ends an operation of [`Sender::start`], and turns what the library has returned into a result. See
+    /// [`Change::footprint`].
     pub(super) fn finish(
         &self,
         object: u64,
@@ -187,9 +194,10 @@ impl Sender {
         Ok(self.finish(object, || footprint, ret))
     }
 
-    /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not block. False if the object map does
-    /// not allow the operation. Then, and after an error, `ended` is dropped without a call. `payload` has the bytes of a mutation that is
-    /// a write without a condition, and is sent in their place.
+    /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not
+    /// block. False if the object map does not allow the operation. Then, and after an error, `ended` is
+    /// dropped without a call. `payload` has the bytes of a mutation that is a write without a condition, and
+    /// is sent in their place.
     ///
     /// # Errors
     /// Those of [`Mutation::into_op`]; the library's.
@@ -224,11 +232,12 @@ impl Sender {
         submitted.map_or(Ok(false), |started| started.map(|()| true))
     }
 
-    /// Rolls an object back to a snapshot. Blocks the thread, as the library has no asynchronous call for this. The caller has the exclusive
-    /// guard, and has updated the object map.
+    /// Rolls an object back to a snapshot. Blocks the thread, as the library has no asynchronous call for
+    /// this. The caller has the exclusive guard, and has updated the object map.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) fn roll_back(&self, pool: &PoolHandle, object: u64, snapshot: u64) -> Result<(), Errno> {
         pool.check_space()?;
         let name = self.state.data().identity.names.name(object);

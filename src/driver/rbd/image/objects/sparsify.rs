@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Freeing the zeroes of one object, concurrently with the guest's writes. Source: RBD format document, section 20.5.
+//! Freeing the zeroes of one object, concurrently with the guest's writes. Source: RBD format document,
+//! section 20.5.
 //!
-//! An OSD checks and frees in one operation, so no write can get in between. The content stays the same, so the object map is only updated
-//! afterwards.
+//! An OSD checks and frees in one operation, so no write can get in between. The content stays the same, so
+//! the object map is only updated afterwards.
 
 use std::iter;
 
@@ -20,7 +21,8 @@ use crate::errno::Errno;
 use crate::host::Buffer;
 use crate::range::{as_len, as_u64};
 
-/// Frees the blocks of `block` bytes in an object that are zeroes. An object that is all zeroes is removed, unless it hides parent data.
+/// Frees the blocks of `block` bytes in an object that are zeroes. An object that is all zeroes is removed,
+/// unless it hides parent data.
 ///
 /// # Errors
 /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -58,8 +60,8 @@ pub(crate) async fn sparsify(discard: Discard<'_>, object: u64, block: u64) -> R
     }
 }
 
-/// For a pool with erasure coding, where an OSD can't read and write in one operation: cuts off the zeroes at the end of an object. An object
-/// that changes between the read and the cut stays as it is.
+/// For a pool with erasure coding, where an OSD can't read and write in one operation: cuts off the zeroes at
+/// the end of an object. An object that changes between the read and the cut stays as it is.
 async fn trim(discard: Discard<'_>, whole: ObjectRange, block: u64, remove_empty: bool) -> Result<(), Error> {
     let Discard { rq, objects, context } = discard;
     let mut buffer = Buffer::with_length(as_len(whole.length))?;

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Takes objects out of the object map that were marked for a change, but do not exist. `rbd flatten` of Ceph 16 trusts the map,
-//! and would lose their parent data.
+//! Takes objects out of the object map that were marked for a change, but do not exist. `rbd flatten` of Ceph
+//! 16 trusts the map, and would lose their parent data.
 
 use super::copyup::one;
 use super::request::Objects;
@@ -22,7 +22,8 @@ pub(crate) struct Unmark<'a> {
 }
 
 impl Unmark<'_> {
-    /// Unmarks the missing objects whose change a full pool has refused. An object that is being written stays for the next call.
+    /// Unmarks the missing objects whose change a full pool has refused. An object that is being written
+    /// stays for the next call.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -40,7 +41,8 @@ impl Unmark<'_> {
         Ok(())
     }
 
-    /// As [`Unmark::if_missing`], but changes the map only if that is likely to be due. True also if the object exists.
+    /// As [`Unmark::if_missing`], but changes the map only if that is likely to be due. True also if the
+    /// object exists.
     async fn settle(self, object: u64) -> Result<bool, Error> {
         let Some(map) = self.context.map.as_ref().filter(|map| !map.is_absent(object)) else {
             return Ok(true);
@@ -51,7 +53,8 @@ impl Unmark<'_> {
         Ok(self.exists(object).await? || self.if_missing(object).await?)
     }
 
-    /// Marks an object as absent if it is missing, and no write can still create it. Returns whether it is absent then.
+    /// Marks an object as absent if it is missing, and no write can still create it. Returns whether it is
+    /// absent then.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.

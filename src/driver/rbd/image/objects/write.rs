@@ -3,8 +3,8 @@
 
 //! A guest's write that goes to the cluster before it is acknowledged.
 //!
-//! Nearly every write is sent straight from the guest's memory. A bounce buffer is needed if the bytes of an object are scattered there, or
-//! have to be encrypted.
+//! Nearly every write is sent straight from the guest's memory. A bounce buffer is needed if the bytes of an
+//! object are scattered there, or have to be encrypted.
 
 use std::sync::Arc;
 use std::{iter, mem};
@@ -33,8 +33,8 @@ pub(crate) struct Writer {
     objects: Arc<Objects>,
     scheduler: Scheduler,
     copy_on_read: CopyOnRead,
-    /// Bounce buffers. A request takes them before those of a copyup or of a read. With one pool for all, requests that hold their first buffer
-    /// could use all memory, and wait for their second one for ever.
+    /// Bounce buffers. A request takes them before those of a copyup or of a read. With one pool for all,
+    /// requests that hold their first buffer could use all memory, and wait for their second one for ever.
     buffers: Pool<Buffer>,
 }
 
@@ -49,7 +49,8 @@ impl Writer {
         &self.copy_on_read
     }
 
-    /// Writes a range within the image. If it is not aligned to encrypted sectors, the caller keeps other writes out of those sectors.
+    /// Writes a range within the image. If it is not aligned to encrypted sectors, the caller keeps other
+    /// writes out of those sectors.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.

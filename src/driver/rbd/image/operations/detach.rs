@@ -12,8 +12,8 @@ use crate::driver::rbd::format::{calls, clones, names, replies};
 use crate::driver::rbd::image::state::WriteContext;
 use crate::host::Request;
 
-/// Takes the image off the list of its parent's children. Returns the parent's snapshot if that is an orphan now: in the trash, and without a
-/// clone.
+/// Takes the image off the list of its parent's children. Returns the parent's snapshot if that is an orphan
+/// now: in the trash, and without a clone.
 pub(super) async fn detach_child(
     rq: &Request,
     header: &Header,

@@ -3,7 +3,8 @@
 
 //! Switching features on and off. Source: RBD format document, sections 20.1 and 20.2.
 //!
-//! The object maps are flagged as invalid while they are created or removed, so a crash between two steps misleads no client.
+//! The object maps are flagged as invalid while they are created or removed, so a crash between two steps
+//! misleads no client.
 
 use std::iter;
 
@@ -29,8 +30,9 @@ const MUTABLE: Features = MAPS.union(Features::EXCLUSIVE_LOCK).union(Features::J
 /// Switches features on or off.
 ///
 /// # Errors
-/// `EINVAL` for a feature that can't be switched, or that another one or a mirror needs. After `ENOTSUP` the requester does the work itself:
-/// only it has the settings of a new journal, and can end the mirroring of an old one.
+/// `EINVAL` for a feature that can't be switched, or that another one or a mirror needs. After `ENOTSUP` the
+/// requester does the work itself: only it has the settings of a new journal, and can end the mirroring of an
+/// old one.
 pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> Result<(), Error> {
     let Task { rq, state, .. } = task;
     let allowed = if enable { MUTABLE } else { MUTABLE.union(Features::DEEP_FLATTEN) };
@@ -71,7 +73,8 @@ pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> 
         }
         task.refresh.refresh(rq, &mut guard).await
     };
-    // After an error only the header knows whether there is a map to maintain. The next acquisition of the lock finds out.
+    // After an error only the header knows whether there is a map to maintain. The next acquisition of the
+    // lock finds out.
     let result = steps.await.inspect_err(|_| {
         state.require_refresh();
         state.owner().transition(Event::Doubt);

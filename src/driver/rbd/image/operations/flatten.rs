@@ -3,7 +3,8 @@
 
 //! Flattening a clone while the guest runs. Source: RBD format document, sections 19.4 and 22.6.
 //!
-//! While the parent is attached, no request removes an object with parent data. So an object that was copied up stays until the detach.
+//! While the parent is attached, no request removes an object with parent data. So an object that was copied
+//! up stays until the detach.
 
 use super::detach::detach_child;
 use super::task::Task;
@@ -51,7 +52,8 @@ async fn detach(task: Task<'_>, context: &WriteContext) -> Result<Option<ParentS
     Ok(orphan)
 }
 
-/// Gives a clone with a key of its own the magic of LUKS, before the clone loses its parent. Without a parent librbd accepts no other magic.
+/// Gives a clone with a key of its own the magic of LUKS, before the clone loses its parent. Without a parent
+/// librbd accepts no other magic.
 pub(super) async fn restore_luks_magic(task: Task<'_>, context: &WriteContext) -> Result<(), Error> {
     let Some(mut luks) = own_luks_header(task).await? else { return Ok(()) };
     restore_magic(&mut luks);

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Executing a live migration while the guest runs. The requester records the progress and the result in the headers. Source: RBD format
-//! document, section 22.1.
+//! Executing a live migration while the guest runs. The requester records the progress and the result in the
+//! headers. Source: RBD format document, section 22.1.
 
 use super::flatten::{own_luks_header, restore_luks_magic};
 use super::task::Task;

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The objects with the image's state that go with a mirror snapshot. Source: RBD format document, section 22.3.
+//! The objects with the image's state that go with a mirror snapshot. Source: RBD format document,
+//! section 22.3.
 
 use super::task::Task;
 use crate::driver::rbd::cluster::lookup::Kind;

@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Operations on the image as a whole, for QEMU and for other clients. Source: RBD format document, sections 17 to 20.
+//! Operations on the image as a whole, for QEMU and for other clients. Source: RBD format document,
+//! sections 17 to 20.
 //!
-//! A short operation runs under the exclusive guard. A long one takes a shared guard for each object, so the guest continues meanwhile. It takes the exclusive guard only for its first and last steps.
+//! A short operation runs under the exclusive guard. A long one takes a shared guard for each object, so the
+//! guest continues meanwhile. It takes the exclusive guard only for its first and last steps.
 //!
 //! A journal has an event before the first step that changes what a mirror has, and one after the last.
 
@@ -62,7 +64,8 @@ impl Operations {
         &self.replay
     }
 
-    /// Runs an operation, and notifies the other clients. Returns the parent's snapshot if that has lost its last clone and is in the trash.
+    /// Runs an operation, and notifies the other clients. Returns the parent's snapshot if that has lost its
+    /// last clone and is in the trash.
     ///
     /// # Errors
     /// Why the operation is refused or has failed; a `Restart`.
@@ -85,7 +88,8 @@ impl Operations {
             Some(number) => Some(self.queues.lock(rq, number..number.saturating_add(1)).await?),
             None => None,
         };
-        // If the image has an exclusive lock, no other client has writes that are cached or in flight. A requester may want more.
+        // If the image has an exclusive lock, no other client has writes that are cached or in flight. A
+        // requester may want more.
         let is_shared = state.access() == Access::Write && state.owner().lock.state() == Lock::Disabled;
         let quiesce = match operation {
             Operation::SnapCreate(_, quiesce) if is_shared || progress.is_remote() => *quiesce,

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Protecting and unprotecting a snapshot. Other clients only ask for these if the image has a journal. Source: RBD format document,
-//! sections 18 and 19.2.
+//! Protecting and unprotecting a snapshot. Other clients only ask for these if the image has a journal.
+//! Source: RBD format document, sections 18 and 19.2.
 
 use std::sync::Arc;
 
@@ -35,7 +35,8 @@ pub(super) async fn protect(
     task.call(context, Operation::SnapProtect(name.clone()), &call).await
 }
 
-/// See [`Operation::SnapUnprotect`]; `EINVAL` if the snapshot is not protected, and `EBUSY` if it has clones of format 1.
+/// See [`Operation::SnapUnprotect`]; `EINVAL` if the snapshot is not protected, and `EBUSY` if it has clones
+/// of format 1.
 pub(super) async fn unprotect(
     task: Task<'_>,
     context: &mut WriteContext,

@@ -3,8 +3,8 @@
 
 //! Rebuilding the object map while the guest runs. Source: RBD format document, section 20.3.
 //!
-//! The guest's writes update the map all the time, also an invalid one. So the rebuild only has to add the objects that exist already. It
-//! never marks an object as absent: a write may be about to create it.
+//! The guest's writes update the map all the time, also an invalid one. So the rebuild only has to add the
+//! objects that exist already. It never marks an object as absent: a write may be about to create it.
 
 use super::task::Task;
 use crate::driver::rbd::error::Error;
@@ -25,7 +25,8 @@ pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
         task.lock.load(rq, &mut guard).await?;
         return Err(if guard.map.is_some() { Changed::ObjectMap.into() } else { Errno::EIO.into() });
     };
-    // Until the commit the map in memory says more than the stored one, so writes may skip an update that the stored one needs.
+    // Until the commit the map in memory says more than the stored one, so writes may skip an update that the
+    // stored one needs.
     map.invalidate(state.owner(), rq).await?;
     let invalidations = map.invalidations();
     drop(guard);

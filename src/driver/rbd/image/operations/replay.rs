@@ -1,14 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Replaying the journal: applies the entries after the commit position, whoever has appended them, and begins a new tag. Source: RBD
-//! format document, section 22.4.
+//! Replaying the journal: applies the entries after the commit position, whoever has appended them, and
+//! begins a new tag. Source: RBD format document, section 22.4.
 //!
-//! Many of these entries were applied before. To apply some of them again and not the later ones would bring old data back. So the replay first
-//! reads all entries, and applies none if one is damaged.
+//! Many of these entries were applied before. To apply some of them again and not the later ones would bring
+//! old data back. So the replay first reads all entries, and applies none if one is damaged.
 //!
-//! With `abort_on_full` a replay fails halfway in a full pool, and the guest still has to read. So a client that replays its own journal then
-//! leaves out the entries that it has applied. The other entries are failed writes, whose bytes may be old or new.
+//! With `abort_on_full` a replay fails halfway in a full pool, and the guest still has to read. So a client
+//! that replays its own journal then leaves out the entries that it has applied. The other entries are failed
+//! writes, whose bytes may be old or new.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -60,7 +61,8 @@ pub(crate) struct Replay {
     running: RangeLock,
     /// When the last replay has ended, with its error if the journal was refused.
     last: Mutex<Option<(Instant, Result<(), Errno>)>>,
-    /// With `abort_on_full`: the journal that the last replay has started, and the [`ExclusiveLock::ownership`] of that time.
+    /// With `abort_on_full`: the journal that the last replay has started, and the
+    /// [`ExclusiveLock::ownership`] of that time.
     own: Mutex<Option<(Arc<Journal>, u64)>>,
     /// How many replays have begun to apply entries.
     count: AtomicU64,
@@ -96,7 +98,8 @@ impl Replay {
         }
     }
 
-    /// Runs one attempt of a read or of block status, which no replay may follow or overlap: it would change what the guest has read.
+    /// Runs one attempt of a read or of block status, which no replay may follow or overlap: it would change
+    /// what the guest has read.
     ///
     /// # Errors
     /// Those of `read`; a `Restart` after a replay; the librados error.
@@ -153,7 +156,8 @@ impl Replay {
             Err(Error::Errno(errno)) if is_full(errno) && self.own_journal().is_some() => {
                 self.set_waived(true)
             }
-            // Half a replay may have brought old data back. QEMU would report an error of a read to the guest, so the read waits for space.
+            // Half a replay may have brought old data back. QEMU would report an error of a read to the
+            // guest, so the read waits for space.
             Err(Error::Errno(errno)) if is_full(errno) => {
                 while self.is_due_for_read()
                     && self.run(rq, || true).await.is_err_and(|error| is_full(error.errno()))
@@ -176,8 +180,8 @@ impl Replay {
         own.filter(|(_, ownership)| self.lock.is_held_since(*ownership)).map(|(journal, _)| journal)
     }
 
-    /// Makes one attempt to replay, unless another request has replayed meanwhile. The caller has no guard, and starts again afterwards.
-    /// The lock is only acquired while `is_needed` is true.
+    /// Makes one attempt to replay, unless another request has replayed meanwhile. The caller has no guard,
+    /// and starts again afterwards. The lock is only acquired while `is_needed` is true.
     ///
     /// # Errors
     /// Why nothing can be written.
@@ -232,7 +236,8 @@ impl Replay {
             self.state.header().readiness.set(Reason::NeedsReplay, false);
             return Ok(());
         }
-        // Ceph's tools make no such image. Without the lock nothing would tell a damaged journal from one that another client is changing.
+        // Ceph's tools make no such image. Without the lock nothing would tell a damaged journal from one
+        // that another client is changing.
         if !guard.features.contains(Features::EXCLUSIVE_LOCK) {
             return Err(JournalHeader::of(self.state.header())?.damaged("the image lacks exclusive-lock"));
         }
@@ -297,7 +302,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Applies the next `count` entries. An operation runs at its end, as on a mirror: at its result, or else at the end of its tag.
+    /// Applies the next `count` entries. An operation runs at its end, as on a mirror: at its result, or else
+    /// at the end of its tag.
     async fn apply(
         &self,
         rq: &Request,
@@ -347,7 +353,8 @@ impl Replay {
                     self.step(rq, ownership, discard).await?;
                 }
                 Event::OpStart(number, operation) => drop(begun.insert(number, operation)),
-                // An operation with a result is done. Those that overwrite data run again, as earlier writes may have been applied again.
+                // An operation with a result is done. Those that overwrite data run again, as earlier writes
+                // may have been applied again.
                 Event::OpFinish(number, result) => {
                     let overwrites = |operation: &Operation| {
                         matches!(operation, Operation::Resize { .. } | Operation::Rollback(_))

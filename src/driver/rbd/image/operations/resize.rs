@@ -3,10 +3,11 @@
 
 //! Changing the size. Source: RBD format document, sections 3.3 and 17.
 //!
-//! A shrink removes the data before it changes the header. A crash in between leaves holes, and never old data in an image that grows again.
+//! A shrink removes the data before it changes the header. A crash in between leaves holes, and never old
+//! data in an image that grows again.
 //!
-//! The header of a migration's target has no overlap that could be lowered: the source shows in every missing object below both sizes. So
-//! empty objects hide the source while the size changes, in either direction.
+//! The header of a migration's target has no overlap that could be lowered: the source shows in every missing
+//! object below both sizes. So empty objects hide the source while the size changes, in either direction.
 
 use std::ops::Range;
 
@@ -25,7 +26,8 @@ use crate::driver::rbd::journal::OpRecord;
 use crate::errno::{Errno, ToErrno};
 use crate::range::ByteRange;
 
-/// How many windows of removals a shrink beside the guest sends under one guard. They share the updates of the object map.
+/// How many windows of removals a shrink beside the guest sends under one guard. They share the updates of
+/// the object map.
 const WINDOWS_PER_GUARD: usize = 16;
 /// How many objects it looks at under one guard.
 const OBJECTS_PER_GUARD: u64 = 1 << 16;
@@ -167,7 +169,8 @@ fn objects_between(layout: Layout, smaller: u64, larger: u64) -> impl Iterator<I
     (first..layout.object_count(larger)).filter(move |object| layout.object_length(*object, smaller) == 0)
 }
 
-/// Changes the size in the header and in the object map. `source_size` is [`Chain::source_size`] when the resize began.
+/// Changes the size in the header and in the object map. `source_size` is [`Chain::source_size`] when the
+/// resize began.
 ///
 /// [`Chain::source_size`]: crate::driver::rbd::image::chain::Chain::source_size
 async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: u64) -> Result<(), Error> {
@@ -178,7 +181,8 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
         map.resize(state.owner(), rq, count).await?;
     }
     if new > old && context.is_migrating {
-        // DIVERGES: what a shrink has cut off a migration's target reads as zeroes when the image grows again.
+        // DIVERGES: what a shrink has cut off a migration's target reads as zeroes when the image grows
+        // again.
         // The shrink has cut the objects that have bytes below the old end.
         let shown = || objects_between(state.layout(), old.unsigned_abs(), size.min(source_size));
         task.discard(context).create_empty(shown).await?;

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Rolling the image back to a snapshot. Runs outside of coroutines, and blocks. Source: RBD format document, section 18.
+//! Rolling the image back to a snapshot. Runs outside of coroutines, and blocks. Source: RBD format document,
+//! section 18.
 
 use std::sync::Arc;
 
@@ -66,7 +67,8 @@ async fn roll_back(
     Ok(())
 }
 
-/// The ancestry of a snapshot, if the rollback will read its parents. A snapshot whose parent is gone has all its data; see [`Parents::open`].
+/// The ancestry of a snapshot, if the rollback will read its parents. A snapshot whose parent is gone has all
+/// its data; see [`Parents::open`].
 async fn open_parents(
     task: Task<'_>,
     context: &WriteContext,
@@ -88,7 +90,8 @@ async fn open_parents(
     }
 }
 
-/// Refuses a snapshot that this node could not decrypt: one from before the image was formatted with its present key.
+/// Refuses a snapshot that this node could not decrypt: one from before the image was formatted with its
+/// present key.
 async fn check_encryption(task: Task<'_>, snapshot: &Snapshot, ancestry: &Ancestry) -> Result<(), Error> {
     let (rq, data) = (task.rq, task.state.data());
     if data.crypto.is_none() {
@@ -102,8 +105,9 @@ async fn check_encryption(task: Task<'_>, snapshot: &Snapshot, ancestry: &Ancest
     Ok(())
 }
 
-/// Completes the copyups that have reached newer object maps, but not that of the snapshot `id`. The rollback would take such an object out of
-/// the image's map, and a fast diff from a newer snapshot would report zeroes for the parent's data.
+/// Completes the copyups that have reached newer object maps, but not that of the snapshot `id`. The rollback
+/// would take such an object out of the image's map, and a fast diff from a newer snapshot would report
+/// zeroes for the parent's data.
 async fn complete_copyups(task: Task<'_>, context: &WriteContext, id: u64) -> Result<(), Error> {
     let chain = task.chain;
     let Some(map) = context.map.as_ref().filter(|_| chain.overlap() > 0) else { return Ok(()) };

@@ -30,7 +30,8 @@ pub(super) fn find(state: &ImageState, wanted: &SnapshotName) -> Option<Snapshot
     state.snapshots().iter().find(is_it).cloned()
 }
 
-/// Adds a snapshot under a new id, and refreshes, so that writes have it in their snapshot context. Returns the id.
+/// Adds a snapshot under a new id, and refreshes, so that writes have it in their snapshot context. Returns
+/// the id.
 pub(super) async fn create(
     task: Task<'_>,
     context: &mut WriteContext,
@@ -65,7 +66,8 @@ async fn add(
     let (id, has_map) = loop {
         // Ids belong to the data pool.
         let id = state.data().pool.create_snapshot_id(rq).await?;
-        // The map is copied before any client knows the snapshot, so that no snapshot lacks its map while the copy waits for space.
+        // The map is copied before any client knows the snapshot, so that no snapshot lacks its map while the
+        // copy waits for space.
         let copied = match (&context.map, &state.header().kind) {
             (Some(map), Kind::Format2(image)) => {
                 map.copy(state.owner(), rq, &image.object_map(Some(id))).await
@@ -138,7 +140,8 @@ pub(super) async fn remove_named(
 ) -> Result<Option<ParentSpec>, Error> {
     // An earlier attempt may have ended after it has moved the snapshot to the trash.
     let is_left_over = |snapshot: &&Snapshot| {
-        matches!(&snapshot.info.kind, SnapshotKind::Trash { original_name, original_type: 0 } if *original_name == name.name)
+        matches!(&snapshot.info.kind, SnapshotKind::Trash { original_name, original_type: 0 }
+            if *original_name == name.name)
             && name.kind == SnapshotKind::User
             && snapshot.info.child_count == 0
     };
@@ -192,7 +195,8 @@ async fn remove_records(
         mirror::remove_image_state(task, id).await?;
     }
     match header.call(rq, &calls::snapshot_trash_add(id)).await {
-        // The snapshot is in the trash already, or the cluster is older than Mimic and has no trash for snapshots.
+        // The snapshot is in the trash already, or the cluster is older than Mimic and has no trash for
+        // snapshots.
         Err(errno) if errno != Errno::ENOTSUP && errno != Errno::EEXIST => return Err(errno.into()),
         _ => {}
     }

@@ -91,11 +91,12 @@ impl<'a> Task<'a> {
         self.check(self.lock.shared_if(self.rq, self.progress.purpose(), || self.may_go_on()).await?)
     }
 
-    /// Takes the exclusive guard for one step. For QEMU this acquires the lock; for another client it never does.
+    /// Takes the exclusive guard for one step. For QEMU this acquires the lock; for another client it never
+    /// does.
     ///
     /// # Errors
-    /// `ERESTART` if this client does not serve other clients any more; a restart if the earlier steps are void; why nothing can be
-    /// changed.
+    /// `ERESTART` if this client does not serve other clients any more; a restart if the earlier steps are
+    /// void; why nothing can be changed.
     pub(super) async fn exclusive(self) -> Result<ExclusiveGuard<'a>, Error> {
         self.check(self.lock.exclusive_if(self.rq, self.progress.purpose(), || self.may_go_on()).await?)
     }
@@ -153,8 +154,8 @@ impl<'a> Task<'a> {
         self.refresh.refresh(self.rq, context).await
     }
 
-    /// As [`Task::call`], for a call that changes nothing which a write depends on. Only a journal needs the exclusive guard for such a call,
-    /// as an [`OpRecord`] does.
+    /// As [`Task::call`], for a call that changes nothing which a write depends on. Only a journal needs the
+    /// exclusive guard for such a call, as an [`OpRecord`] does.
     pub(super) async fn call_beside_writes(self, operation: &Operation, call: &Call) -> Result<(), Error> {
         let guard = self.shared().await?;
         if guard.features.contains(Features::JOURNALING) {
@@ -191,8 +192,8 @@ impl<'a> Task<'a> {
         self.state.config().concurrent_management_ops.min(MAX_CONCURRENCY)
     }
 
-    /// Runs `work` for each of `objects` beside the guest's requests, [`Task::concurrency`] at a time, each under a shared guard of its own.
-    /// Notifies the progress. After an error no further object is begun.
+    /// Runs `work` for each of `objects` beside the guest's requests, [`Task::concurrency`] at a time, each
+    /// under a shared guard of its own. Notifies the progress. After an error no further object is begun.
     ///
     /// # Errors
     /// The first one.
@@ -215,7 +216,8 @@ impl<'a> Task<'a> {
         self.rq.join_all(0..self.concurrency(), lane).await.into_iter().collect()
     }
 
-    /// Tells the requester that the objects before `next` are done, unless progress was just reported. The caller has no guard.
+    /// Tells the requester that the objects before `next` are done, unless progress was just reported. The
+    /// caller has no guard.
     pub(super) async fn notify_progress(self, objects: &Range<u64>, next: u64) {
         let notified = &self.progress.notified;
         let Some(request) = self.progress.requester.filter(|_| notified.get().elapsed() >= PROGRESS_INTERVAL)

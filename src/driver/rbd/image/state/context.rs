@@ -3,9 +3,10 @@
 
 //! The write context, and the guards that keep it constant while a change of a data object is in flight.
 //!
-//! In a full pool a write waits for space with its shared guard. A task that wants the exclusive guard waits for that write, and keeps later
-//! requests out. A discard must still be admitted, as it frees the space. So there are two reader-writer locks, always taken in this order:
-//! writes and the exclusive guard take both, discards only the second one.
+//! In a full pool a write waits for space with its shared guard. A task that wants the exclusive guard waits
+//! for that write, and keeps later requests out. A discard must still be admitted, as it frees the space. So
+//! there are two reader-writer locks, always taken in this order: writes and the exclusive guard take both,
+//! discards only the second one.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::errno::Errno;
 use crate::host::{ReadGuard, ReadShare, Request, RwLock, WriteGuard};
 
-/// What every change of a data object depends on. Size, overlap and snapshots change only under the exclusive guard, too, but are kept where
-/// a read can get them without a guard.
+/// What every change of a data object depends on. Size, overlap and snapshots change only under the exclusive
+/// guard, too, but are kept where a read can get them without a guard.
 #[derive(Debug)]
 pub(crate) struct WriteContext {
     writers: Writers,
@@ -40,7 +41,8 @@ pub(crate) struct WriteContext {
     pub(crate) is_migrating: bool,
     /// The object map, while this client owns the exclusive lock.
     pub(crate) map: Option<LockedMap>,
-    /// The journal, from the end of a replay to the beginning of the next one. No guard is given out in between, except for the replay.
+    /// The journal, from the end of a replay to the beginning of the next one. No guard is given out in
+    /// between, except for the replay.
     pub(crate) journal: Option<Arc<Journal>>,
 }
 
@@ -99,7 +101,8 @@ impl WriteContext {
         Ok(())
     }
 
-    /// Whether [`WriteContext::update`] would change nothing, and the context has a journal if the image has one.
+    /// Whether [`WriteContext::update`] would change nothing, and the context has a journal if the image has
+    /// one.
     pub(crate) fn is_up_to_date(&self, header: &State, op_features: OpFeatures) -> bool {
         (&self.snap_context, self.features, self.op_features, self.flags)
             == (&header.snap_context, header.features, op_features, header.flags)
@@ -163,7 +166,8 @@ impl Writers {
 pub(crate) enum WhenFull {
     /// It waits for space; with `abort_on_full` it fails.
     Wait,
-    /// It succeeds if it needs no space, and fails otherwise: librados' `FULL_TRY`. Never for an operation that brings data.
+    /// It succeeds if it needs no space, and fails otherwise: librados' `FULL_TRY`. Never for an operation
+    /// that brings data.
     Try,
     /// It fails, at the latest after about two seconds.
     Fail,
@@ -205,7 +209,8 @@ impl ContextLock {
         Self { writes: RwLock::new(()), context: RwLock::new(context) }
     }
 
-    /// Takes a shared guard. A write queues behind tasks that wait for the exclusive guard; a discard only behind one that has it.
+    /// Takes a shared guard. A write queues behind tasks that wait for the exclusive guard; a discard only
+    /// behind one that has it.
     ///
     /// # Errors
     /// `ENOMEM`.

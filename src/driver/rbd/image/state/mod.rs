@@ -3,8 +3,8 @@
 
 //! The lowest layer: what all others need to know of the open image. No I/O.
 //!
-//! In a full pool the writes in flight can't complete until discards have freed space. So a discard gets a shared guard even while a task waits
-//! for the exclusive guard; new writes queue behind that task.
+//! In a full pool the writes in flight can't complete until discards have freed space. So a discard gets a
+//! shared guard even while a task waits for the exclusive guard; new writes queue behind that task.
 
 mod context;
 mod timed_out;
@@ -45,7 +45,8 @@ pub(crate) struct ImageState {
     size_limit: AtomicI64,
     /// See [`ImageState::epoch`].
     epoch: AtomicU64,
-    /// How often a refresh was required. Locked while [`Reason::NeedsRefresh`] is set, or cleared without the exclusive guard.
+    /// How often a refresh was required. Locked while [`Reason::NeedsRefresh`] is set, or cleared without the
+    /// exclusive guard.
     refreshes_required: Mutex<u64>,
     /// All snapshots of all kinds, the oldest first.
     snapshots: Mutex<Arc<Vec<Snapshot>>>,
@@ -107,18 +108,21 @@ impl ImageState {
         &self.context
     }
 
-    /// Takes a shared guard for a write, if a write may go out at once: the header is current, and this client owns the exclusive lock.
+    /// Takes a shared guard for a write, if a write may go out at once: the header is current, and this
+    /// client owns the exclusive lock.
     pub(crate) fn try_shared(&self) -> Option<SharedGuard<'_>> {
         self.context.try_shared().filter(|_| self.header().readiness.is_ready())
     }
 
-    /// As [`ImageState::try_shared`], for a background job. The pair has to be dropped as a whole, which releases the gate last.
+    /// As [`ImageState::try_shared`], for a background job. The pair has to be dropped as a whole, which
+    /// releases the gate last.
     pub(crate) fn try_shared_in_background(&self) -> Option<(SharedGuard<'_>, ReadGuard<'_, ()>)> {
         let gate = self.background.try_read()?;
         Some((self.try_shared()?, gate))
     }
 
-    /// As [`ImageState::try_shared_in_background`], for a job that changes only the object map: the journal may be waiting for its replay.
+    /// As [`ImageState::try_shared_in_background`], for a job that changes only the object map: the journal
+    /// may be waiting for its replay.
     pub(crate) fn try_map_in_background(&self) -> Option<(SharedGuard<'_>, ReadGuard<'_, ()>)> {
         let (gate, guard) = (self.background.try_read()?, self.context.try_shared()?);
         self.header()
@@ -127,7 +131,8 @@ impl ImageState {
             .then_some((guard, gate))
     }
 
-    /// Waits until no background job has a guard, and keeps these jobs from taking one. Unlike a request they need no event loop to finish.
+    /// Waits until no background job has a guard, and keeps these jobs from taking one. Unlike a request they
+    /// need no event loop to finish.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -135,7 +140,8 @@ impl ImageState {
         self.background.write(rq).await
     }
 
-    /// The raw size in bytes, up to which the image may be written. It doesn't shrink while the caller has a guard.
+    /// The raw size in bytes, up to which the image may be written. It doesn't shrink while the caller has a
+    /// guard.
     pub(crate) fn size(&self) -> i64 {
         self.header_size().min(self.size_limit.load(Ordering::Acquire))
     }
@@ -145,12 +151,14 @@ impl ImageState {
         self.size.load(Ordering::Acquire)
     }
 
-    /// Keeps writes below `limit` bytes during a shrink; `None` ends that. The caller has the exclusive guard to set a limit.
+    /// Keeps writes below `limit` bytes during a shrink; `None` ends that. The caller has the exclusive guard
+    /// to set a limit.
     pub(crate) fn set_size_limit(&self, limit: Option<i64>) {
         self.size_limit.store(limit.unwrap_or(i64::MAX), Ordering::Release);
     }
 
-    /// Counts the events that void what a long operation has done so far: a new ownership of the lock, a rollback, a new object map.
+    /// Counts the events that void what a long operation has done so far: a new ownership of the lock, a
+    /// rollback, a new object map.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
     }
@@ -226,7 +234,8 @@ impl ImageState {
         *self.refreshes_required.lock()
     }
 
-    /// Allows writes again, unless a refresh was required since [`ImageState::refreshes_required`] was `seen`.
+    /// Allows writes again, unless a refresh was required since [`ImageState::refreshes_required`] was
+    /// `seen`.
     pub(crate) fn waive_refresh(&self, seen: u64) {
         let count = self.refreshes_required.lock();
         if *count == seen {
@@ -239,14 +248,16 @@ impl ImageState {
         self.header().readiness.has(Reason::NeedsReplay)
     }
 
-    /// Whether no other client can own the exclusive lock: this client owns it and has a watch, or the image has no such lock.
+    /// Whether no other client can own the exclusive lock: this client owns it and has a watch, or the image
+    /// has no such lock.
     pub(crate) fn is_lock_owner(&self) -> bool {
         let readiness = &self.header().readiness;
         !readiness.has(Reason::NotLocked) && !readiness.has(Reason::WatchLost)
     }
 
-    /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too, unless it would have to replay
-    /// the journal. A lock that only the read-ahead wants goes to the requester instead.
+    /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too,
+    /// unless it would have to replay the journal. A lock that only the read-ahead wants goes to the
+    /// requester instead.
     pub(crate) fn is_serving(&self) -> bool {
         self.owner.lock.is_held_for_good() && (self.access() == Access::Write || !self.needs_replay())
     }
@@ -261,8 +272,8 @@ impl ImageState {
         self.owner.watcher.working_handle().is_some()
     }
 
-    /// Whether this client learns without asking that the image was removed or flattened. A writer does at its next write, unless it was
-    /// blocklisted.
+    /// Whether this client learns without asking that the image was removed or flattened. A writer does at
+    /// its next write, unless it was blocklisted.
     pub(crate) fn learns_of_changes(&self) -> bool {
         self.access() == Access::Write && !self.header().readiness.has(Reason::Blocklisted)
             || self.is_watched()

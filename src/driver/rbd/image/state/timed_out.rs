@@ -1,14 +1,16 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The data objects with a change that has timed out or was cancelled, and that an OSD may still execute. No I/O.
+//! The data objects with a change that has timed out or was cancelled, and that an OSD may still execute. No
+//! I/O.
 
 use std::collections::BTreeSet;
 
 use crate::errno::Errno;
 use crate::host::Mutex;
 
-/// How many objects with a timeout are remembered. With more the lock is never released: the next owner has to blocklist this client.
+/// How many objects with a timeout are remembered. With more the lock is never released: the next owner has
+/// to blocklist this client.
 const MAX_TIMED_OUT: usize = 65_536;
 
 /// The objects of an image. Only the sender adds and removes objects.

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The jobs that no guest request waits for. Each runs on a thread of its own, as it may wait for a pool or an image that the write-back and
-//! the release of the lock do not need.
+//! The jobs that no guest request waits for. Each runs on a thread of its own, as it may wait for a pool or
+//! an image that the write-back and the release of the lock do not need.
 
 use std::collections::HashMap;
 use std::mem;
@@ -23,7 +23,8 @@ pub(super) struct Background {
 }
 
 impl Background {
-    /// Starts a thread for a job; a job that has one runs again. Without a thread the worker runs the job, unless the job can wait.
+    /// Starts a thread for a job; a job that has one runs again. Without a thread the worker runs the job,
+    /// unless the job can wait.
     pub(super) async fn start(self: &Arc<Self>, rq: &Request, image: &Arc<Image>, job: Job) {
         if self.try_start(image, job) {
             return;

@@ -3,8 +3,9 @@
 
 //! One writer: with the map option `exclusive` a node *claims* the exclusive lock as soon as it has a writer.
 //!
-//! The node's access mode does not show that it has a writer: libvirt opens backing images and read-only disks for writing, too. QEMU's permission
-//! to write does, and QEMU locks files by it. The target of a migration gets that permission only when it becomes active.
+//! The node's access mode does not show that it has a writer: libvirt opens backing images and read-only
+//! disks for writing, too. QEMU's permission to write does, and QEMU locks files by it. The target of a
+//! migration gets that permission only when it becomes active.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::channel;
@@ -31,7 +32,8 @@ impl<'a> Claim<'a> {
         &self.0.node.claim
     }
 
-    /// Prepares a change of QEMU's permissions. Main loop; for the node's first writer this blocks as [`Claim::wait`].
+    /// Prepares a change of QEMU's permissions. Main loop; for the node's first writer this blocks as
+    /// [`Claim::wait`].
     ///
     /// # Errors
     /// As [`Claim::wait`]; then nothing is changed.
@@ -78,7 +80,8 @@ impl<'a> Claim<'a> {
         self.state().is_claimed.store(false, Ordering::Release);
     }
 
-    /// Claims the lock in the background if that has become due: the setting and the feature may come at any time. Does not block.
+    /// Claims the lock in the background if that has become due: the setting and the feature may come at any
+    /// time. Does not block.
     pub(super) fn poll(self) {
         if !self.is_due() {
             self.forget();
@@ -128,8 +131,8 @@ impl<'a> Claim<'a> {
         self.0.state.owner().lock.set_wanted(true);
     }
 
-    /// Has the worker claim the lock, and waits as long as a live owner needs to refuse. After that the claim continues in the background, and
-    /// the node's writes wait for it, as in any outage.
+    /// Has the worker claim the lock, and waits as long as a live owner needs to refuse. After that the claim
+    /// continues in the background, and the node's writes wait for it, as in any outage.
     ///
     /// # Errors
     /// Another client was there first, or its lock can't be broken.

@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The end of the process: it leaves no lock and no watch behind, and no thread that uses librados while the exit destroys the library.
+//! The end of the process: it leaves no lock and no watch behind, and no thread that uses librados while the
+//! exit destroys the library.
 //!
-//! After an error QEMU exits without closing its nodes. The next client would wait for the watch to expire, and would need the permission to
-//! blocklist. So the exit handler stops the open images, and waits for those that are being closed in the background.
+//! After an error QEMU exits without closing its nodes. The next client would wait for the watch to expire,
+//! and would need the permission to blocklist. So the exit handler stops the open images, and waits for those
+//! that are being closed in the background.
 
 use std::mem;
 use std::sync::mpsc::{channel, Receiver, RecvTimeoutError, Sender, TryRecvError};

@@ -35,7 +35,8 @@ impl Worker {
         Self { image, background: Arc::default() }
     }
 
-    /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended. The exit of the process waits for `running`.
+    /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended. The exit
+    /// of the process waits for `running`.
     pub(super) fn run(self, watch_thread: &Receiver<()>, running: Sender<()>) {
         let (mut closing, mut running) = (None, Some(running));
         self.image.state.owner().jobs.add_after(Job::Poll, POLL);
@@ -162,7 +163,8 @@ impl Worker {
                 }
             };
             if job == Job::Release && matches!(result, Err(Error::Blocklisted(_))) {
-                // The request has arrived, so the entry is gone. Another client must not wait for `cont`, and a write-back recovers.
+                // The request has arrived, so the entry is gone. Another client must not wait for `cont`, and
+                // a write-back recovers.
                 queue.add(Job::WriteBack);
             }
             if result.is_err() && matches!(job, Job::Release | Job::ReleaseStale) {
@@ -221,7 +223,8 @@ impl Worker {
     /// Makes acknowledged writes durable before the image is closed. What can't be written is lost.
     async fn write_back_for_close(&self, rq: &Request) {
         let cache = &self.image.cache;
-        // A failed attempt leaves out the newer bytes of objects that had a detached operation, so that case gets a second one.
+        // A failed attempt leaves out the newer bytes of objects that had a detached operation, so that case
+        // gets a second one.
         for _ in 0..=usize::from(WriteBack::has_detached(cache)) {
             let result = self.image.make_durable(rq).await;
             // Only a lack of memory fails the wait, and the connection must outlive the operations.
@@ -235,7 +238,8 @@ impl Worker {
         cache.abandon(rq).await;
     }
 
-    /// Acknowledges Quiesce when no write is cached or in flight, and blocks writes until the snapshot is made.
+    /// Acknowledges Quiesce when no write is cached or in flight, and blocks writes until the snapshot is
+    /// made.
     // DIVERGES: Quiesce blocks writes; librbd acknowledges it at once.
     async fn quiesce(&self, rq: &Request, mut acks: Vec<Ack>) {
         let Image { state, lock, objects, .. } = &*self.image;
@@ -255,8 +259,9 @@ impl Worker {
         state.require_refresh();
     }
 
-    /// Writes the cache back and releases the lock, for a migration. The main loop waits until `done` is dropped. So this function drops `done`
-    /// before it notifies other clients, and before it waits for a request in flight, which may need the main loop.
+    /// Writes the cache back and releases the lock, for a migration. The main loop waits until `done` is
+    /// dropped. So this function drops `done` before it notifies other clients, and before it waits for a
+    /// request in flight, which may need the main loop.
     async fn inactivate(&self, rq: &Request, done: Sender<()>) {
         let Image { state, lock, cache, .. } = &*self.image;
         // An operation for another client ends at its next step, and must not keep the guard from this job.
@@ -281,8 +286,9 @@ impl Worker {
         }
     }
 
-    /// Whether an image that is being closed can go. Nobody would answer requests for a stale lock then. That does no harm if the connection
-    /// ends, too: the next owner blocklists a client that is gone. But with a shared connection the worker continues until the lock is released.
+    /// Whether an image that is being closed can go. Nobody would answer requests for a stale lock then. That
+    /// does no harm if the connection ends, too: the next owner blocklists a client that is gone. But with a
+    /// shared connection the worker continues until the lock is released.
     fn may_end(&self, closing: &mut Closing) -> bool {
         let is_stale = self.image.state.owner().lock.state().is_stale() && self.image.is_usable();
         if is_stale && closing.connection.is_shared() {

@@ -3,9 +3,10 @@
 
 //! Serving the requests of other clients as the owner of the lock. Source: RBD format document, section 11.5.
 //!
-//! Each request gets a thread, as the worker has to write the cache back and to release the lock meanwhile. The operation ends with `ERESTART`
-//! at its next step when the client gives up or loses the lock, the node closes or the VM migrates. The requester then finds the new owner, or does the work itself.
-//! A flatten or a resize of an encrypted image ends with `ECANCELED` instead, as the requester may have no key.
+//! Each request gets a thread, as the worker has to write the cache back and to release the lock meanwhile.
+//! The operation ends with `ERESTART` at its next step when the client gives up or loses the lock, the node
+//! closes or the VM migrates. The requester then finds the new owner, or does the work itself. A flatten or a
+//! resize of an encrypted image ends with `ECANCELED` instead, as the requester may have no key.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +33,8 @@ pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> 
     let has_key = image.state.data().crypto.is_some();
     let may_need_key =
         matches!(operation, Operation::Flatten | Operation::Resize { .. } | Operation::Migrate);
-    // A client that has never written may be reading an encrypted image without the key, which the requester has.
+    // A client that has never written may be reading an encrypted image without the key, which the requester
+    // has.
     if may_need_key && !has_key && image.state.owner().lock.for_reads.is_kept() {
         return Err(Errno::ENOTSUP);
     }

@@ -3,12 +3,15 @@
 
 //! The life of an open image: its threads, and what QEMU's main loop does with it.
 //!
-//! An image has two threads as long as it is open. `qbr-rbd-watch` registers a lost watch again. `qbr-rbd-image` is the worker: it runs the
-//! jobs that wait for requests in flight, or for the cluster. The threads are separate because the watch has to be registered again even while the worker
-//! waits for a write that no OSD answers. A request of another client has a thread `qbr-rbd-request` while it is served, and a background job
-//! has a thread `qbr-rbd-job`, as has the probe of an activation. No guest request depends on these two.
+//! An image has two threads as long as it is open. `qbr-rbd-watch` registers a lost watch again.
+//! `qbr-rbd-image` is the worker: it runs the jobs that wait for requests in flight, or for the cluster. The
+//! threads are separate because the watch has to be registered again even while the worker waits for a write
+//! that no OSD answers. A request of another client has a thread `qbr-rbd-request` while it is served, and a
+//! background job has a thread `qbr-rbd-job`, as has the probe of an activation. No guest request depends on
+//! these two.
 //!
-//! All images share `qbr-timer`, which runs the watchdogs. No guest request depends on any of these threads either:
+//! All images share `qbr-timer`, which runs the watchdogs. No guest request depends on any of these threads
+//! either:
 //!
 //! | thread | runs | if it can't start |
 //! | --- | --- | --- |
@@ -75,12 +78,14 @@ impl Image {
     /// Registers the first watch. Blocks on the network.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
+    /// blocklisting.
     pub(crate) fn watch(self: &Arc<Self>) -> Result<(), Errno> {
         self.state.owner().watcher.register(self.state.header(), &Notifications::of(self))
     }
 
-    /// Has the exit of the process release the locks and end the threads of the images that are still open. Main loop.
+    /// Has the exit of the process release the locks and end the threads of the images that are still open.
+    /// Main loop.
     pub(crate) fn prepare_exit() {
         exit::prepare();
     }
@@ -98,8 +103,8 @@ impl Image {
         run(async |rq| self.refresh.refresh(rq, &mut *self.state.context().block_writes(rq).await?).await)
     }
 
-    /// Changes the access, once acknowledged writes are durable. As with QEMU's driver, a reader keeps the lock, and the header is not needed
-    /// before the next write. After an error the access is unchanged.
+    /// Changes the access, once acknowledged writes are durable. As with QEMU's driver, a reader keeps the
+    /// lock, and the header is not needed before the next write. After an error the access is unchanged.
     ///
     /// # Errors
     /// The librados error of a write-back, or of the watch of a reader that had none.
@@ -114,7 +119,8 @@ impl Image {
         if access == Access::Write && self.state.access() == Access::Read {
             self.state.context().peek(|context| refusal::check_writable(context.features)).transpose()?;
             self.watch().map_err(|errno| failed("watching it")(errno.into()))?;
-            // A writer has to understand more features than a reader. The access comes first, as the refresh goes by it.
+            // A writer has to understand more features than a reader. The access comes first, as the refresh
+            // goes by it.
             self.state.set_access(access);
             self.state.require_refresh();
             self.state.owner().jobs.add(Job::Refresh);
@@ -140,14 +146,16 @@ impl Image {
         Claim(self).abort();
     }
 
-    /// Releases the lock before a migration ends: the next process must find it free, even if this one is killed the moment after. Once all
-    /// acknowledged writes are durable this blocks for [`TIMEOUT`] at most. Exports of inactive nodes may have requests in flight,
-    /// which QEMU drains only afterwards; then the worker releases the lock when they have completed.
+    /// Releases the lock before a migration ends: the next process must find it free, even if this one is
+    /// killed the moment after. Once all acknowledged writes are durable this blocks for [`TIMEOUT`] at most.
+    /// Exports of inactive nodes may have requests in flight, which QEMU drains only afterwards; then the
+    /// worker releases the lock when they have completed.
     ///
     /// # Errors
-    /// `EIO` if acknowledged bytes can't be written. `ETIMEDOUT` if an OSD may still execute a write that has timed out, and the image has no
-    /// lock for which the next process would have to wait.
-    // DIVERGES: a write that has timed out must not be done after the next owner's. The C driver knows of none.
+    /// `EIO` if acknowledged bytes can't be written. `ETIMEDOUT` if an OSD may still execute a write that has
+    /// timed out, and the image has no lock for which the next process would have to wait.
+    // DIVERGES: a write that has timed out must not be done after the next owner's. The C driver knows of
+    // none.
     pub(crate) fn inactivate(&self, node: Bs) -> Result<(), Error> {
         // QEMU has not flushed the node with `cache.no-flush`, nor for `blockdev-set-active`.
         if !self.cache.is_clean() {
@@ -190,15 +198,17 @@ impl Image {
         Err(Errno::from_code(libc::ETIMEDOUT).into())
     }
 
-    /// Refreshes before the node becomes active. Blocks, because a request that reaches a node which is not active yet aborts QEMU.
+    /// Refreshes before the node becomes active. Blocks, because a request that reaches a node which is not
+    /// active yet aborts QEMU.
     ///
-    /// QEMU asks for the length right afterwards, and takes everything behind it for zeroes. So this waits for the header as long as the length
-    /// is in doubt: a change was announced, or there is no watch. Otherwise the refresh only guards against a lost notification, and the node
-    /// becomes active after a second without it. Writes then wait for the header, as in any other outage,
-    /// unless [`Image::can_resume`].
+    /// QEMU asks for the length right afterwards, and takes everything behind it for zeroes. So this waits
+    /// for the header as long as the length is in doubt: a change was announced, or there is no watch.
+    /// Otherwise the refresh only guards against a lost notification, and the node becomes active after a
+    /// second without it. Writes then wait for the header, as in any other outage, unless
+    /// [`Image::can_resume`].
     ///
-    /// A node that was active before always becomes active again, unless another client has changed the image since. After a failed
-    /// migration QEMU starts the virtual machine whatever this returns.
+    /// A node that was active before always becomes active again, unless another client has changed the image
+    /// since. After a failed migration QEMU starts the virtual machine whatever this returns.
     ///
     /// # Errors
     /// Why the header can't be read. The node stays inactive until another attempt succeeds.
@@ -207,7 +217,8 @@ impl Image {
         self.state.stats().event("the node is activated");
         self.operations.replay().set_inactive(false);
         if self.node.had_lock.swap(false, Ordering::AcqRel) && self.node.was_active.load(Ordering::Acquire) {
-            // The migration has failed. With librbd the lock would have protected the disk from a rollback all along.
+            // The migration has failed. With librbd the lock would have protected the disk from a rollback
+            // all along.
             self.state.owner().lock.set_wanted(true);
             self.state.owner().jobs.add(Job::AcquireFree);
         }
@@ -231,19 +242,22 @@ impl Image {
             });
         }
         self.state.stats().warning(&format!(
-            "rbd image '{image}' is active again, but its header can't be read now; nothing is written before it is"
+            "rbd image '{image}' is active again, but its header can't be read now; nothing is written \
+             before it is"
         ));
         Ok(())
     }
 
-    /// Whether the node knows as much as if it had stayed active: it has watched the header all the time, and has no lock to acquire.
+    /// Whether the node knows as much as if it had stayed active: it has watched the header all the time, and
+    /// has no lock to acquire.
     fn can_resume(&self) -> bool {
         self.node.was_active.load(Ordering::Acquire)
             && self.refresh.is_current()
             && self.state.owner().lock.state() == Lock::Disabled
     }
 
-    /// Whether a read of the header gets no answer in time. Unlike a refresh, this probe blocks no writes. A late answer schedules the refresh.
+    /// Whether a read of the header gets no answer in time. Unlike a refresh, this probe blocks no writes. A
+    /// late answer schedules the refresh.
     fn is_header_away(&self) -> bool {
         // Without a buffer a send fails unless the answer is received.
         let (refresh, (done, answered)) = (Arc::clone(&self.refresh), sync_channel(0));
@@ -283,7 +297,8 @@ impl Image {
             {
                 return Ok(());
             }
-            // An export may read an inactive node. The worker could be waiting for that request, which needs this thread to complete.
+            // An export may read an inactive node. The worker could be waiting for that request, which needs
+            // this thread to complete.
             if begun.elapsed() >= TIMEOUT && self.state.requests().oldest(Instant::now()).is_some() {
                 return Err(Errno::from_code(libc::ETIMEDOUT).into());
             }
@@ -294,7 +309,8 @@ impl Image {
         }
     }
 
-    /// Flushes, and waits for space also with `abort_on_full`: nobody could repeat the flush of a close, or hears that it has failed.
+    /// Flushes, and waits for space also with `abort_on_full`: nobody could repeat the flush of a close, or
+    /// hears that it has failed.
     async fn flush_when_there_is_space(&self, rq: &Request) -> Result<(), Error> {
         let mut is_reported = false;
         loop {
@@ -319,11 +335,13 @@ impl Image {
         }
     }
 
-    /// Releases the lock, and ends the watch, and the connection unless it is shared. Once all acknowledged writes are durable this blocks for
-    /// [`TIMEOUT`] at most: the main loop must continue while the cluster is unreachable. The exit of the process waits for the rest.
+    /// Releases the lock, and ends the watch, and the connection unless it is shared. Once all acknowledged
+    /// writes are durable this blocks for [`TIMEOUT`] at most: the main loop must continue while the cluster
+    /// is unreachable. The exit of the process waits for the rest.
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         switchover::remove(&self);
-        // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
+        // This has no timeout, as in the C driver: the process may end the moment after. The worker retries
+        // and reports a failure.
         drop(run(async |rq| self.flush_when_there_is_space(rq).await));
         if !exit::begin_close(self.state.owner()) {
             #[expect(clippy::mem_forget, reason = "the exit may have destroyed the library")]
@@ -334,7 +352,8 @@ impl Image {
         Claim(&self).commit(false);
         self.state.owner().lock.set_wanted(false);
         self.state.owner().jobs.close(Closing { connection, done: Some(done) });
-        // The worker has to drop the last reference: ending a connection blocks as long as the cluster is unreachable.
+        // The worker has to drop the last reference: ending a connection blocks as long as the cluster is
+        // unreachable.
         drop(self);
         if closed.recv_timeout(TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             stats.warning(&format!(

@@ -3,8 +3,9 @@
 
 //! Lets the nodes of a VM share the round trips of a migration's downtime. Main loop.
 //!
-//! QEMU inactivates its nodes one after the other, and the target activates them in the same way. So on the source only the last node waits,
-//! for the releases of all locks. On the target the first node triggers the reads of all headers.
+//! QEMU inactivates its nodes one after the other, and the target activates them in the same way. So on the
+//! source only the last node waits, for the releases of all locks. On the target the first node triggers the
+//! reads of all headers.
 
 use std::sync::mpsc::{channel, Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
@@ -56,7 +57,8 @@ pub(super) fn remove(image: &Image) {
     NODES.lock().retain(|node| !node.is(image));
 }
 
-/// Waits until an inactive image has released its lock, which disconnects `released`. At the end of a migration this is left to the last node.
+/// Waits until an inactive image has released its lock, which disconnects `released`. At the end of a
+/// migration this is left to the last node.
 pub(super) fn wait_for_release(image: &Image, released: Receiver<()>) {
     let mut nodes = NODES.lock();
     let is_followed = nodes.iter().any(Node::is_active) && qemu::is_migration_ending();
@@ -78,8 +80,9 @@ pub(super) fn wait_for_earlier_releases() {
     }
 }
 
-/// For an image that is being activated: whether its length is known, as the activation of another node has just had its header read.
-/// Otherwise this node may be the first of several, and has the headers of the inactive nodes read.
+/// For an image that is being activated: whether its length is known, as the activation of another node has
+/// just had its header read. Otherwise this node may be the first of several, and has the headers of the
+/// inactive nodes read.
 pub(super) fn is_length_known(image: &Image) -> bool {
     let mut nodes = NODES.lock();
     let refresh = nodes.iter_mut().find(|node| node.is(image)).and_then(|node| node.refresh.take());

@@ -3,8 +3,8 @@
 
 //! Timeouts that the nodes of a process share.
 //!
-//! QEMU inactivates and activates its nodes one after the other while the VM is stopped. With a timeout for each node, an outage would add to
-//! the downtime of a migration once for each disk.
+//! QEMU inactivates and activates its nodes one after the other while the VM is stopped. With a timeout for
+//! each node, an outage would add to the downtime of a migration once for each disk.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};

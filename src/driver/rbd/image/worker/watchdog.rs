@@ -1,18 +1,20 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Detects stalled requests, and reports what they wait for. Runs on the timer thread, and never blocks: the image's own
-//! threads may be waiting, too. For the same reason the watchdog ends the wait for room in the cache. It also has the OSDs of slow operations
-//! looked up, for the statistics and for the log.
+//! Detects stalled requests, and reports what they wait for. Runs on the timer thread, and never blocks: the
+//! image's own threads may be waiting, too. For the same reason the watchdog ends the wait for room in the
+//! cache. It also has the OSDs of slow operations looked up, for the statistics and for the log.
 //!
-//! librados does not report that it holds a write back for a full pool. So the watchdog sends a [`Probe`] for the same object. A read alone would
-//! prove nothing: it overtakes a write that waits for a replica, even if it is ordered with writes.
+//! librados does not report that it holds a write back for a full pool. So the watchdog sends a [`Probe`] for
+//! the same object. A read alone would prove nothing: it overtakes a write that waits for a replica, even if
+//! it is ordered with writes.
 //!
-//! An OSD is slow only in comparison with others, but a guest that waits sends no more operations to compare with. So the watchdog then
-//! sends *samples*: reads of some objects that no image has. It also measures how late it runs: a process that is paused makes any OSD look slow.
+//! An OSD is slow only in comparison with others, but a guest that waits sends no more operations to compare
+//! with. So the watchdog then sends *samples*: reads of some objects that no image has. It also measures how
+//! late it runs: a process that is paused makes any OSD look slow.
 //!
-//! All clients of a cluster in trouble would ask at once. So samples and look-ups are only sent while somebody reads the statistics.
-//! Otherwise only a line in the log gets a probe and, rarely, a look-up.
+//! All clients of a cluster in trouble would ask at once. So samples and look-ups are only sent while
+//! somebody reads the statistics. Otherwise only a line in the log gets a probe and, rarely, a look-up.
 
 use std::ffi::CStr;
 use std::iter;
@@ -42,11 +44,13 @@ use crate::range::as_u64;
 
 /// The longest pause between two checks, which is how late a line may be.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause between two ticks while operations are slow. It is no fraction of a usual period, so it meets pauses that have one.
+/// The longest pause between two ticks while operations are slow. It is no fraction of a usual period, so it
+/// meets pauses that have one.
 const PULSE: Duration = Duration::from_millis(130);
 /// From this many nanoseconds on, a late tick counts as a pause of the process.
 const LATE: u64 = 20_000_000;
-/// The number of the first sampled object, far past the end of any image; how many there are; and the least time between two rounds.
+/// The number of the first sampled object, far past the end of any image; how many there are; and the least
+/// time between two rounds.
 const FIRST_SAMPLED: u64 = 1 << 47;
 const SAMPLES: usize = 16;
 const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
@@ -94,7 +98,8 @@ impl Watchdog {
         }
     }
 
-    /// Records how late it is called, and checks the image if that is due. Returns the pause until the next call.
+    /// Records how late it is called, and checks the image if that is due. Returns the pause until the next
+    /// call.
     pub(super) fn tick(&mut self, now: Instant) -> Duration {
         let time = clock::now();
         if let Some(late) = self.due.map(|due| time.saturating_sub(due)).filter(|late| *late >= LATE) {
@@ -168,7 +173,8 @@ impl Watchdog {
         }
     }
 
-    /// Collects the operations of the image and its parents that are slow, or were kept for comparison. Returns whether any still waits.
+    /// Collects the operations of the image and its parents that are slow, or were kept for comparison.
+    /// Returns whether any still waits.
     fn find_slow(&mut self) -> bool {
         let (state, parents) = (&self.image.state, self.image.chain.ancestry().parents);
         let home = |name: &CStr| home(state, parents.as_deref(), name);
@@ -254,7 +260,8 @@ impl Watchdog {
         }
     }
 
-    /// The cause that the oldest operation is, and its age, if it has been unanswered for `patience`. Other images may share the connection.
+    /// The cause that the oldest operation is, and its age, if it has been unanswered for `patience`. Other
+    /// images may share the connection.
     fn stuck(&mut self, now: Instant, patience: Duration) -> Option<(Cause, Duration)> {
         let (state, parents) = (&self.image.state, self.image.chain.ancestry().parents);
         let is_wanted = |name: &CStr| home(state, parents.as_deref(), name).is_some();
@@ -281,7 +288,8 @@ impl Watchdog {
         }
     }
 
-    /// Whether a probe has shown that librados has not sent an operation. Sends a probe unless one is in flight.
+    /// Whether a probe has shown that librados has not sent an operation. Sends a probe unless one is in
+    /// flight.
     fn is_held_back(&mut self, now: Instant, operation: Unanswered) -> bool {
         let (header, data) = (self.image.state.header(), self.image.state.data());
         let pool = match operation.effect {
@@ -308,7 +316,8 @@ impl Drop for Watchdog {
     }
 }
 
-/// The pool of an object of the image or of a parent, and whether that is a separate data pool. `None` for any other object.
+/// The pool of an object of the image or of a parent, and whether that is a separate data pool. `None` for
+/// any other object.
 fn home<'a>(
     state: &'a ImageState,
     parents: Option<&'a Parents>,

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What the notifications of other clients mean for an image. Runs on threads of the library: it records, queues a job, and returns. Source:
-//! RBD format document, section 11.3.
+//! What the notifications of other clients mean for an image. Runs on threads of the library: it records,
+//! queues a job, and returns. Source: RBD format document, section 11.3.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -87,7 +87,8 @@ impl Watcher for Notifications {
                 owner.jobs.add(Job::Release);
                 answer(ack, Ok(()));
             }
-            // This includes a message of an earlier watch: no other node has this image open on this connection.
+            // This includes a message of an earlier watch: no other node has this image open on this
+            // connection.
             Message::AcquiredLock(from) if owner.header.is_own(from.instance) => {}
             Message::AcquiredLock(_) => {
                 refresh.lock_changed();
@@ -104,7 +105,8 @@ impl Watcher for Notifications {
                 }
             }
             Message::Quiesce(request) => {
-                // With an exclusive lock only its owner makes a snapshot, and the release of the lock writes the cache back.
+                // With an exclusive lock only its owner makes a snapshot, and the release of the lock writes
+                // the cache back.
                 let may_write = state.access() == Access::Write && owner.lock.state() == Lock::Disabled;
                 if may_write && !owner.header.is_own(client) {
                     owner.jobs.quiesce(request, ack);

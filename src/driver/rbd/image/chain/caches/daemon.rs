@@ -3,8 +3,8 @@
 
 //! One query to `ceph-immutable-object-cache`. Blocks, so it runs on a thread of the pool.
 //!
-//! Each query has a connection of its own. That costs some microseconds for each object, and leaves no state that a restart of the daemon
-//! could make wrong.
+//! Each query has a connection of its own. That costs some microseconds for each object, and leaves no state
+//! that a restart of the daemon could make wrong.
 
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind, Read, Write};
@@ -19,10 +19,12 @@ use crate::driver::rbd::format::object_cache::{self, Object, Reply, HEADER_SIZE}
 /// How long the daemon has for a question. It answers from memory.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Asks for the file of an object. `None` if the daemon has none; then it fetches the object for later questions.
+/// Asks for the file of an object. `None` if the daemon has none; then it fetches the object for later
+/// questions.
 ///
 /// # Errors
-/// The socket's; `TimedOut`; `InvalidData` for an answer that is malformed, or that names the file of another object.
+/// The socket's; `TimedOut`; `InvalidData` for an answer that is malformed, or that names the file of another
+/// object.
 pub(super) fn lookup(socket: &Path, object: &Object) -> io::Result<Option<PathBuf>> {
     let deadline = Instant::now().checked_add(TIMEOUT).ok_or(ErrorKind::TimedOut)?;
     let mut session = Session { stream: local::connect(socket, TIMEOUT)?, deadline };
@@ -32,7 +34,8 @@ pub(super) fn lookup(socket: &Path, object: &Object) -> io::Result<Option<PathBu
     match session.ask(&object.request())? {
         Reply::Registered => Err(nonsense("the answer to a read is of the wrong type")),
         Reply::NotCached => Ok(None),
-        // The daemon says so of a missing object, but also of each object of a removed snapshot, or of another cluster.
+        // The daemon says so of a missing object, but also of each object of a removed snapshot, or of
+        // another cluster.
         Reply::Path(path) if path.is_empty() => Ok(None),
         Reply::Path(path) if object.is_its_path(&path) => Ok(Some(OsStr::from_bytes(&path).into())),
         Reply::Path(_) => Err(nonsense("the answer names the file of another object")),

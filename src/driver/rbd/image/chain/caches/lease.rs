@@ -3,8 +3,9 @@
 
 //! The lease under which blocks of the image's own data are used.
 //!
-//! A client that is stopped or cut off does not learn that its lock was broken. So the header's OSD has to confirm the lock, and its answer
-//! is valid for a short time after the query was sent. No request waits for that answer: without a lease, reads go to the cluster.
+//! A client that is stopped or cut off does not learn that its lock was broken. So the header's OSD has to
+//! confirm the lock, and its answer is valid for a short time after the query was sent. No request waits for
+//! that answer: without a lease, reads go to the cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,9 +41,10 @@ struct Check {
 }
 
 impl Lease {
-    /// Whether the cluster has lately confirmed the lock, during this tenure. Starts the next check if it is due, and
-    /// the `pace` of the reads pays for it. Does not wait.
-    // DIVERGES: a client that is cut off reads its blocks until the deadline. Only a round trip for each read would prevent that.
+    /// Whether the cluster has lately confirmed the lock, during this tenure. Starts the next check if it is
+    /// due, and the `pace` of the reads pays for it. Does not wait.
+    // DIVERGES: a client that is cut off reads its blocks until the deadline. Only a round trip for each read
+    // would prevent that.
     pub(super) fn is_valid(&self, owner: &Owner, tenure: u64, pace: &Pace) -> bool {
         let mut state = self.0.lock();
         let (now, last) = (Instant::now(), state.last.filter(|last| last.tenure == tenure));

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The caches for reads: the host's parent cache, and the node's read-ahead. [`Source::final_object`] says what both may keep. The owner of the
-//! exclusive lock also reads the image's own data ahead.
+//! The caches for reads: the host's parent cache, and the node's read-ahead. [`Source::final_object`] says
+//! what both may keep. The owner of the exclusive lock also reads the image's own data ahead.
 //!
-//! Neither cache ever says that an object is missing, as a flatten may still create it. The caller validates a cached read as any other, so
-//! the removal of a snapshot is noticed in the same way. Both caches have the bytes as they are stored, which may be encrypted.
+//! Neither cache ever says that an object is missing, as a flatten may still create it. The caller validates
+//! a cached read as any other, so the removal of a snapshot is noticed in the same way. Both caches have the
+//! bytes as they are stored, which may be encrypted.
 
 mod block;
 mod daemon;
@@ -41,7 +42,8 @@ impl ReadCaches {
         Self { parent_cache: ParentCache::new(name), read_ahead: Arc::default() }
     }
 
-    /// Reads a range of an object from the first cache that has it, or else from the cluster. Returns the number of bytes, or `-errno`.
+    /// Reads a range of an object from the first cache that has it, or else from the cluster. Returns the
+    /// number of bytes, or `-errno`.
     /// `is_guests` is false for a copyup, after which nobody reads the parent there.
     pub(super) async fn read(
         &self,

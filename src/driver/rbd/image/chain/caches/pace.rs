@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Whether the guest reads so quickly that an operation on the exclusive lock is worthwhile. A confirmation of the lock is only valid for a moment, so
-//! it is of no use to a guest that pauses between its reads. No I/O.
+//! Whether the guest reads so quickly that an operation on the exclusive lock is worthwhile. A confirmation
+//! of the lock is only valid for a moment, so it is of no use to a guest that pauses between its reads. No
+//! I/O.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 

@@ -1,12 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The parent cache: Ceph's daemon `ceph-immutable-object-cache` keeps objects of parents in files, for all VMs of a host.
+//! The parent cache: Ceph's daemon `ceph-immutable-object-cache` keeps objects of parents in files, for all
+//! VMs of a host.
 //!
-//! The protocol does not name the cluster, and the daemon keeps whatever an OSD answers for a snapshot that was removed or does not exist yet. So before a
-//! file is used, its checksum is compared with one that the OSD computes. Whatever goes wrong, the caller reads from the cluster.
+//! The protocol does not name the cluster, and the daemon keeps whatever an OSD answers for a snapshot that
+//! was removed or does not exist yet. So before a file is used, its checksum is compared with one that the
+//! OSD computes. Whatever goes wrong, the caller reads from the cluster.
 //!
-//! The disk below the files may hang. So every access has a deadline, and reads into private memory, as it may continue after its request.
+//! The disk below the files may hang. So every access has a deadline, and reads into private memory, as it
+//! may continue after its request.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -55,7 +58,8 @@ struct State {
     objects: HashMap<ObjectId, Result<Arc<LocalFile>, Pause>>,
     /// Set from a failure of the daemon until its next answer.
     failure: Option<Pause>,
-    /// Set from an access that has passed its deadline until one that has not. No file is read during this pause.
+    /// Set from an access that has passed its deadline until one that has not. No file is read during this
+    /// pause.
     hang: Option<Pause>,
 }
 
@@ -124,7 +128,8 @@ impl ParentCache {
         }
     }
 
-    /// Reads a range of an object from its file. Returns the number of bytes; `None` if the caller has to ask the cluster.
+    /// Reads a range of an object from its file. Returns the number of bytes; `None` if the caller has to ask
+    /// the cluster.
     pub(super) async fn read(
         &self,
         rq: &Request,
@@ -150,7 +155,8 @@ impl ParentCache {
         i64::try_from(bytes.len()).ok()
     }
 
-    /// Starts a blocking call to the daemon or its files. `None` if the call has no thread, or passes its deadline.
+    /// Starts a blocking call to the daemon or its files. `None` if the call has no thread, or passes its
+    /// deadline.
     fn access<'a, T, F>(&'a self, rq: &Request, call: F) -> impl Future<Output = Option<T>> + use<'a, T, F>
     where
         T: Send + 'static,

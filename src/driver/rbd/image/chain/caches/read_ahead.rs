@@ -1,16 +1,19 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Read-ahead: a small read fetches the whole block around it, and a stream fetches the next blocks. [`Table`] has the rules.
+//! Read-ahead: a small read fetches the whole block around it, and a stream fetches the next blocks.
+//! [`Table`] has the rules.
 //!
 //! A fetch belongs to no request, so several requests can wait for it, and none has to.
 //!
 //! Blocks of the image's own data are right because of three rules:
 //!
-//! - They belong to one [tenure](crate::driver::rbd::image::state::ImageState::tenure), in which only this client changes objects. As a
-//!   client may miss the end of its tenure, they are only fetched and read under a [`Lease`].
-//! - When a change has ended, and before anybody learns of that, [`ReadAhead::invalidate`] marks its bytes as stale in all blocks, also in those
-//!   that are being fetched. A block is in the table before its fetch is sent. So a fetch that is not marked has begun after the change.
+//! - They belong to one [tenure](crate::driver::rbd::image::state::ImageState::tenure), in which only this
+//!   client changes objects. As a client may miss the end of its tenure, they are only fetched and read under
+//!   a [`Lease`].
+//! - When a change has ended, and before anybody learns of that, [`ReadAhead::invalidate`] marks its bytes as
+//!   stale in all blocks, also in those that are being fetched. A block is in the table before its fetch is
+//!   sent. So a fetch that is not marked has begun after the change.
 //! - An object is not fetched while an OSD may still execute a change of it that has timed out.
 
 use std::iter;
@@ -37,7 +40,8 @@ use crate::range::{as_len, Exact};
 pub(crate) struct ReadAhead {
     table: Mutex<Table>,
     lease: Lease,
-    /// Whether the table may have blocks of the image's own data, which spares other writes the mutex. Changed under the mutex.
+    /// Whether the table may have blocks of the image's own data, which spares other writes the mutex.
+    /// Changed under the mutex.
     has_own_data: AtomicBool,
     pace: Pace,
 }
@@ -81,7 +85,8 @@ impl ReadAhead {
         table
     }
 
-    /// Records that a change of the image's object has ended, with any result. `changed` gives its bytes. Any thread; does not wait.
+    /// Records that a change of the image's object has ended, with any result. `changed` gives its bytes. Any
+    /// thread; does not wait.
     pub(crate) fn invalidate(&self, object: u64, changed: impl FnOnce() -> Range<u64>) {
         if self.has_own_data.load(Ordering::SeqCst) {
             let changed = changed();
@@ -95,12 +100,14 @@ impl ReadAhead {
         Reading(&self.pace)
     }
 
-    /// Whether the cluster has just confirmed the lock. Starts the next confirmation if it is due, and the pace of the reads pays for it.
+    /// Whether the cluster has just confirmed the lock. Starts the next confirmation if it is due, and the
+    /// pace of the reads pays for it.
     pub(crate) fn is_leased(&self, owner: &Owner, tenure: u64) -> bool {
         self.lease.is_valid(owner, tenure, &self.pace)
     }
 
-    /// Reads a range of an object through its blocks. Returns the number of bytes, or `-ENOENT`; `None` if the caller has to ask the cluster.
+    /// Reads a range of an object through its blocks. Returns the number of bytes, or `-ENOENT`; `None` if
+    /// the caller has to ask the cluster.
     pub(super) async fn read(
         &self,
         rq: &Request,
@@ -150,8 +157,9 @@ impl ReadAhead {
         i64::try_from(end).ok()
     }
 
-    /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to be fetched ahead of it. `None` if
-    /// a block is stale, or is missing and not within the budget, or there is no lease.
+    /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to
+    /// be fetched ahead of it. `None` if a block is stale, or is missing and not within the budget, or there
+    /// is no lease.
     fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
         let (object, end) = (source.object(range.object)?, range.offset.plus(range.length));
         let parts = || grid(source).parts(object, range.offset..end);
@@ -183,7 +191,8 @@ impl ReadAhead {
         }
     }
 
-    /// The block, and whether this call has started its fetch. `None` if `range` of the block is stale, or it can't be fetched.
+    /// The block, and whether this call has started its fetch. `None` if `range` of the block is stale, or it
+    /// can't be fetched.
     fn get_or_fetch(&self, source: Source<'_>, key: Key, range: &Range<u64>) -> Option<(Arc<Block>, bool)> {
         let mut table = self.table(source);
         match table.find(key, range) {
@@ -216,7 +225,8 @@ impl ReadAhead {
         drop(freed);
     }
 
-    /// Cancels all operations, and blocks until they have ended: the connection of `pool` must outlive its operations. No read may be in flight.
+    /// Cancels all operations, and blocks until they have ended: the connection of `pool` must outlive its
+    /// operations. No read may be in flight.
     pub(crate) fn cancel(&self, pool: &PoolHandle) {
         pool.cancel_all(|| {
             let mut in_flight: Vec<_> =
@@ -242,7 +252,8 @@ fn previous(source: Source<'_>, key: Key) -> Option<Key> {
     Some(grid(source).block_at(object, end.checked_sub(1)?))
 }
 
-/// The block that a stream reads after `key`; `None` if the image is known to have no data there, or the object may not be read ahead.
+/// The block that a stream reads after `key`; `None` if the image is known to have no data there, or the
+/// object may not be read ahead.
 fn next(source: Source<'_>, key: Key) -> Option<Key> {
     let (layout, mut object, mut offset) = (source.data.layout(), key.object, key.end());
     if offset >= layout.object_size() {

@@ -16,7 +16,8 @@ use crate::driver::rbd::image::state::ImageState;
 pub(crate) struct View<'a> {
     pub(crate) state: &'a ImageState,
     pub(crate) config: &'a Config,
-    /// The [tenure](ImageState::tenure) in which the read has begun, if it may use blocks of the image's own data.
+    /// The [tenure](ImageState::tenure) in which the read has begun, if it may use blocks of the image's own
+    /// data.
     pub(crate) tenure: Option<u64>,
 }
 
@@ -34,7 +35,8 @@ pub(crate) struct Source<'a> {
     target: Option<&'a MigrationTarget>,
 }
 
-/// The key of a snapshot's object in the caches, from [`Source::final_object`]. The ids of snapshots are unique in their data pool.
+/// The key of a snapshot's object in the caches, from [`Source::final_object`]. The ids of snapshots are
+/// unique in their data pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct ObjectId {
     pub(super) pool: i64,
@@ -84,8 +86,9 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The key of an object whose bytes are final: they can't change any more, if the object exists. Only a deep copy changes an existing
-    /// object of a snapshot. A cache needs the key before it fetches, so it never gets bytes that are not final.
+    /// The key of an object whose bytes are final: they can't change any more, if the object exists. Only a
+    /// deep copy changes an existing object of a snapshot. A cache needs the key before it fetches, so it
+    /// never gets bytes that are not final.
     pub(super) fn final_object(&self, number: u64) -> Option<ObjectId> {
         let snapshot = self.data.snapshot?;
         let is_complete = self.target.is_none_or(|target| !target.may_be_incomplete(number));

@@ -3,14 +3,16 @@
 
 //! The blocks that were read last, and the rule for which ones may be fetched. No I/O.
 //!
-//! **The read-ahead wastes at most [`ALLOWANCE`] plus a quarter of what the guest has read.** The table keeps the *budget* that is left
-//! of that. A fetch takes the size of its block from the budget, and a read from the block gives its bytes back. A read near an earlier one
-//! also adds its quarter. Random reads add nothing, so they soon fetch nothing.
+//! **The read-ahead wastes at most [`ALLOWANCE`] plus a quarter of what the guest has read.** The table keeps
+//! the *budget* that is left of that. A fetch takes the size of its block from the budget, and a read from
+//! the block gives its bytes back. A read near an earlier one also adds its quarter. Random reads add
+//! nothing, so they soon fetch nothing.
 //!
 //! A read fetches its own blocks. A *stream*, which reads block after block, also fetches the next ones.
 //!
-//! A write marks the pages that it touches as *stale*. Reads of stale pages go to the cluster, add nothing, and end a stream. A block
-//! is only fetched again when all its pages are stale. So a guest that reads what it has just written causes few fetches.
+//! A write marks the pages that it touches as *stale*. Reads of stale pages go to the cluster, add nothing,
+//! and end a stream. A block is only fetched again when all its pages are stale. So a guest that reads what
+//! it has just written causes few fetches.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -178,7 +180,8 @@ impl Table {
         }
     }
 
-    /// Has blocks of the image's own data belong to this tenure and this grid from now on, and drops all others.
+    /// Has blocks of the image's own data belong to this tenure and this grid from now on, and drops all
+    /// others.
     pub(super) fn enter(&mut self, tenure: u64, grid: Grid) {
         if self.own.replace((tenure, grid)) == Some((tenure, grid)) {
             return;
@@ -198,8 +201,8 @@ impl Table {
         }
     }
 
-    /// Records that the guest reads `range` of a block. `previous` gives the block before it. `None` if the range is stale, or the table has
-    /// no room.
+    /// Records that the guest reads `range` of a block. `previous` gives the block before it. `None` if the
+    /// range is stale, or the table has no room.
     pub(super) fn record(
         &mut self,
         key: Key,
@@ -257,7 +260,8 @@ impl Table {
         }
     }
 
-    /// Adds a block whose fetch the caller has to start, into the buffer. `None` without budget, room or memory.
+    /// Adds a block whose fetch the caller has to start, into the buffer. `None` without budget, room or
+    /// memory.
     pub(super) fn add(&mut self, key: Key) -> Option<(Arc<Block>, Buffer)> {
         let budget = self.budget.checked_sub(key.size)?;
         self.entry(key)?;
@@ -267,7 +271,8 @@ impl Table {
         Some((Arc::clone(entry.block.insert(Arc::new(Block::new(reservation)))), buffer))
     }
 
-    /// Memory for a block. At the limit of the process this frees the oldest blocks of this node that the guest has begun to read.
+    /// Memory for a block. At the limit of the process this frees the oldest blocks of this node that the
+    /// guest has begun to read.
     fn allocate(&mut self, size: u64) -> Option<(Buffer, Reservation)> {
         loop {
             if let Some(spare) = self.spare.take().filter(|(_, reservation)| reservation.bytes() == size) {
@@ -282,7 +287,8 @@ impl Table {
         }
     }
 
-    /// Forgets the blocks that nobody has used for some calls. Returns their memory, for the caller to drop without the table's mutex.
+    /// Forgets the blocks that nobody has used for some calls. Returns their memory, for the caller to drop
+    /// without the table's mutex.
     pub(super) fn age(&mut self) -> impl Sized {
         let mut freed = Vec::new();
         self.entries.retain(|_, entry| {
@@ -354,7 +360,8 @@ mod tests {
         Table::new(Box::leak(Box::new(Memory::new())))
     }
 
-    /// Reads a range of one large object as `ReadAhead` does, with fetches that end at once. Returns the bytes that the cluster has sent.
+    /// Reads a range of one large object as `ReadAhead` does, with fetches that end at once. Returns the
+    /// bytes that the cluster has sent.
     fn read(table: &mut Table, block_size: u64, range: Range<u64>) -> u64 {
         let (grid, object) = (Grid { block_size, object_size: 1 << 40 }, Object::Own(0));
         let parts: Vec<_> = grid.parts(object, range.clone()).collect();
