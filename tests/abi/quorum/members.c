@@ -962,6 +962,24 @@ TEST(current_member_stands_in_for_the_dead_one_that_has_settled_a_failed_write)
     finish(&voters);
 }
 
+TEST(member_that_dies_after_its_flush_does_not_make_a_returning_member_stale)
+{
+    struct quorum_request *flush;
+    struct voters voters;
+
+    create(&voters, 3, ONE);
+    /* A local disk keeps its cache when a read fails. */
+    voters.disk[1]->is_remote = false;
+    disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 1, EIO);
+    disk_hang(voters.disk[2]);
+    flush = start(&voters, Q_FLUSH, 0);
+    disk_fail(voters.disk[1], QBR_CHILD_READ, EIO);
+    check_succeeds_within(&voters, flush, 20);
+    check_succeeds_within(&voters, start(&voters, Q_ZERO, 0), 2);
+    check_succeeds_within(&voters, start(&voters, Q_FLUSH, 0), 2);
+    power_on_and_finish(&voters);
+}
+
 TEST(state_of_a_member_follows_its_server_while_the_guest_is_idle)
 {
     struct voters voters;

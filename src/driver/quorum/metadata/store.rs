@@ -212,12 +212,19 @@ impl Metadata {
         }
         self.resend_alone(rq, mirror.whole()).await.map_err(FlushFailure::Own)?;
         let (covered, flush) = (self.kept.begin_flush(), mirror.begin_flush_of_members());
-        let (failed, errno) = self.flush_children(rq, event).await?;
+        let (mut failed, errno) = self.flush_children(rq, event).await?;
         let enough = self.check_enough(&failed, errno);
         if enough.is_ok() {
             // This also waits for writes with FUA, which may have got a server's only report of lost data.
             let _updating = self.updates.write(rq).await.map_err(FlushFailure::Own)?;
             self.check_survivors(rq, &failed).await.map_err(FlushFailure::Children)?;
+            // A member that has died since its flush must not become the only current one.
+            mirror.catch_up();
+            for replica in mirror.replicas() {
+                if !replica.works() && !failed.contains(&replica.id) {
+                    failed.push(replica.id);
+                }
+            }
         }
         if !mirror.end_flush(&flush, &failed) {
             return enough.and(Err(FlushFailure::NoCompleteMember));
