@@ -97,7 +97,9 @@ on_debian() {
         status=$?
         echo $((${EPOCHREALTIME/./} - start)) > took
         exit $status' demo "$@" > "$DEMO/output" 2>&1 < /dev/null || status=$?
-    if ((status)); then
+    if [[ -n $prefix && $status == 139 ]] && grep -q 'io-stats translator unloaded' "$DEMO/output"; then
+        say "(with QEMU's driver, libgfapi has crashed in glfs_fini; the data is checked next)"
+    elif ((status)); then
         sed 's/^/    | /' "$DEMO/output" >&2
         die "that command failed (exit status $status)"
     fi
