@@ -980,6 +980,31 @@ TEST(member_that_dies_after_its_flush_does_not_make_a_returning_member_stale)
     power_on_and_finish(&voters);
 }
 
+TEST(power_cut_after_two_members_have_flushed_leaves_the_returning_one_current)
+{
+    struct quorum_request *flush;
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    miss_a_write(&voters, 2);
+    CHECK_INT(quorum_write_news(&voters.bs, CHUNK, BYTES), 0);
+    disk_restart(voters.disk[2]);
+    pass_seconds(&voters, 1);
+    disk_hang(voters.disk[2]);
+    flush = start(&voters, Q_FLUSH, 0);
+    power_off(voters.disk[0]);
+    disk_crash(voters.disk[1], true);
+    pass_seconds(&voters, 1);
+    power_on(voters.disk[1]);
+    pass_seconds(&voters, 1);
+    disk_resume(voters.disk[2]);
+    check_succeeds_within(&voters, flush, 20);
+    check_succeeds_within(&voters, start(&voters, Q_ZERO, 0), 2);
+    check_succeeds_within(&voters, start(&voters, Q_FLUSH, 0), 2);
+    CHECK(reads_news(&voters, CHUNK));
+    power_on_and_finish(&voters);
+}
+
 TEST(state_of_a_member_follows_its_server_while_the_guest_is_idle)
 {
     struct voters voters;

@@ -160,6 +160,15 @@ pub(crate) struct Flush {
     incomplete: Vec<ChildId>,
 }
 
+impl Flush {
+    /// Whether the child has all data of this flush durably.
+    fn completes(&self, account: &Account, failed: &[ChildId]) -> bool {
+        account.has_kept(self.began, failed)
+            && !self.incomplete.contains(&account.id)
+            && account.revised_at <= self.began
+    }
+}
+
 /// Events.
 impl Ledger {
     /// The ledger of a node without children.
@@ -319,9 +328,7 @@ impl Ledger {
         let has_succeeded = is_durable && self.are_enough(flush.began, failed);
         if has_succeeded {
             for account in &mut self.accounts {
-                account.has_flushed_data = kept.contains(&account.id)
-                    && !flush.incomplete.contains(&account.id)
-                    && account.revised_at <= flush.began;
+                account.has_flushed_data = flush.completes(account, failed);
             }
             // A child that has no space may keep its cache, or not.
             for child in failed {
@@ -335,6 +342,12 @@ impl Ledger {
         }
         self.end_event();
         has_succeeded
+    }
+
+    /// The children that have the flushed data now, and would not have it after this flush.
+    #[inline]
+    pub(crate) fn left_behind(&self, flush: &Flush, failed: &[ChildId]) -> Vec<ChildId> {
+        self.ids(|account| account.has_flushed_data && !flush.completes(account, failed))
     }
 
     /// Begins a flush of one child. [`Ledger::end_child_flush`] ends it.

@@ -217,12 +217,19 @@ impl Metadata {
         if enough.is_ok() {
             // This also waits for writes with FUA, which may have got a server's only report of lost data.
             let _updating = self.updates.write(rq).await.map_err(FlushFailure::Own)?;
-            self.check_survivors(rq, &failed).await.map_err(FlushFailure::Children)?;
-            // A member that has died since its flush must not become the only current one.
-            mirror.catch_up();
-            for replica in mirror.replicas() {
-                if !replica.works() && !failed.contains(&replica.id) {
-                    failed.push(replica.id);
+            let mut checked = Vec::new();
+            loop {
+                let stale = mirror.ledger().left_behind(&flush, &failed);
+                if stale.iter().all(|child| checked.contains(child)) {
+                    break;
+                }
+                self.check_survivors(rq, &stale).await.map_err(FlushFailure::Children)?;
+                checked.extend(stale);
+                // A member that has died since its flush must not become the only current one.
+                for replica in mirror.replicas() {
+                    if !replica.works() && !failed.contains(&replica.id) {
+                        failed.push(replica.id);
+                    }
                 }
             }
         }
