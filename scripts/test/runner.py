@@ -366,7 +366,7 @@ def main():
     if driver not in (None, *table.DRIVERS):
         sys.exit(f"error: DRIVER={driver}: it is one of: {' '.join(table.DRIVERS)}")
     source = os.environ.get("QEMU")
-    steps = table.local_steps(source) if source else table.steps(driver, sys.argv[2])
+    steps = table.local_steps(source, sys.argv[2]) if source else table.steps(driver, sys.argv[2])
     records = Records(os.path.join(BUILD, "log", f"{tier}-local" if source else tier))
     if patterns in (["list"], ["list-unproven"]):
         checksums = inputs.files(TOP)

@@ -75,14 +75,14 @@ def steps(driver, host):
     ]
 
 
-def local_steps(source):
+def local_steps(source, host):
     """The steps of `make check QEMU=FOLDER`. The commands find the directory `source` in the variable
     QEMU."""
     with open(os.path.join(source, "VERSION"), encoding="ascii") as file:
         cell = "qemu-local-" + ".".join(file.read().split(".")[:2])
     return [
         Step("adapters-local", CHECK, 1, 'scripts/test/adapters.sh "$QEMU"'),
-        Step("tree-trixie", SETUP, 0.5, "scripts/servers/root.sh create trixie"),
+        Step(f"tree-{host}", SETUP, 0.5, f"scripts/servers/root.sh create {host}"),
         Step("archive", SETUP, 1, "scripts/build/archive.sh"),
         Step(
             f"build@{cell}",
@@ -98,7 +98,7 @@ def local_steps(source):
                 1,
                 cell,
                 driver,
-                "trixie",
+                host,
                 "--core --jobs 3",
                 "QBR_QUORUM_TABLE=quick",
             )

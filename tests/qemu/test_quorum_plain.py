@@ -125,7 +125,8 @@ def discard_takes_no_space_and_zeroes_free_it_where_the_server_unmaps(t):
                 guest.flush()
             return [os.stat(server.path).st_blocks * 512 // MIB for server in (a, b)]
 
-    check_equal(same_with_both(t, work), [4, 0])
+    # Before 9.1, qemu-nbd unmaps zeroes despite discard=ignore.
+    check_equal(same_with_both(t, work), [4 if t.cell.version >= (9, 1) else 0, 0])
 
 
 def guest_continues(t, cell, children, fault):

@@ -210,6 +210,8 @@ def start_colo(page, secondary_folder, primary_folder):
             "COLO hangs in Debian's QEMU 7.2 and 10.0 with an emulated processor, also with QEMU's own "
             "drivers"
         )
+    if page.cell.version == (8, 2):
+        raise Skip("a secondary of QEMU 8.2.3 aborts in bdrv_activate_all(), before it calls any driver")
     secondary = page.secondary(secondary_folder, True)
     try:
         # It waits for the secondary before it answers.

@@ -138,25 +138,41 @@ def secondary_goes_on_when_the_connection_is_cut(t):
 
 
 @test(core=True)
-def guests_with_iothreads_go_on_after_a_checkpoint_and_a_failover(t):
-    with QueueGuest(t.cell, t.work, 1) as one, QueueGuest(t.cell, t.work, 1) as other:
-        primary, secondary = Primary(t, bytes(SIZE), machine=one), Secondary(t, bytes(SIZE), machine=other)
+def primary_with_an_iothread_goes_on_after_a_checkpoint_and_a_failover(t):
+    secondary = Secondary(t, bytes(SIZE))
+    with secondary.machine, QueueGuest(t.cell, t.work, 1) as vm:
+        primary = Primary(t, bytes(SIZE), machine=vm)
         primary.connect(secondary)
-        one.unexport("q")
-        other.unexport("top")
-        first, second, mix = one.disk("q", queues=2), other.disk("top", queues=2), Mix(1, 32)
-        start(other, False)
-        start(one, True)
-        storm({first: mix, second: Mix(2, 32)}, 200)
+        vm.unexport("q")
+        disk, mix = vm.disk("q", queues=2), Mix(1, 32)
+        start(secondary.machine, False)
+        start(vm, True)
+        storm({disk: mix}, 200)
         checkpoint(primary, secondary)
-        storm({second: mix}, 200)
-        stop(one, True, True)
+        with secondary.client() as client:
+            mix.check_in(client.read(0, 1 << 20))
+        stop(vm, True, True)
+        storm({disk: mix}, 200)
+        vm.unmap()
+        check(vm.quit() == 0, vm.output())
+
+
+@test(core=True)
+def secondary_with_an_iothread_goes_on_after_a_checkpoint_and_a_failover(t):
+    """It has no primary: in an iothread, the NBD server of QEMU 8.2.3 aborts with any driver."""
+    with QueueGuest(t.cell, t.work, 1) as vm:
+        secondary = Secondary(t, bytes(SIZE), machine=vm)
+        vm.unexport("top")
+        disk, mix = vm.disk("top", queues=2), Mix(1, 32)
+        start(vm, False)
+        storm({disk: Mix(2, 32)}, 200)
+        vm.command("xen-colo-do-checkpoint")
+        storm({disk: mix}, 200)
         secondary.cut()
         secondary.fail_over()
-        storm({second: mix}, 200)
-        for machine in (one, other):
-            machine.unmap()
-            check(machine.quit() == 0, machine.output())
+        storm({disk: mix}, 200)
+        vm.unmap()
+        check(vm.quit() == 0, vm.output())
 
 
 @test()

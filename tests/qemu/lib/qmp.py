@@ -49,13 +49,13 @@ class Daemon:
         for attempt in (1, 2, 3):
             self._start(cell, work, args, variables)
             try:
-                # QEMU 7.2 now and then misses the first command of a monitor, before there is any node.
+                # QEMU 7.2 and 8.2 now and then miss the first command of a monitor, before there is any node.
                 self.command("qmp_capabilities", timeout=10)
                 self._settle()
                 return
             except TimeoutError:
                 self.kill()
-                if attempt == 3 or cell.version >= (8, 0):
+                if attempt == 3 or cell.version >= (9, 0):
                     raise
 
     def _settle(self):
