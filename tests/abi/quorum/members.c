@@ -1101,6 +1101,26 @@ static void corrupt_durably(struct disk *disk, int64_t offset)
     disk->durable[offset] = disk->content[offset] ^= 0xff;
 }
 
+TEST(member_that_dies_after_its_vote_does_not_make_a_returning_member_stale)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct quorum_request *read;
+    struct voters voters;
+
+    crash_with_a_marked_chunk(&voters, 3);
+    OPEN(&voters, ABC ONE);
+    disk_fail_some(voters.disk[0], QBR_CHILD_READ, 0, 1, EIO);
+    disk_hang(voters.disk[1]);
+    read = quorum_start(loop_main(), (struct quorum_request) {
+        .op = Q_READ, .bs = &voters.bs, .bytes = BYTES, .qiov = qiov });
+    pass_seconds(&voters, 10);
+    power_off(voters.disk[2]);
+    check_succeeds_within(&voters, read, 40);
+    qiov_free(qiov);
+    check_succeeds_within(&voters, start(&voters, Q_FLUSH, 0), 2);
+    power_on_and_finish(&voters);
+}
+
 TEST(corrupt_sector_of_any_member_is_outvoted_after_a_crash)
 {
     unsigned bad, is_read;

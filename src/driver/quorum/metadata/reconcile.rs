@@ -131,6 +131,18 @@ async fn vote(
             outdated.push((replica.id, lost));
         }
     }
+    let stale: Vec<ChildId> = outdated.iter().map(|(child, _)| *child).collect();
+    let (losers, winners): (Vec<_>, Vec<_>) =
+        mirror.ledger().with_flushed_data().into_iter().partition(|child| stale.contains(child));
+    if may_write && !losers.is_empty() && !winners.is_empty() {
+        let _updating = metadata.updates.write(rq).await?;
+        metadata.check_survivors(rq, &losers).await?;
+        // The winners may have died while the vote waited for another member.
+        let have_died = !winners.iter().any(|child| mirror.ledger().works(*child));
+        if have_died && winners.iter().any(|child| witnesses.contains(child)) {
+            return Ok(Reconciliation::Disturbed);
+        }
+    }
     for tie in tally.ties.iter() {
         warn_of_tie(
             mirror,
