@@ -262,7 +262,7 @@ impl Case {
         let rule = rule.unwrap_or_default();
         format!(
             "search: {} of {children}, {pattern}, sectors {sectors}, overlap {overlap}, \
-                 {events}{set}{forgotten}{rule}",
+             {events}{set}{forgotten}{rule}",
             rules.threshold
         )
     }

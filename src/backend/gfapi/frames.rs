@@ -41,13 +41,12 @@ mod tests {
         let frames = translators.iter().map(|name| {
             format!(
                 "\t\t   {{\n\t\t\t\"Number\": 1,\n\t\t\t\"Xlator\": \"{name}\",\n\t\t\t\"Complete\": \
-                     0\n\t\t   }}"
+                 0\n\t\t   }}"
             )
         });
         let frames = frames.collect::<Vec<_>>().join(",\n");
         format!(
-            "\t   {{\n\t\t\"Number\": 1,\n\t\t\"Frame\": [\n{frames}\n\t\t],\n\t\t\"Type\": \
-                 \"NULL\"\n\t   }}"
+            "\t   {{\n\t\t\"Number\": 1,\n\t\t\"Frame\": [\n{frames}\n\t\t],\n\t\t\"Type\": \"NULL\"\n\t   }}"
         )
     }
 

@@ -32,7 +32,7 @@ pub enum Error {
     /// An action needs another mode of the node.
     #[error(
         "'superblock=create' and 'superblock=choose' need a writable node, and 'superblock=examine' a \
-             read-only one"
+         read-only one"
     )]
     WrongMode,
     /// The format has no room for another member.
@@ -60,8 +60,8 @@ pub enum Error {
     /// The operator has announced a blank node, and adds another one. A misspelt name must not let a blank
     /// disk count as in sync.
     #[error(
-        "Cannot add node '{node}', as 'new:{blank}' was named for a resync; name 'new:{node}', or 'new:' \
-             for none"
+        "Cannot add node '{node}', as 'new:{blank}' was named for a resync; name 'new:{node}', or 'new:' for \
+         none"
     )]
     OtherNodeAnnounced {
         /// The name of the node that is being added.
@@ -121,8 +121,8 @@ pub enum Error {
     StartWithMissedWrites(String),
     /// A start of COLO with a child that is not known to be plain; the text names the child.
     #[error(
-        "Block replication can't start as primary: {0} could not be read, or has a superblock; wait \
-             until that child works, or remove it"
+        "Block replication can't start as primary: {0} could not be read, or has a superblock; wait until \
+         that child works, or remove it"
     )]
     StartWithUnreadChild(String),
     /// A checkpoint of COLO with a secondary that lacks writes; the text names the child and the cause.

@@ -144,8 +144,8 @@ pub enum Error {
     },
     /// A snapshot that this node could not decrypt.
     #[error(
-        "cannot go to snapshot '{0}': the image was not encrypted then as it is now, and could not be \
-             read any more"
+        "cannot go to snapshot '{0}': the image was not encrypted then as it is now, and could not be read \
+         any more"
     )]
     SnapshotEncryption(String),
     /// The size can't be changed.
@@ -159,7 +159,7 @@ pub enum Error {
     /// A user has locked the image by hand.
     #[error(
         "image '{image}' is locked by {holder}: end the lock with 'rbd lock remove' when you know that \
-             nobody uses the image"
+         nobody uses the image"
     )]
     LockHeld {
         /// The image.
@@ -195,8 +195,8 @@ pub enum Error {
     },
     /// The owner of the lock is dead, and can't be blocklisted.
     #[error(
-        "image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; \
-             the capability 'profile rbd' for monitors allows that"
+        "image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; the \
+         capability 'profile rbd' for monitors allows that"
     )]
     Blocklist {
         /// The image.
@@ -208,16 +208,16 @@ pub enum Error {
     },
     /// Another client has blocklisted this client.
     #[error(
-        "rbd image '{0}': this client was blocklisted, and nothing was written since. 'rbd lock ls' \
-             shows whether another client has taken over. If it was a mistake, remove the entry ('ceph osd \
-             blocklist ls' and 'rm'), and continue the VM"
+        "rbd image '{0}': this client was blocklisted, and nothing was written since. 'rbd lock ls' shows \
+         whether another client has taken over. If it was a mistake, remove the entry ('ceph osd blocklist \
+         ls' and 'rm'), and continue the VM"
     )]
     Blocklisted(String),
     /// A blocklisting has ended, and another client may have written meanwhile.
     #[error(
-        "rbd image '{image}': this client is no longer blocklisted, but stays down for writes: {reason}, \
-             so another client may have written meanwhile. Reads work again. To write, make sure that the VM \
-             runs on no other host; then shut it down and start it again, or reopen the node"
+        "rbd image '{image}': this client is no longer blocklisted, but stays down for writes: {reason}, so \
+         another client may have written meanwhile. Reads work again. To write, make sure that the VM runs \
+         on no other host; then shut it down and start it again, or reopen the node"
     )]
     Fenced {
         /// The image.
@@ -227,8 +227,8 @@ pub enum Error {
     },
     /// The pool has no space, and the user has chosen not to wait.
     #[error(
-        "rbd image '{0}': its pool is full or has reached its quota, so writes fail with ENOSPC. Make \
-             space, and continue the VM; it loses nothing unless it is ended first"
+        "rbd image '{0}': its pool is full or has reached its quota, so writes fail with ENOSPC. Make space, \
+         and continue the VM; it loses nothing unless it is ended first"
     )]
     Full(String),
     /// No failure: the request starts again, if it can.
@@ -237,8 +237,8 @@ pub enum Error {
     /// The journal is damaged.
     #[error(
         "rbd image '{image}' can't be written, as its journal can't be replayed: {what}. No entry was \
-             applied. 'rbd journal reset' or 'rbd feature disable IMAGE journaling' discards the entries; a \
-             mirror needs 'rbd mirror image resync' then"
+         applied. 'rbd journal reset' or 'rbd feature disable IMAGE journaling' discards the entries; a \
+         mirror needs 'rbd mirror image resync' then"
     )]
     Journal {
         /// The image.
@@ -248,8 +248,8 @@ pub enum Error {
     },
     /// A flatten would copy the parent's data without encrypting it with the clone's key.
     #[error(
-        "the clone has an encryption key of its own, and the node was opened without it; run 'rbd \
-             flatten' with the passphrase when the image is closed"
+        "the clone has an encryption key of its own, and the node was opened without it; run 'rbd flatten' \
+         with the passphrase when the image is closed"
     )]
     FlattenWithoutKey,
     /// An errno without further context.

@@ -29,26 +29,25 @@ pub enum FeatureError {
     Unknown(Features),
     /// The newest data is in librbd's persistent cache.
     #[error(
-        "the image has the feature 'dirty-cache': a cache on another host holds newer data, write it \
-             back with 'rbd persistent-cache flush'"
+        "the image has the feature 'dirty-cache': a cache on another host holds newer data, write it back \
+         with 'rbd persistent-cache flush'"
     )]
     DirtyCache,
     /// The data is in a stream or in another cluster.
     #[error(
-        "the image is being imported, and this driver does not read the source of an import: copy the \
-             data with 'rbd migration execute'"
+        "the image is being imported, and this driver does not read the source of an import: copy the data \
+         with 'rbd migration execute'"
     )]
     Import,
     /// The image is the target of a migration that is not prepared.
     #[error(
-        "the migration to this image is not prepared: wait for 'rbd migration prepare', or undo it with \
-             'rbd migration abort'"
+        "the migration to this image is not prepared: wait for 'rbd migration prepare', or undo it with 'rbd \
+         migration abort'"
     )]
     MigrationNotPrepared,
     /// The image is the source of a migration, or the target of one that is being aborted.
     #[error(
-        "the image is being migrated away and is read-only: use the target, or complete 'rbd migration \
-             abort'"
+        "the image is being migrated away and is read-only: use the target, or complete 'rbd migration abort'"
     )]
     MigratingAway,
     /// An operation that needs all objects in the image itself.
@@ -56,14 +55,14 @@ pub enum FeatureError {
     MigrationNotExecuted,
     /// A non-primary mirror image, which no client may write.
     #[error(
-        "the image is not primary, as it is demoted or a mirror's copy, and is read-only: promote it \
-             with 'rbd mirror image promote'"
+        "the image is not primary, as it is demoted or a mirror's copy, and is read-only: promote it with \
+         'rbd mirror image promote'"
     )]
     NonPrimary,
     /// The image has unknown op features: I/O is allowed, maintenance operations are not.
     #[error(
-        "the image has operations that this driver does not know ({0:#x}): resize and snapshots need a \
-             newer one"
+        "the image has operations that this driver does not know ({0:#x}): resize and snapshots need a newer \
+         one"
     )]
     UnknownOperation(u64),
 }

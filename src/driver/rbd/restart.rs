@@ -12,7 +12,7 @@ pub enum Restart {
     /// This client has lost the exclusive lock in the middle of a change, and has to acquire it again.
     #[error(
         "the lock of the image was lost meanwhile: an administrator has ended it, or another client has \
-             taken it"
+         taken it"
     )]
     LockLost,
     /// A flatten or a migration has moved the data of a parent, so the chain has to be reopened.

@@ -294,14 +294,14 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
         Refusal::MayBeNewer(members) => {
             format!(
                 "a member that is missing or was exchanged may have had newer data ({}); bring it back, \
-                     {choose}",
+                 {choose}",
                 list(members)
             )
         }
         Refusal::NoSource(members) => {
             format!(
-                "all members with the newest data are missing, exchanged or too short ({}); bring one \
-                     back, {choose}",
+                "all members with the newest data are missing, exchanged or too short ({}); bring one back, \
+                 {choose}",
                 list(members)
             )
         }

@@ -130,8 +130,8 @@ impl Requests {
                 Err(FlushFailure::NoCompleteMember) => {
                     let name = self.mirror().bs().name();
                     self.mirror().stats().warning(&format!(
-                        "quorum node '{name}': a flush fails, as no \
-                                                            member has all data until the resync has ended"
+                        "quorum node '{name}': a flush fails, as no member has all data until the resync has \
+                         ended"
                     ));
                     return Err(self.fail(Errno::EIO, event));
                 }

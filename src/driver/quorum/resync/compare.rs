@@ -58,8 +58,8 @@ pub(super) async fn run(
             Ok(Reconciliation::Tied(tied)) => {
                 for tie in tied.clone().without(ties).iter() {
                     let outcome =
-                        "all versions are kept until the absent members return or are given up, or the \
-                                   guest uses these bytes";
+                        "all versions are kept until the absent members return or are given up, or the guest \
+                         uses these bytes";
                     metadata::warn_of_tie(mirror, tie, outcome);
                 }
                 ties.extend(tied.iter());

@@ -200,8 +200,8 @@ impl Turn<'_> {
             self.warn(
                 range,
                 &format!(
-                    "can't read them, or disagree; name a child that is wrong with \
-                                       'qom-set /quorum/{name} resync CHILD'"
+                    "can't read them, or disagree; name a child that is wrong with 'qom-set /quorum/{name} \
+                     resync CHILD'"
                 ),
             );
         }

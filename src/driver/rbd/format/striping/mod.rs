@@ -35,8 +35,7 @@ pub enum LayoutError {
     /// A stripe unit that doesn't divide the object size, a stripe count of 0, or an object set whose size
     /// overflows.
     #[error(
-        "the image has an impossible striping pattern: unit {unit}, count {count}, objects of 2^{order} \
-             bytes"
+        "the image has an impossible striping pattern: unit {unit}, count {count}, objects of 2^{order} bytes"
     )]
     Stripes {
         /// The stripe unit in bytes.
@@ -49,7 +48,7 @@ pub enum LayoutError {
     /// Objects or a stripe unit that a new image can't have.
     #[error(
         "a new image needs objects of at least 2^{MIN_NEW_ORDER} bytes and a stripe unit of at least \
-             {MIN_NEW_STRIPE_UNIT}"
+         {MIN_NEW_STRIPE_UNIT}"
     )]
     BelowCreateMinimum,
     /// Objects or stripe units that librbd never makes. A request would need time and memory for each of
