@@ -17,7 +17,7 @@ class Evidence:
 
     def __init__(self, scenario, c, ours, finding):
         self.layout, self.c, self.ours, self.rule = scenario.disk["layout"], c, ours, finding.rule
-        self.format = scenario.disk["format"]
+        self.format, self.cache = scenario.disk["format"], scenario.disk["cache"]
         self.past = [
             one for one in ours.outcomes.values() if one.step.number <= (finding.step or one.step).number
         ]
@@ -55,6 +55,18 @@ def is_price_of_lock(e, holders):
 
 def lock_for_reads(e):
     return is_price_of_lock(e, [one for one in e.past if one.has_fresh_reader])
+
+
+def uncached_zeroes(e):
+    """librbd acknowledges a discard or a write of zeroes before the OSD has answered."""
+    step = e.now.step
+    return (
+        e.cache == "writeback"
+        and step.arguments.get("kind") in ("discard", "unmap", "zero", "mixed")
+        and not step.arguments.get("then")
+        and bool(step.fault)
+        and e.is_later_by_at_most(step.fault.seconds)
+    )
 
 
 def handover(e):
@@ -129,6 +141,7 @@ def error_instead_of_old_data(e):
 
 ROWS = {
     "1. rbd: read-ahead": lock_for_reads,
+    "2. rbd: the write cache of `cache=writeback`": uncached_zeroes,
     "4. rbd: handing the lock over": handover,
     "5. rbd: blocklisting and other writers": other_clients,
     "9. gluster: extra work": extra_work_of_gluster,
