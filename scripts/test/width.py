@@ -16,7 +16,7 @@ EXEMPT = re.compile(r"^\W*\| .* \|$|https?://\S{30}")
 
 
 def sources():
-    paths = [TOP / "build.rs"]
+    paths = list(TOP.glob("*.rs"))
     for top in DIRECTORIES:
         for directory, below, names in os.walk(TOP / top):
             below[:] = sorted(set(below) - {"target", "corpus"})
