@@ -111,7 +111,7 @@ def root_becomes_the_user_who_controls_a_file(t):
     tool(t, "create", "--size", "1M", "theirs/a", "theirs/b")
     tool(t, "add", "--new", "theirs/c", "theirs/a", "theirs/b")
     check_equal({os.stat(t.path(f"theirs/{name}")).st_uid for name in "abc"}, {NOBODY})
-    refused(t, "use a directory of that user", "export", "--to", "out", "theirs/a", "theirs/b")
+    refused(t, "use a directory of that user", "export", "--to", "out", "theirs/a", "theirs/b", "theirs/c")
     os.chmod(t.path("theirs"), 0o777)
     refused(t, "several users can change theirs/a", "examine", "theirs/a")
 
