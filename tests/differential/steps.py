@@ -491,6 +491,9 @@ def img_copy(w, command, image_format, is_local):
     content, source, copy = w.content.uncached(), w.url(w.top), w.url(target)
     names = f"bs=1M 'if={source}' 'of={copy}'" if command == "dd" else f"'{source}' '{copy}'"
     w.tool(f"qemu-img {command} -U -f {w.top.format} -O {target.format} {names}")
+    if w.step.is_busy and w.vm and w.top.format == "qcow2":
+        # QEMU reads zeroes past the length that the file had at the open, and so from new clusters.
+        content = content.written(0, content.size, frozenset({0}), is_certain=False)
     w.copies.append((target, content))
 
 
