@@ -165,6 +165,8 @@ def wait_for_colo(primary, secondary):
     def both():
         states = [machine.command("query-migrate").get("status") for machine in (primary, secondary)]
         check("failed" not in states, f"{states}: {primary.output()} {secondary.output()}")
+        if states[0] == "completed" and primary.cell.version == (10, 1):
+            raise Skip("a migration of QEMU 10.1.0 never enters the state colo, with any driver")
         # The disks are not in step as soon as that; a guest would not run yet.
         return states == ["colo", "colo"] and status(primary) is None and status(secondary) is None
 
