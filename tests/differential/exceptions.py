@@ -1,8 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The findings that "Where we are worse, and why" in docs/divergences.md admits, by the name of the row.
 
-Each function gets the Evidence of a finding. No row admits a crash. Wrong data is admitted only in a qcow2
-image that two processes have written at the same time.
+Each function gets the Evidence of a finding. No row admits a crash, or wrong data.
 """
 
 from verdict import SECONDS, excess_operations
@@ -86,21 +85,18 @@ def handover(e):
 
 
 def other_clients(e):
-    """A blocklisted VM asks once for each request. A second writer of a qcow2 image grows it."""
+    """A blocklisted VM asks once for each request. A tool doesn't grow the qcow2 image of a VM."""
     if e.rule == "operations":
         return e.has_logged("blocklisted") and excess_operations(e.c, e.ours) <= sum(
             one.failed_requests for one in e.past
         )
     if e.format != "qcow2":
         return False
-    second_writers = [
-        one for one in e.past if one.vm and one.step.kind.startswith("img_") and one.changes_data
-    ]
     if e.rule == "space":
-        return bool(second_writers) and any(one.wrong or one.status for one in e.c.outcomes.values())
-    return e.rule in ("changes data where C refuses", "wrong data", "failed") and any(
-        "Invalid argument" in e.c.outcomes[one.step.number].message for one in second_writers
-    )
+        tools = [one for one in e.past if one.vm and one.step.kind.startswith("img_")]
+        is_damaged = any(one.wrong or one.status for one in e.c.outcomes.values())
+        return is_damaged and any(one.changes_data for one in tools)
+    return e.rule == "failed" and bool(e.now.vm) and "can't be grown by a write" in e.now.message
 
 
 def extra_work_of_gluster(e):

@@ -26,7 +26,8 @@ from lib.harness import (
 )
 from lib.model import compare
 from lib.nbd import READ, WRITE, StatusClient
-from lib.rbd import MIB, Served, c_cell, info, make, plain, snapshots, some_bytes, spec
+from lib.qmp import Machine
+from lib.rbd import MIB, Served, c_cell, info, make, node, plain, snapshots, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import BLOCK, PASSPHRASE
 from test_rbd_quota import wait_for_osds
@@ -86,6 +87,22 @@ def tool_changes_a_disk_in_use(t, cell, name, vm_is_c):
         # With QEMU's driver the flush after the resize takes the lock.
         check(cell is not t.cell or lockers(t, name) == owner, "the VM has lost its lock")
     check_equal((snapshots(t, name), info(t, name)["size"]), (["old", "new"], 2 * SIZE))
+
+
+def tool_grows_a_qcow2_image_in_use(t, cell, name, vm_is_c):
+    """The tool and the VM would allocate the same clusters."""
+    image = url(t, name)
+    t.img("create", "-q", "-f", "qcow2", image, str(SIZE))
+    with Machine(c_cell(t) if vm_is_c else t.cell, t.work) as vm:
+        vm.add({"driver": "qcow2", "node-name": "disk", "file": node(t, name, **DIRECT), **DIRECT})
+        vm.io("disk", "write -P 1 0 64k")
+        vm.io("disk", "flush")
+        done = cell.run("qemu-img", "snapshot", "-c", "new", image, cwd=t.work)
+        check(done.status == 1 and (cell is not t.cell or "is in use by client." in done.err), done)
+        vm.io("disk", "write -P 2 1M 64k")
+        check_equal(vm.quit(), 0)
+    t.img("check", "-q", image)
+    t.io(image, "read -P 1 0 64k", "read -P 2 1M 64k", options=("-f", "qcow2"))
 
 
 def add_overlay(t, name, guest):
@@ -284,6 +301,8 @@ cases(
     [
         ("qemu-img changes the disk of a VM with the C driver", with_both, tool_changes_a_disk_in_use, True),
         ("qemu-img changes the disk of a VM with our driver", with_both, tool_changes_a_disk_in_use, False),
+        ("qemu-img spares the qcow2 of a C VM", with_both, tool_grows_a_qcow2_image_in_use, True),
+        ("qemu-img spares the qcow2 of our VM", with_both, tool_grows_a_qcow2_image_in_use, False),
         ("a write waits for a user's lock", with_both, user_holds_a_lock),
         ("a reader without the key does no resize", with_both, reader_without_the_key_meets_a_resize),
         (

@@ -193,6 +193,16 @@ pub enum Error {
         /// The client that holds the lock.
         holder: String,
     },
+    /// A tool would allocate clusters in an image, such as qcow2, that the live owner of the lock writes.
+    #[error(
+        "image '{image}' is in use by {holder}, and can't be grown by a write: two writers would corrupt it"
+    )]
+    GrowthInUse {
+        /// The image.
+        image: String,
+        /// The client that holds the lock.
+        holder: String,
+    },
     /// The owner of the lock is dead, and can't be blocklisted.
     #[error(
         "image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; the \
@@ -282,7 +292,7 @@ impl ToErrno for Error {
             | Self::Errno(errno) => *errno,
             Self::ParentLoop | Self::TooManyParents(_) => Errno::from_code(libc::ELOOP),
             Self::NoSnapshot { .. } => Errno::ENOENT,
-            Self::InUse { .. } | Self::RollbackInUse { .. } => Errno::EROFS,
+            Self::InUse { .. } | Self::RollbackInUse { .. } | Self::GrowthInUse { .. } => Errno::EROFS,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::Replaced { .. } => Errno::from_code(libc::ESTALE),

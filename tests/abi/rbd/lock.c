@@ -209,6 +209,106 @@ TEST(rbd_rollback_breaks_the_lock_of_a_dead_owner)
     rbd_close(&bs);
 }
 
+/* The other client owns the lock, and answers each notification with @answer. NULL: it is silent. */
+static void stranger_owns_the_lock(const unsigned char *answer)
+{
+    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
+    ceph_stranger(ceph_header(IMAGE), HANDLE, answer, answer ? sizeof(yes) : 0);
+}
+
+/* A write past the end has to succeed once the other client, which has been notified, releases the lock. */
+static void grow_after_notifications(BlockDriverState *bs, unsigned count)
+{
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    unsigned before = ceph_count(CEPH_NOTIFY);
+    struct rbd_request *write = rbd_start_write(bs, OBJECTS * OBJECT, qiov);
+
+    WAIT_UNTIL(ceph_count(CEPH_NOTIFY) >= before + count);
+    ceph_lock_as(IMAGE, 0, NULL, NULL);
+    tell(RELEASED);
+    CHECK_INT(rbd_finish(write), 0);
+    CHECK_INT(ceph_image_size(IMAGE), OBJECTS * OBJECT + 512);
+    ceph_stranger(NULL, 0, NULL, 0);
+    rbd_close(bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_first_write_does_not_grow_the_image_of_another_writer)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    stranger_owns_the_lock(busy);
+    CHECK_INT(rbd_zero(&bs, OBJECTS * OBJECT, 512, 0), -EROFS);
+    CHECK_CONTAINS(last_error_reported(), "is in use by " HOLDER);
+    CHECK_INT(rbd_zero(&bs, OBJECTS * OBJECT, 512, 0), -EROFS);
+    CHECK_INT(ceph_image_size(IMAGE), OBJECTS * OBJECT);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    rbd_close(&bs);
+}
+
+TEST(rbd_first_write_grows_the_image_of_a_reader)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    stranger_owns_the_lock(yes);
+    grow_after_notifications(&bs, 2);
+}
+
+TEST(rbd_first_write_grows_the_image_of_a_dead_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
+    CHECK_INT(rbd_zero(&bs, OBJECTS * OBJECT, 512, 0), 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_first_growth_waits_for_a_silent_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    stranger_owns_the_lock(NULL);
+    grow_after_notifications(&bs, 2);
+}
+
+TEST(rbd_disk_in_use_grows_beside_another_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    CHECK_INT(write_one(&bs), 0);
+    CHECK_INT(tell(REQUEST), 1);
+    wait_until_free();
+    stranger_owns_the_lock(busy);
+    grow_after_notifications(&bs, 2);
+}
+
+TEST(rbd_first_write_of_a_running_guest_grows_the_image_beside_another_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    vm_is_running = true;
+    stranger_owns_the_lock(busy);
+    grow_after_notifications(&bs, 2);
+}
+
+TEST(rbd_target_of_a_migration_grows_the_image_beside_its_source)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs }), 0);
+    stranger_owns_the_lock(busy);
+    grow_after_notifications(&bs, 2);
+}
+
 TEST(rbd_two_nodes_with_many_writes_at_once_take_turns_with_the_lock)
 {
     enum { COUNT = 24 };

@@ -28,7 +28,7 @@ use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
-use crate::host::qemu::Bs;
+use crate::host::qemu::{self, Bs};
 use crate::host::stats::{Count, Wait};
 use crate::host::Request;
 use crate::iov::{GuestIov, ReadMemory};
@@ -291,6 +291,10 @@ impl Image {
             Box::pin(self.grow(rq, range.end())).await?;
         }
         let guard = self.lock.shared(rq, Purpose::Write).await?;
+        // The load keeps the cache line shared among the threads of a busy disk.
+        if !self.node.is_established.load(Ordering::Relaxed) {
+            self.node.is_established.store(true, Ordering::Relaxed);
+        }
         // Another client may have had the lock meanwhile, and have shrunk the image.
         if range.end() > self.state.size() {
             return Err(Changed::Size.into());
@@ -299,6 +303,16 @@ impl Image {
     }
 
     async fn grow(&self, rq: &Request, size: i64) -> Result<(), Error> {
+        // Only a format such as qcow2 writes past the end, and its tables allow only one writer.
+        // DIVERGES: only a node's first write can't grow the image beside another writer, and never that of
+        // a running guest.
+        if !self.node.is_established.load(Ordering::Relaxed) && !qemu::is_vm_running() {
+            self.state
+                .owner()
+                .check_no_other_writer(rq)
+                .await
+                .inspect_err(|error| self.lock.report(error))?;
+        }
         // Another client may have grown the image already.
         self.refresh.doubt_size();
         drop(self.lock.shared(rq, Purpose::Write).await?);

@@ -78,6 +78,8 @@ struct NodeState {
     was_active: AtomicBool,
     /// The node owned the lock when QEMU inactivated it.
     had_lock: AtomicBool,
+    /// The node has begun to write, or has been inactive, as in a live migration. So the image is its disk.
+    is_established: AtomicBool,
     claim: ClaimState,
     /// Only the node knows how to open another image.
     remove_orphan: OnceLock<RemoveOrphan>,
@@ -130,6 +132,7 @@ impl Image {
                 reported_size: AtomicI64::new(state.size()),
                 was_active: AtomicBool::new(false),
                 had_lock: AtomicBool::new(false),
+                is_established: AtomicBool::new(false),
                 claim: ClaimState::default(),
                 remove_orphan: OnceLock::new(),
                 orphans: Mutex::default(),
@@ -195,6 +198,7 @@ impl Image {
     pub(crate) fn begin_inactive(&self) {
         self.operations.replay().set_inactive(true);
         self.state.owner().set_established();
+        self.node.is_established.store(true, Ordering::Relaxed);
         self.node.claim.has_migrated.store(true, Ordering::Release);
         self.node.claim.is_claimed.store(false, Ordering::Release);
     }
@@ -203,6 +207,8 @@ impl Image {
     pub(crate) fn take_over(&self, old: &Self) {
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
+        let is_established = old.node.is_established.load(Ordering::Relaxed);
+        self.node.is_established.fetch_or(is_established, Ordering::Relaxed);
         self.operations.replay().set_inactive(old.operations.replay().is_inactive());
     }
 
