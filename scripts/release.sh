@@ -15,7 +15,7 @@ new=${VERSION:-}
 [[ $new =~ ^[0-9]+\.[0-9]+\.[0-9]+$ ]] || die "usage: make release VERSION=X.Y.Z; the last release is $old"
 dpkg --compare-versions "$new" gt "$old" || die "VERSION=$new is not above the last release, $old"
 [[ -z $(git status --porcelain) ]] || die "the checkout has changes that are not committed"
-sed -n '/^## \[Unreleased\]/,/^## \[[0-9]/p' CHANGELOG.md | grep -q '^- ' ||
+sed -n '/^## \[Unreleased\]/,/^## \[[0-9]/p' CHANGELOG.md | grep '^- ' > /dev/null ||
     die "CHANGELOG.md has nothing below 'Unreleased'"
 
 last=$(git log -1 --format=%H --grep="^release: $old\$")

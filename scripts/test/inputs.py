@@ -22,7 +22,7 @@ READERS = {
     **dict.fromkeys(("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/testing.md"), PACKAGES),
 }
 # Any other variable of the project can change what a step tests.
-NEUTRAL_VARIABLES = ("QBR_BUILD", "QBR_LOCKS", "QBR_TOP")
+NEUTRAL_VARIABLES = ("QBR_BUILD", "QBR_LOCKS", "QBR_LOG", "QBR_TOP")
 
 
 def files(top):

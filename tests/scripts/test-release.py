@@ -136,6 +136,20 @@ def second_run_repeats_only_the_steps_that_a_change_affects(project):
     assert done.returncode == 0 and "fleet ..." in done.stderr and "first ..." not in done.stderr, done
 
 
+def results_of_a_run_with_sudo_count(project):
+    """need_root hands on all variables of lib.sh."""
+    project.run("bash", "-ac", "source scripts/lib.sh; scripts/check-all.sh")
+    done = project.release()
+    assert done.returncode == 0 and "first ..." not in done.stderr, done
+
+
+def long_changelog_is_accepted(project):
+    project.append("CHANGELOG.md", "- More than a pipe holds.\n" * 10000)
+    project.commit("docs: more")
+    done = project.release()
+    assert done.returncode == 0, done
+
+
 def results_of_other_files_do_not_count(project):
     project.run("scripts/check-all.sh")
     project.append("src/abi.rs", "compile_error!();\n")
@@ -171,6 +185,8 @@ TESTS = [
     changed_host_services_need_a_higher_number,
     removed_export_needs_a_higher_number,
     second_run_repeats_only_the_steps_that_a_change_affects,
+    results_of_a_run_with_sudo_count,
+    long_changelog_is_accepted,
     results_of_other_files_do_not_count,
     change_during_the_run_prevents_the_release,
 ]
