@@ -65,14 +65,18 @@ void GRAPH_WRLOCK qbr_host_child_detach(BlockDriverState *bs, BdrvChild *child)
 
 void qbr_host_children_close(BlockDriverState *bs, BdrvChild *const *children, size_t count)
 {
+    /*
+     * The caller holds the lock of the event loop, which requests in flight need. The exception is a failed
+     * open of a quorum: the only case in which the node is neither being deleted nor a filter.
+     */
+    G_GNUC_UNUSED BlockDriverState *locked = !bs->refcnt || bs->drv->is_filter ? bs : NULL;
     size_t i;
 
-    /* After an open that has failed, nobody holds the lock of the event loop. */
-    qbr_graph_wrlock_drained(bs, NULL);
+    qbr_graph_wrlock_drained(bs, locked);
     for (i = 0; i < count; i++) {
         bdrv_unref_child(bs, children[i]);
     }
-    qbr_graph_wrunlock_drained(bs, NULL);
+    qbr_graph_wrunlock_drained(bs, locked);
 }
 
 void qbr_host_child_drained_begin(BdrvChild *child)

@@ -175,6 +175,23 @@ def secondary_with_an_iothread_goes_on_after_a_checkpoint_and_a_failover(t):
         check(vm.quit() == 0, vm.output())
 
 
+@test(core=True)
+def secondary_stops_while_its_iothread_is_busy(t):
+    """In QEMU 8.2 the stop holds the lock of the iothread, which the requests of another disk's job need."""
+    with QueueGuest(t.cell, t.work, 1) as vm:
+        Secondary(t, bytes(SIZE), machine=vm)
+        vm.unexport("top")
+        vm.disk("top", queues=1)
+        for name in ("other", "copy"):
+            vm.add({"driver": "null-co", "node-name": name, "size": 1 << 40, "latency-ns": 20_000_000})
+        vm.disk("other", queues=1)
+        start(vm, False)
+        vm.command("blockdev-backup", job_id="job", device="other", target="copy", sync="full")
+        stop(vm, False, False)
+        vm.unmap()
+        check(vm.quit() == 0, vm.output())
+
+
 @test()
 def primary_is_not_stopped_by_a_secondary_that_is_gone(t):
     content = Content("gone")
