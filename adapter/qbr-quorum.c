@@ -667,11 +667,19 @@ static void coroutine_fn qbr_reset_entry(void *opaque)
 {
     const struct sockaddr nowhere = { .sa_family = AF_UNSPEC };
     BdrvChild *child = opaque;
+    BlockDriverState *bs;
     int fd;
 
     qbr_begin_request(child->opaque);
+    bs = qbr_protocol_node(child);
+    /*
+     * Requests that wait for a new connection (reconnect-delay) have none that a yank could end. Their timer
+     * belongs to the node's event loop, and has no lock.
+     */
+    aio_co_reschedule_self(bdrv_get_aio_context(bs));
+    bs->drv->bdrv_cancel_in_flight(bs);
     /* A request in another thread may be reconnecting, which frees the channel. */
-    while (qatomic_read(&qbr_protocol_node(child)->in_flight)) {
+    while (qatomic_read(&bs->in_flight)) {
         qemu_co_sleep_ns(QEMU_CLOCK_REALTIME, 10 * SCALE_MS);
     }
     fd = qbr_nbd_socket(child);
@@ -692,8 +700,6 @@ bool GRAPH_RDLOCK qbr_host_child_yank(BdrvChild *child)
         return false;
     }
     qmp_yank(&instances, NULL);
-    /* Requests that wait for a new connection (reconnect-delay) have none that could be ended. */
-    bdrv_cancel_in_flight(bs);
     qemu_coroutine_enter(qemu_coroutine_create(qbr_reset_entry, child));
     return true;
 }

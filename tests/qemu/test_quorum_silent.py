@@ -8,6 +8,7 @@ from lib.harness import check, check_equal, test, wait_for
 from lib.nbd import WRITE
 from lib.qmp import Machine
 from lib.quorum import quorum_node
+from lib.virtio import Mix, QueueGuest, storm
 from test_quorum_faults import FIFO, MIB, NEW, cluster, fill, guest_of, states
 from test_quorum_members import HEADER, OLD, members, wait_until_in_sync
 
@@ -96,6 +97,25 @@ def stopped_server_is_removed_without_a_yank_of_the_operator_and_resynced_when_i
             wait_until_in_sync(daemon)
             check_equal_images((a, b, c))
         check(daemon.quit() == 0, daemon.output())
+
+
+@test()
+def drain_in_an_iothread_does_not_wait_for_the_reconnect_delay_of_a_dead_member(t):
+    with (
+        members(t, "abc", 2) as (_, a, b, c),
+        QueueGuest(t.cell, t.work, 1, variables=QUICK) as vm,
+    ):
+        vm.add(quorum_node([a.node(), b.node() | {"reconnect-delay": 600}, c.node()], 2))
+        disk, mix = vm.disk("q", queues=1), Mix(1, 32, kinds="w")
+        storm({disk: mix}, 20)
+        b.kill()
+        storm({disk: mix}, 20)
+        vm.raw("stop", {}, timeout=60)
+        vm.command("cont")
+        storm({disk: mix}, 20)
+        check("its NBD connection was ended" in vm.output(), vm.output())
+        vm.unmap()
+        check(vm.quit() == 0, vm.output())
 
 
 @test()
