@@ -16,6 +16,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
 
 need_build "$@"
+# QEMU's generators would leave their bytecode in the source, which may be the user's.
+export PYTHONDONTWRITEBYTECODE=1
 cflags='' release='' pkgversion='' folder='' what=''
 while [[ $# -gt 0 ]]; do
     case $1 in
