@@ -34,11 +34,13 @@ help:
 	@echo
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'
 	@echo 'stays is in build/ (or the folder that QBR_BUILD names). Other variables: docs/testing.md.'
-	@echo 'On other distributions, demo and the tests run in a private Debian tree.'
 	@echo
 	@echo 'Rights: demo, differential, servers, bench and deb need root, or sudo, and may mount file systems; a container has that with'
 	@echo '--privileged. quick, modules and qemu need root only to install packages. check and check-all take what they get: they'
 	@echo 'skip what cannot run, say why, and succeed if all that ran has passed.'
+	@echo
+	@echo 'On other distributions, demo and all tests run in a private Debian tree, so they need root and mounts. With'
+	@echo 'QBR_NO_INSTALL=1, make quick uses the installed tools instead.'
 
 $(commands):
 	@'$(top)/scripts/$@.sh'
