@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
 """An upgrade from the packages of the last release under running VMs, which then migrate to the new drivers.
+The VMs on rbd and on Gluster then migrate to QEMU's own drivers.
 
 usage: upgrade.py [ARCHIVE]     (after scripts/deb.sh trixie)
 
@@ -24,6 +25,7 @@ sys.dont_write_bytecode = True
 
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, TOP, Cell, Tree, kill_all  # noqa: E402
+from lib.gluster import Gluster  # noqa: E402
 from lib.harness import Context, Skip, check, check_equal, check_server, wait_for  # noqa: E402
 from lib.nbd_server import Server  # noqa: E402
 from lib.qmp import migrate  # noqa: E402
@@ -32,8 +34,8 @@ from lib.quorum_tool import HEADER  # noqa: E402
 from lib.virtio import Mix, QueueGuest, storm  # noqa: E402
 from run import Scratch, in_own_mount_namespace, run_steps  # noqa: E402
 
-# Version 0.3.0.
-RELEASE = "0d7fd87"
+# Version 0.4.0.
+RELEASE = "d57cdbe7"
 SIZE, UNITS, QUEUES = 4 << 20, 256, 2
 
 
@@ -75,7 +77,10 @@ class Vm:
     """A VM with one disk, whose guest knows what the disk has to contain."""
 
     def __init__(self, tree, name, node):
-        self.tree, self.name, self.node, self.driver = tree, name, node, node["driver"]
+        self.tree, self.name, self.node = tree, name, node
+        # The node with our driver, below a format or not.
+        self.protocol = node.get("file", node)
+        self.driver = self.protocol["driver"]
         self.mix, self.qemu = Mix(1, UNITS), None
         self.boot()
 
@@ -125,8 +130,10 @@ class Vm:
 class Upgrade:
     """The steps, in their order."""
 
-    def __init__(self, tree, ceph, servers, old_packages):
-        self.tree, self.ceph, self.servers, self.old_packages = tree, ceph, servers, old_packages
+    def __init__(self, tree, ceph, gluster, servers, old_packages):
+        self.tree, self.ceph, self.gluster = tree, ceph, gluster
+        self.servers, self.old_packages = servers, old_packages
+        self.qcow2 = gluster.url("vol", "vm.qcow2")
         self.members = {
             "set": [server.uri() for server in servers],
             "crash": [os.path.join(tree.base, name) for name in "abc"],
@@ -152,8 +159,8 @@ class Upgrade:
         check(done.out and "Traceback" not in done.err, done)
         return done.out
 
-    def expect(self, vm, version, state):
-        """`status` says that the VM runs this version of our driver."""
+    def expect(self, vm, version, state, provider="qemu-block-rs"):
+        """`status` says that the VM runs this version of the driver."""
         (entry,) = [
             entry
             for entry in json.loads(self.tool("status", "--json"))["running"]
@@ -161,7 +168,7 @@ class Upgrade:
         ]
         check_equal(
             [entry["drivers"][vm.driver][key] for key in ("provider", "version", "state")],
-            ["qemu-block-rs", version, state],
+            [provider, version, state],
         )
 
     def expect_figures(self, vm):
@@ -178,19 +185,27 @@ class Upgrade:
         before = reads()
         vm.work()
         shown, wanted = (now - then for now, then in zip(reads(), before))
-        check(shown == wanted > 0, f"top has counted {shown} bytes, and QEMU {wanted}")
-        name = f"{vm.name}/{vm.node['node-name']}"
+        # qcow2 reads its tables too, and leaves out clusters without data.
+        is_right = shown == wanted if vm.protocol is vm.node else shown > 0
+        check(is_right and wanted > 0, f"top has counted {shown} bytes, and QEMU {wanted}")
+        name = f"{vm.name}/{vm.protocol['node-name']}"
         check(name in self.tool("top", "--once"), self.tool("top", "--once"))
         screen = self.tool("disk", name)
-        check(screen.count("in-sync") >= 3 if vm.driver == "quorum" else "rbd/vm" in screen, screen)
-        check(f'vm="{vm.name}",node="{vm.node["node-name"]}"' in self.tool("metrics"), self.tool("metrics"))
+        check(screen.count("in-sync") >= 3 if vm.driver == "quorum" else "/vm" in screen, screen)
+        metrics = self.tool("metrics")
+        check(f'vm="{vm.name}",node="{vm.protocol["node-name"]}"' in metrics, metrics)
 
     def vms_start_with_the_packages_of_the_release(self):
         self.old = self.install(self.old_packages)
         for members in self.members.values():
             self.tree.shell("qemu-block-rs", "quorum", "create", "--size", str(SIZE), *members)
+        # With small clusters the image grows until the last step.
+        self.tree.shell("qemu-img", "create", "-f", "qcow2", "-o", "cluster_size=512", self.qcow2, str(SIZE))
+        direct = {"cache": {"direct": True}}
+        file = self.gluster.node("vol", "vm.qcow2", **direct)
         nodes = {
             "rbd": self.ceph.node("vm", user="vm", discard="unmap"),
+            "gluster": {"driver": "qcow2", "node-name": "disk", "file": file, **direct},
             "set": quorum_node([server.node() for server in self.servers], 2),
             "crash": quorum_node([{"driver": "file", "filename": path} for path in self.members["crash"]], 2),
         }
@@ -223,6 +238,10 @@ class Upgrade:
         vm = self.vms["rbd"]
         vm.migrate(vm.start_target())
 
+    def vm_on_gluster_migrates_to_the_new_driver(self):
+        vm = self.vms["gluster"]
+        vm.migrate(vm.start_target())
+
     def vm_on_a_degraded_set_migrates_and_the_new_driver_resyncs_the_member(self):
         vm = self.vms["set"]
         target = vm.start_target()
@@ -246,10 +265,20 @@ class Upgrade:
             self.expect(vm, self.new, "ok")
             self.expect_figures(vm)
 
-    def disks_have_all_writes_of_both_versions(self):
+    def vms_on_rbd_and_gluster_migrate_back_to_the_drivers_of_qemu(self):
+        self.tree.shell("sh", "-ec", "echo DRIVERS= > /etc/default/qemu-block-rs; qemu-block-rs select")
+        for vm in (self.vms["rbd"], self.vms["gluster"]):
+            vm.migrate(vm.start_target())
+            self.expect(vm, None, "ok", provider="qemu")
+
+    def disks_have_all_writes_of_all_drivers(self):
         for vm in self.vms.values():
             vm.shut_down()
         self.vms["rbd"].mix.check_in(self.ceph.export("rbd/vm"))
+        self.tree.shell("qemu-img", "check", self.qcow2)
+        self.tree.shell("qemu-img", "convert", self.qcow2, "/vm.raw")
+        with open(self.tree.path("/vm.raw"), "rb") as image:
+            self.vms["gluster"].mix.check_in(image.read())
         for name, paths in (
             ("set", [server.path for server in self.servers]),
             ("crash", self.members["crash"]),
@@ -266,18 +295,21 @@ class Upgrade:
         new_top_reads_the_old_vms,
         new_tool_examines_the_set_of_an_old_vm,
         vm_on_rbd_migrates_to_the_new_driver,
+        vm_on_gluster_migrates_to_the_new_driver,
         vm_on_a_degraded_set_migrates_and_the_new_driver_resyncs_the_member,
         set_that_has_crashed_with_the_old_driver_starts_with_the_new_one,
         status_and_top_show_the_new_drivers,
-        disks_have_all_writes_of_both_versions,
+        vms_on_rbd_and_gluster_migrate_back_to_the_drivers_of_qemu,
+        disks_have_all_writes_of_all_drivers,
     )
 
 
 def main():
     in_own_mount_namespace()
     tree, ceph = Scratch("trixie", name="upgrade"), Ceph("packages-upgrade", "trixie")
+    gluster = Gluster("packages-upgrade", "trixie")
     with contextlib.ExitStack() as cleanup:
-        for action in (tree.remove, ceph.destroy, Tree.close_all, kill_all):
+        for action in (tree.remove, ceph.destroy, gluster.destroy, Tree.close_all, kill_all):
             cleanup.callback(action)
 
         def prepare():
@@ -287,10 +319,12 @@ def main():
             ceph.start()
             ceph.pool("rbd")
             ceph.rbd("create", "-s", f"{SIZE}B", "vm")
+            gluster.destroy()
+            gluster.start()
+            gluster.volume("vol", "replica3")
             t = Context(Cell("debian13", is_stock=True), None, tree.base, "upgrade")
-            return Upgrade(
-                tree, ceph, [Server(t, f"server-{name}", HEADER + SIZE) for name in "abc"], old_packages
-            )
+            servers = [Server(t, f"server-{name}", HEADER + SIZE) for name in "abc"]
+            return Upgrade(tree, ceph, gluster, servers, old_packages)
 
         return run_steps("upgrade", prepare)
 
