@@ -5,6 +5,7 @@
 # Usage: fuzz.sh [TARGET...]     default: all
 # QBR_FUZZ_SECONDS is the time for each target (default: 5). build/fuzz/TARGET/ keeps the corpus for the next
 # run.
+# ASAN=1 adds AddressSanitizer. It needs a Rust with that runtime, such as rustup's.
 # An input that fails is saved as build/fuzz/TARGET-crash-HASH; the target's binary repeats the failure with
 # that file as its argument.
 set -euo pipefail
@@ -19,10 +20,14 @@ cd "$QBR_TOP/fuzz/fuzz_targets"
 (($#)) || set -- *.rs
 targets=("${@%.rs}")
 
-# The coverage that guides libFuzzer. There is no sanitizer: it needs a nightly compiler, and the parsers are
-# safe code.
+# The coverage that guides libFuzzer. By default there is no sanitizer, as the parsers are safe code.
 flags=(--cfg fuzzing -Cpasses=sancov-module
     -Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares})
+if [[ -n ${ASAN:-} ]]; then
+    # A stable compiler accepts the option only with this variable.
+    export RUSTC_BOOTSTRAP=1
+    flags+=(-Zsanitizer=address)
+fi
 # With --target, build scripts and macros don't get these flags.
 host=$(rustc -vV | sed -n 's/^host: //p')
 RUSTFLAGS=${flags[*]} CARGO_TARGET_DIR=$QBR_BUILD/cargo-fuzz run_logged fuzz-build \
