@@ -17,9 +17,7 @@ fuzz_target!(|data: &[u8]| {
         .pairs
         .iter()
         .all(|(key, value)| [key, value].iter().all(|part| std::str::from_utf8(part).is_ok()));
-    let names_are_there = !name.pool.is_empty()
-        && !name.image.is_empty()
-        && name.snapshot.as_ref().is_none_or(|s| !s.is_empty());
+    let names_are_there = !name.pool.is_empty() && !name.image.is_empty();
     let options = Options::parse(&mut name.clone().into_options());
     assert_eq!(options.is_ok(), names_are_there);
     if let Ok(options) = options {

@@ -45,7 +45,7 @@ for target in "${targets[@]}"; do
         sed -n 's/^#\([0-9]*\)\s*DONE *cov: \([0-9]*\).*/# \1 inputs, \2 edges/p' "$corpus.log"
     else
         echo "not ok - fuzz $target"
-        grep -v '^#[0-9]' "$corpus.log" | tail -n 30 | sed 's/^/# /'
+        grep -v '^ *#[0-9]' "$corpus.log" | tail -n 30 | sed 's/^/# /'
         status=1
     fi
 done

@@ -29,6 +29,10 @@ extern "C" fn qbr_host_in_coroutine() -> bool {
     false
 }
 
+/// The parsers of options may warn.
+#[unsafe(no_mangle)]
+extern "C" fn qbr_host_warn_report(_message: *const c_char) {}
+
 absent! {
     qbr_host_co_self() -> QbrTask;
     qbr_host_co_yield();
@@ -200,6 +204,5 @@ absent! {
     qbr_host_exit_with(line: *const c_char) -> !;
     qbr_host_error_set(errp: *mut *mut Error, message: *const c_char, hint: *const c_char);
     qbr_host_error_report(message: *const c_char);
-    qbr_host_warn_report(message: *const c_char);
     qbr_host_info_report(message: *const c_char);
 }
