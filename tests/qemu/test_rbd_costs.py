@@ -13,7 +13,7 @@ import time
 
 from lib.cell import TOP
 from lib.costs import COLUMNS, DENSE, EMPTY, FULL, GIB, KIB, OBJECT, SCATTERED, THIN, Cost, Trial
-from lib.harness import NO_CELL, cases, check, check_equal
+from lib.harness import NO_CELL, Skip, cases, check, check_equal
 from lib.migration import Move
 from lib.nbd import FLUSH, NO_HOLE, READ, TRIM, WRITE, ZEROES, Client, StatusClient, StructuredClient
 from lib.qmp import Machine
@@ -104,6 +104,8 @@ def resize(trial, content, size):
 def migration(trial, disks, until_written):
     """From the moment at which the VM has stopped until it runs again, or until it has written to each
     disk."""
+    if trial.cell.version < (10, 0):
+        raise Skip("no export of this QEMU can have an inactive image")
     images = [trial.image(EMPTY) for _ in range(disks)]
     with contextlib.ExitStack() as stack:
         source, target = (
