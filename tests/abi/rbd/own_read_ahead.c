@@ -495,6 +495,8 @@ TEST(rbd_large_reads_acquire_no_lock)
     for (unsigned i = 0; i < 10; i++) {
         check_image(&bs, 0, OBJECT, 0);
     }
+    /* As QEMU does. With a writer, the flush of the close may take the free lock. */
+    rbd.set_perm(&bs, 0, 0);
     rbd_close(&bs);
     CHECK_INT(ceph_log_count(" lock ["), 0);
 }
