@@ -216,14 +216,14 @@ static void stranger_owns_the_lock(const unsigned char *answer)
     ceph_stranger(ceph_header(IMAGE), HANDLE, answer, answer ? sizeof(yes) : 0);
 }
 
-/* A write past the end has to succeed once the other client, which has been notified, releases the lock. */
-static void grow_after_notifications(BlockDriverState *bs, unsigned count)
+/* A write past the end has to succeed once the other client, notified twice, releases the lock. */
+static void grow_after_a_release(BlockDriverState *bs)
 {
     QEMUIOVector *qiov = qiov_bytes(512, 0);
     unsigned before = ceph_count(CEPH_NOTIFY);
     struct rbd_request *write = rbd_start_write(bs, OBJECTS * OBJECT, qiov);
 
-    WAIT_UNTIL(ceph_count(CEPH_NOTIFY) >= before + count);
+    WAIT_UNTIL(ceph_count(CEPH_NOTIFY) >= before + 2);
     ceph_lock_as(IMAGE, 0, NULL, NULL);
     tell(RELEASED);
     CHECK_INT(rbd_finish(write), 0);
@@ -253,7 +253,7 @@ TEST(rbd_first_write_grows_the_image_of_a_reader)
 
     locked_node(&bs);
     stranger_owns_the_lock(yes);
-    grow_after_notifications(&bs, 2);
+    grow_after_a_release(&bs);
 }
 
 TEST(rbd_first_write_grows_the_image_of_a_dead_owner)
@@ -273,7 +273,7 @@ TEST(rbd_first_growth_waits_for_a_silent_owner)
 
     locked_node(&bs);
     stranger_owns_the_lock(NULL);
-    grow_after_notifications(&bs, 2);
+    grow_after_a_release(&bs);
 }
 
 TEST(rbd_disk_in_use_grows_beside_another_owner)
@@ -285,7 +285,7 @@ TEST(rbd_disk_in_use_grows_beside_another_owner)
     CHECK_INT(tell(REQUEST), 1);
     wait_until_free();
     stranger_owns_the_lock(busy);
-    grow_after_notifications(&bs, 2);
+    grow_after_a_release(&bs);
 }
 
 TEST(rbd_first_write_of_a_running_guest_grows_the_image_beside_another_owner)
@@ -295,7 +295,7 @@ TEST(rbd_first_write_of_a_running_guest_grows_the_image_beside_another_owner)
     locked_node(&bs);
     vm_is_running = true;
     stranger_owns_the_lock(busy);
-    grow_after_notifications(&bs, 2);
+    grow_after_a_release(&bs);
 }
 
 TEST(rbd_target_of_a_migration_grows_the_image_beside_its_source)
@@ -306,7 +306,7 @@ TEST(rbd_target_of_a_migration_grows_the_image_beside_its_source)
     CHECK_INT(rbd.inactivate(&bs), 0);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs }), 0);
     stranger_owns_the_lock(busy);
-    grow_after_notifications(&bs, 2);
+    grow_after_a_release(&bs);
 }
 
 TEST(rbd_two_nodes_with_many_writes_at_once_take_turns_with_the_lock)
