@@ -191,7 +191,8 @@ class Upgrade:
         name = f"{vm.name}/{vm.protocol['node-name']}"
         check(name in self.tool("top", "--once"), self.tool("top", "--once"))
         screen = self.tool("disk", name)
-        check(screen.count("in-sync") >= 3 if vm.driver == "quorum" else "/vm" in screen, screen)
+        image = "rbd/vm" if vm.driver == "rbd" else "/vm.qcow2"
+        check(screen.count("in-sync") >= 3 if vm.driver == "quorum" else image in screen, screen)
         metrics = self.tool("metrics")
         check(f'vm="{vm.name}",node="{vm.protocol["node-name"]}"' in metrics, metrics)
 
