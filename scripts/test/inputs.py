@@ -18,8 +18,14 @@ READERS = {
     "tests/differential/*": ("differential-*",),
     "tests/packages/*": PACKAGES,
     "tests/qemu/test_*": ("*@*", *PACKAGES),
+    **{
+        f"tests/qemu/test_{driver}_*": (f"{driver}*@*", *PACKAGES)
+        for driver in ("gluster", "quorum", "rbd", "replication")
+    },
     "tests/scripts/*": ("adapters-*", "prometheus"),
-    **dict.fromkeys(("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/testing.md"), PACKAGES),
+    **dict.fromkeys(
+        ("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "README.md", "docs/testing.md"), PACKAGES
+    ),
 }
 # Any other variable of the project can change what a step tests.
 NEUTRAL_VARIABLES = ("QBR_BUILD", "QBR_LOCKS", "QBR_LOG", "QBR_TOP")

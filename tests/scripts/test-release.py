@@ -3,7 +3,9 @@
 """scripts/release.sh and scripts/build/version.sh, in a small repository whose make check-all has two small
 steps."""
 
+import glob
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -31,6 +33,10 @@ STEPS = """
 def steps(*_):
     return [Step("first", ALL, 1, "echo 'ok - a'; echo 'skip - b # why'"),
             Step("fleet", ALL, 1, 'echo "${SECOND:-ok} - c"; eval "$THEN"')]
+"""
+DRIVER_STEPS = """
+def steps(*_):
+    return [Step(f"{driver}-core@debian13", ALL, 1, "echo 'ok - a'") for driver in DRIVERS]
 """
 NEW = "99.0.0"
 
@@ -136,6 +142,24 @@ def second_run_repeats_only_the_steps_that_a_change_affects(project):
     assert done.returncode == 0 and "fleet ..." in done.stderr and "first ..." not in done.stderr, done
 
 
+def changed_tests_of_one_driver_do_not_repeat_those_of_another(project):
+    project.append("scripts/test/steps.py", DRIVER_STEPS)
+    project.run("scripts/check-all.sh")
+    os.makedirs(f"{project.folder}/tests/qemu")
+    project.append("tests/qemu/test_rbd_io.py", "\n")
+    assert project.run("scripts/check-all.sh", STEPS="list-unproven").stdout.split() == ["rbd-core@debian13"]
+
+
+def tests_of_one_driver_import_none_of_another(_):
+    """inputs.py relies on it."""
+    for path in glob.glob("tests/**/*.py", root_dir=TOP, recursive=True):
+        with open(f"{TOP}/{path}", encoding="utf-8") as file:
+            drivers = re.findall(
+                r"^ *(?:from|import) test_(gluster|quorum|rbd|replication)_", file.read(), re.M
+            )
+        assert all(path.startswith(f"tests/qemu/test_{driver}_") for driver in drivers), path
+
+
 def results_of_a_run_with_sudo_count(project):
     """need_root hands on all variables of lib.sh."""
     project.run("bash", "-ac", "source scripts/lib.sh; scripts/check-all.sh")
@@ -185,6 +209,8 @@ TESTS = [
     changed_host_services_need_a_higher_number,
     removed_export_needs_a_higher_number,
     second_run_repeats_only_the_steps_that_a_change_affects,
+    changed_tests_of_one_driver_do_not_repeat_those_of_another,
+    tests_of_one_driver_import_none_of_another,
     results_of_a_run_with_sudo_count,
     long_changelog_is_accepted,
     results_of_other_files_do_not_count,
