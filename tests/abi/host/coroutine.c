@@ -33,6 +33,8 @@ struct co {
     void *caller_fiber;
     /* Nobody joins it. */
     bool detached;
+    /* qbr_host_next_turn() calls back at once. */
+    bool keeps_turn;
     /*
      * Coroutines of the same loop to enter when this one sleeps or ends; only the loop's thread looks at
      * these two.
@@ -283,6 +285,11 @@ static void count_wake(struct co *co)
     pthread_mutex_unlock(&lock);
 }
 
+void co_keep_turn(void)
+{
+    self()->keeps_turn = true;
+}
+
 void co_next_turn(void)
 {
     struct co *co = self();
@@ -298,6 +305,10 @@ void qbr_host_next_turn(QbrTurnFn callback, void *opaque)
     struct co *co;
 
     CHECK(self());
+    if (self()->keeps_turn) {
+        callback(opaque);
+        return;
+    }
     co = co_new(self()->loop, callback, opaque);
     co->detached = true;
     loop_enter(co->loop, co);

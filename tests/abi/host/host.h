@@ -55,6 +55,8 @@ void co_run(void (*entry)(void *), void *opaque);
 void co_start_here(void (*entry)(void *), void *opaque);
 /* The running coroutine; NULL outside of one. */
 struct co *co_self(void);
+/* The end of a time slice no longer makes the running coroutine sleep, as if the host were very fast. */
+void co_keep_turn(void);
 /* Sleeps for one turn of the loop. In a coroutine. */
 void co_next_turn(void);
 

@@ -138,6 +138,8 @@ static void probe(void *opaque)
 {
     BlockDriverState *bs = opaque;
 
+    /* Tests count rounds. The load of the host must not decide which round sees the probe's result. */
+    co_keep_turn();
     qbr_quorum_co_probe(bs, false);
     bs->holds--;
 }

@@ -139,7 +139,7 @@ struct quorum_request *quorum_start_round(struct loop *loop, BlockDriverState *b
                : NULL;
 }
 
-/* A probe yields when it has run for a millisecond, and may then outlast the round that has started it. */
+/* A probe that waits for a disk may outlast the round that has started it. */
 static void let_probes_run(void *opaque)
 {
     BlockDriverState *bs = opaque;
