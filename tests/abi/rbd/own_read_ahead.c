@@ -407,11 +407,20 @@ static uint64_t open_for_guest(BlockDriverState *bs)
     return ceph_last_client();
 }
 
-/* Closing a node waits for its worker, so the log is complete afterwards. */
+/*
+ * QEMU drops the permission to write first. With a writer, the flush of the close may try the lock. The close
+ * waits for the node's worker, so the log is complete afterwards.
+ */
+static void close_for_guest(BlockDriverState *bs)
+{
+    rbd.set_perm(bs, 0, 0);
+    rbd.close(bs);
+}
+
 static void check_closes_without_having_locked(BlockDriverState *bs)
 {
     check_reads_nothing_ahead(bs, 1);
-    rbd.close(bs);
+    close_for_guest(bs);
     CHECK_INT(ceph_log_count(" lock ["), 0);
 }
 
@@ -495,9 +504,8 @@ TEST(rbd_large_reads_acquire_no_lock)
     for (unsigned i = 0; i < 10; i++) {
         check_image(&bs, 0, OBJECT, 0);
     }
-    /* As QEMU does. With a writer, the flush of the close may take the free lock. */
-    rbd.set_perm(&bs, 0, 0);
-    rbd_close(&bs);
+    close_for_guest(&bs);
+    ceph_wait_for_no_client();
     CHECK_INT(ceph_log_count(" lock ["), 0);
 }
 
