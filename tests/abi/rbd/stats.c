@@ -245,6 +245,28 @@ TEST(rbd_read_that_waits_while_nobody_reads_the_statistics_causes_one_look_up_an
     CHECK_CONTAINS(warning_take(), "requests go on");
 }
 
+TEST(rbd_line_about_several_waiting_reads_names_the_object_that_was_looked_up)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK), *later_qiov = qiov_flat(BLOCK);
+    struct rbd_request *read, *later;
+
+    ceph_configure("osd_op_complaint_time", test_is_instrumented() ? "10" : "4");
+    open_with(&bs, CEPH_LAYERING);
+    read = start_held_read(&bs, qiov);
+    WAIT_UNTIL(ceph_held() == 1);
+    /* The driver's clock for operations ticks every few milliseconds. */
+    usleep(50000);
+    later = rbd_start(loop_default(), (struct rbd_request){
+        .op = R_READ, .bs = &bs, .offset = OBJECT, .bytes = BLOCK, .qiov = later_qiov });
+    CHECK_CONTAINS(warning_wait(), "(placement group 2.1f, on osd.4");
+    ceph_release_all();
+    CHECK_INT(rbd_finish(later), 0);
+    qiov_free(later_qiov);
+    finish_and_close(&bs, read, qiov);
+    CHECK_CONTAINS(warning_take(), "requests go on");
+}
+
 TEST(rbd_stats_show_a_failure_until_a_request_of_its_kind_succeeds)
 {
     BlockDriverState bs = { 0 };

@@ -279,9 +279,9 @@ impl SlowObjects {
         }
     }
 
-    /// Where an object is, if it was looked up.
-    pub(crate) fn placement(&self, object: &CStr) -> Option<&Placement> {
-        self.entries.iter().find(|entry| *entry.last.address.object == *object)?.placement.as_ref()
+    /// The object that has waited longest, which is looked up first, and its placement if that is known.
+    pub(crate) fn longest_waiting_object(&self) -> Option<(&CStr, Option<&Placement>)> {
+        self.longest_waiting().map(|(_, entry)| (&*entry.last.address.object, entry.placement.as_ref()))
     }
 
     /// Shows the objects in the node's statistics: first those that are held back or were looked up, and the

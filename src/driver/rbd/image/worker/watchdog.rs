@@ -272,7 +272,9 @@ impl Watchdog {
             self.slow.set_held_back(&object);
             return Some((Cause::Space(text(&object)), age));
         }
-        Some((Cause::Object(text(&object), self.slow.placement(&object).cloned()), age))
+        // Operations that one search has found have the same age, and only one of them is looked up.
+        let (object, placement) = self.slow.longest_waiting_object().unwrap_or((&object, None));
+        Some((Cause::Object(text(object), placement.cloned()), age))
     }
 
     /// What the oldest request waits for. `stuck` is the cause that an operation gives.
