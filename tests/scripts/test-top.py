@@ -209,6 +209,8 @@ def cause_is_named_only_if_the_figures_exclude_the_others(_):
         ),
         ("osd.1", slow_osd(slow=reads[:1] + operations(2, *["1,0,2", "1,3,0"] * 3, age=60))),
         ("osd.1", hanging_replica()),
+        # The slow reads still wait, so they were seen later than the fast ones.
+        ("osd.1", {**hanging_replica(), "fast": operations(0.001, *["0,2,3", "2,3,0"] * 2, age=1)}),
         # No comparison, too few operations, one placement group, a replica that may hang, and look-ups that
         # are all old.
         ("unclear: no answer", slow_osd(fast=[])),

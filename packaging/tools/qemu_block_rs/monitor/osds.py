@@ -19,6 +19,8 @@ FRESH_SECONDS = 15
 # If the slow operations have more OSDs in common, none is examined. A hostile process could make that take
 # long.
 MAX_CANDIDATES = 6
+# The driver sends the samples of one round within so many seconds, so they count as simultaneous.
+ROUND = 0.05
 
 
 def chance(slow: list[bool], fast: list[bool]) -> float:
@@ -101,9 +103,9 @@ def slow_osd(slow: list[Operation], fast: list[Operation]) -> int | None:
     ]
     if not reads or any(is_agreed(osd, reads) for osd in {operation.suspects[0] for operation in reads}):
         return singled_out(slow, fast)
-    # Several slow primaries explain the reads too, unless one of them has been fast since.
+    # Several slow primaries explain the reads too, unless one of them has been fast since its read began.
     if not any(
-        read.suspects[0] in other.suspects and other.seconds_ago <= read.seconds_ago
+        read.suspects[0] in other.suspects and other.seconds_ago <= read.seconds_ago + read.seconds + ROUND
         for read in reads
         for other in fast
     ):
