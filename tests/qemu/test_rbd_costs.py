@@ -259,7 +259,9 @@ def perhaps_running(trial, image, is_running):
 
 
 def export(trial, content, requests, depth, is_running=False):
-    image = trial.shared_image(content)
+    # In a shared clone, librbd's copyup for an earlier row has made an object 4 MiB long. The read-ahead
+    # would spend its allowance there, and the rows of reads cover that.
+    image = trial.image(content)
     with perhaps_running(trial, image, is_running), trial.daemon() as daemon:
         daemon.add(trial.node(image, **{"read-only": True}))
         with (
