@@ -237,14 +237,15 @@ impl SlowObjects {
             .is_some_and(|found| found.is_inactive)
     }
 
-    /// The entry whose operation has waited longest for an OSD, and its index.
+    /// The entry whose operation has waited longest for an OSD, and its index. In a tie, one that was looked
+    /// up.
     fn longest_waiting(&self) -> Option<(usize, &Entry)> {
         let waiting = self
             .entries
             .iter()
             .enumerate()
             .filter(|(_, entry)| !entry.is_held_back && !entry.last.is_answered);
-        waiting.max_by_key(|(_, entry)| entry.last.latency)
+        waiting.max_by_key(|(_, entry)| (entry.last.latency, entry.asked.is_some()))
     }
 
     /// The index of the object whose look-up tells most.
@@ -332,6 +333,24 @@ mod tests {
     #[test]
     fn cluster_that_is_slow_as_a_whole_gets_two_look_ups_in_two_minutes() {
         assert_eq!(look_ups(120, &[500; 20]).iter().sum::<usize>(), 2);
+    }
+
+    #[test]
+    fn object_that_was_looked_up_for_the_log_stays_the_first_of_many_with_the_same_latency() {
+        let (mut objects, begun) = (SlowObjects::default(), 1000 * SECOND);
+        let wait = |objects: &mut SlowObjects, now| {
+            let read = |number| Observation {
+                is_sample: false,
+                is_answered: false,
+                ..Observation::sample(Address::numbered(number), begun, now)
+            };
+            objects.add((0..32).map(read).collect());
+            objects.prune(now);
+        };
+        (1..20).for_each(|seconds| wait(&mut objects, begun + seconds * SECOND));
+        let asked = objects.take_due_for_log(begun + 19 * SECOND).unwrap();
+        wait(&mut objects, begun + 20 * SECOND);
+        assert_eq!(objects.longest_waiting_object().unwrap().0, &*asked.object);
     }
 
     #[test]
