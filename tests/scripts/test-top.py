@@ -221,6 +221,14 @@ def cause_is_named_only_if_the_figures_exclude_the_others(_):
             "unclear: partly slow",
             slow_osd(slow=operations(2, "") + operations(2, *["1,0,2", "1,3,0"] * 3, age=60)),
         ),
+        # The last fast answer of two primaries that hang came just before their reads.
+        (
+            "unclear: partly slow",
+            slow_osd(
+                fast=operations(0.001, *["0,2,3"] * 4, age=2.03),
+                slow=operations(2, *["0,1,2", "2,3,1", "0,3,1"] * 3),
+            ),
+        ),
         # Two slow primaries, whose placement groups happen to share a healthy replica.
         (
             "unclear: partly slow",

@@ -19,8 +19,8 @@ FRESH_SECONDS = 15
 # If the slow operations have more OSDs in common, none is examined. A hostile process could make that take
 # long.
 MAX_CANDIDATES = 6
-# The driver sends the samples of one round within so many seconds, so they count as simultaneous.
-ROUND = 0.05
+# Times that differ by fewer seconds are the same tick of the driver's clock, apart from rounding.
+SAME_TICK = 0.0005
 
 
 def chance(slow: list[bool], fast: list[bool]) -> float:
@@ -105,7 +105,7 @@ def slow_osd(slow: list[Operation], fast: list[Operation]) -> int | None:
         return singled_out(slow, fast)
     # Several slow primaries explain the reads too, unless one of them has been fast since its read began.
     if not any(
-        read.suspects[0] in other.suspects and other.seconds_ago <= read.seconds_ago + read.seconds + ROUND
+        read.suspects[0] in other.suspects and other.seconds_ago < read.seconds_ago + read.seconds + SAME_TICK
         for read in reads
         for other in fast
     ):
