@@ -415,6 +415,7 @@ static void close_for_guest(BlockDriverState *bs)
 {
     rbd.set_perm(bs, 0, 0);
     rbd.close(bs);
+    CHECK(!bs->state);
 }
 
 static void check_closes_without_having_locked(BlockDriverState *bs)
