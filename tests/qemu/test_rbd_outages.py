@@ -550,21 +550,13 @@ def exit_with_stuck_fetches(t):
     ceph.load(parent, some_bytes(16 * MIB))
     ceph.rbd("snap", "create", "--no-progress", f"{parent}@s")
     ceph.rbd("clone", "--rbd-default-clone-format", "2", f"{parent}@s", f"{HEADERS}/{t.image('a')}")
-    with (
-        contextlib.ExitStack() as stack,
-        ThreadPoolExecutor() as threads,
-        Served(t, pool=HEADERS, ceph=ceph) as guest,
-    ):
+    with contextlib.ExitStack() as stack, Served(t, pool=HEADERS, ceph=ceph) as guest:
         guest.write(16 * MIB - BLOCK, bytes(BLOCK))
         guest.flush()
         for offset in range(0, 6 * MIB, piece):
             guest.read(offset, piece)
         guest.read(7 * MIB, BLOCK)
-        outage = threads.submit(pool_away(PARENTS), SimpleNamespace(ceph=ceph), stack.callback)
-        # An idle node would free its blocks.
-        while wait([outage], 0.1).not_done:
-            guest.read(0, BLOCK)
-        outage.result()
+        pool_away(PARENTS)(SimpleNamespace(ceph=ceph), stack.callback)
         for offset in range(6 * MIB, 7 * MIB, piece):
             guest.read(offset, piece)
         begun = time.monotonic()
