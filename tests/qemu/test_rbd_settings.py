@@ -202,8 +202,9 @@ def compression_hint_has_a_passive_pool_compress(t):
     ceph.rbd("config", "pool", "set", pool, "rbd_compression_hint", "compressible")
 
     def compressed():
-        (found,) = [one for one in ceph.command("df", detail="detail")["pools"] if one["name"] == pool]
-        return found["stats"]["compress_under_bytes"]
+        """`ceph df` lists a new pool only after the manager has reported it."""
+        pools = ceph.command("df", detail="detail")["pools"]
+        return sum(one["stats"]["compress_under_bytes"] for one in pools if one["name"] == pool)
 
     copies = ceph.command("osd pool get", pool=pool, var="size")["size"]
     for count, (name, cell) in enumerate(drivers(t), 1):
