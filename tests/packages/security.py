@@ -72,14 +72,13 @@ class Attacks:
         return json.loads(done.out)
 
     def packages_are_installed(self):
-        packages = [
-            path
-            for path in built_packages()
-            if os.path.basename(path).startswith(("qemu-block-rs_", "qemu-block-rs-modules"))
-        ]
-        check(len(packages) == 2, "there are no packages; scripts/deb.sh trixie makes them")
         self.host.libvirt.is_secret_private = False
         self.host.set_up()
+        # fleet.py adds modules for other versions of QEMU to the folder.
+        version = self.host.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils").split(":")[1]
+        names = "qemu-block-rs_", f"qemu-block-rs-modules-{version}_"
+        packages = [path for path in built_packages() if os.path.basename(path).startswith(names)]
+        check(len(packages) == 2, "there are no packages; scripts/deb.sh trixie makes them")
         # The exporter would listen on all addresses of the network, which the tree shares.
         self.host.shell("systemctl", "mask", "prometheus-node-exporter.service")
         self.host.apt("install", "python3-rados", "python3-rbd", "prometheus-node-exporter", *packages)
