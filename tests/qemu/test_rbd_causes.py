@@ -205,9 +205,11 @@ def first_writes_to_a_clone(t, cache):
 
 
 def two_of_four_osds_are_down(t):
+    """The read leases of an OSD end before Ceph itself marks the OSD down. `definitely_dead` stands for that:
+    without it, the placement groups that have enough OSDs wait for the leases, too."""
     ceph = filled(t, t.clusters.wide())
     with guest(t, ceph, DIRECT) as client, Load(client, SIZE), stopped(ceph.osd_pid(1), ceph.osd_pid(2)):
-        ceph.command("osd down", ids=["1", "2"])
+        ceph.command("osd down", ids=["1", "2"], definitely_dead=True)
         yield
     ceph.wait_clean()
 
