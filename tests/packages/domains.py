@@ -21,7 +21,7 @@ sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
 sys.dont_write_bytecode = True
 
 from fleet import Host  # noqa: E402
-from follow import built_packages, create_bare_tree  # noqa: E402
+from follow import PACKAGES, create_bare_tree  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import Tree, kill_all  # noqa: E402
 from lib.harness import check, check_equal  # noqa: E402
@@ -159,14 +159,9 @@ class Domains:
             )
 
     def packages_are_installed(self):
-        packages = [
-            path
-            for path in built_packages()
-            if os.path.basename(path).startswith(("qemu-block-rs_", "qemu-block-rs-modules"))
-        ]
         self.host.libvirt.is_secret_private = False
         self.host.set_up()
-        self.host.apt("install", "python3-rados", "python3-rbd", *packages)
+        self.host.apt("install", "python3-rados", "python3-rbd", *self.host.packages_for_qemu(PACKAGES))
         # For the nodes that get neither monitors nor a key from libvirt.
         self.host.shell("install", "-D", "-m", "644", self.ceph.conf, "/etc/ceph/ceph.conf")
         for path in ("bash-completion/completions/qemu-block-rs", "qemu-block-rs/dashboard.json"):

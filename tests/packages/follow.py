@@ -31,6 +31,7 @@ from lib.qmp import QmpError  # noqa: E402
 from run import LIBVIRT, MODULES, Emulator, Scratch, in_own_mount_namespace, run_steps  # noqa: E402
 import virt  # noqa: E402
 
+PACKAGES = os.path.join(BUILD, "deb", "trixie")
 SERVICE, TIMER, BOOT_SERVICE = (
     "qemu-block-rs-auto.service",
     "qemu-block-rs-auto.timer",
@@ -103,11 +104,7 @@ def add_backports(tree):
 
 def built_packages():
     """Without the modules for the backports, which the service is to build."""
-    return [
-        path
-        for path in glob.glob(os.path.join(BUILD, "deb", "trixie", "*.deb"))
-        if "bpo" not in os.path.basename(path)
-    ]
+    return [path for path in glob.glob(f"{PACKAGES}/*.deb") if "bpo" not in os.path.basename(path)]
 
 
 def own_control_group():

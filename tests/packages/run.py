@@ -132,6 +132,23 @@ class Scratch(Cell):
         check(done.status == 0, done)
         return done.out
 
+    def modules_package(self):
+        """The name of the package with the modules for the installed QEMU."""
+        version = self.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils")
+        return f"qemu-block-rs-modules-{version.split(':')[1]}"
+
+    def packages_for_qemu(self, folder):
+        """The files of qemu-block-rs and of the modules for the installed QEMU. The folder can also have
+        modules for other versions."""
+        modules = self.modules_package()
+        paths = [
+            path
+            for name in ("qemu-block-rs", modules)
+            for path in glob.glob(os.path.join(folder, f"{name}_*.deb"))
+        ]
+        check(len(paths) == 2, f"{folder} lacks qemu-block-rs or {modules}; scripts/deb.sh makes them")
+        return paths
+
     def apt(self, *words):
         """What it says goes to build/log/packages-SUITE.log."""
         said = self.shell("apt-get", "-q", "-y", *words)
@@ -196,21 +213,9 @@ class Life:
         qemu = [line.split()[1] for line in installed if line.startswith("qemu ")]
         os.makedirs(self.tree.path("/made/qemu"))
         self.tree.shell("apt-get", "-q", "download", *qemu, cwd="/made/qemu")
-        self.modules = (
-            "qemu-block-rs-modules-"
-            + self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils").split(":")[1]
-        )
-        ours = [
-            path
-            for name in ("qemu-block-rs", self.modules)
-            for path in glob.glob(os.path.join(self.packages, f"{name}_*.deb"))
-        ]
-        check(
-            len(ours) == 2,
-            f"{self.packages} lacks the packages; scripts/deb.sh {self.tree.release} makes them",
-        )
+        self.modules = self.tree.modules_package()
         os.makedirs(self.tree.path("/made/next"))
-        for package in ours:
+        for package in self.tree.packages_for_qemu(self.packages):
             shutil.copy(package, self.tree.path("/made/qemu"))
         shutil.copy(os.path.join(HERE, "rebuild.py"), self.tree.path("/made"))
         self.tree.shell("sh", "-c", f"python3 /made/rebuild.py {stamp} +next /made/next /made/qemu/*.deb")

@@ -19,7 +19,7 @@ sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
 sys.dont_write_bytecode = True
 
 from fleet import Host  # noqa: E402
-from follow import NOBODY, USER, built_packages, create_bare_tree  # noqa: E402
+from follow import NOBODY, PACKAGES, USER, built_packages, create_bare_tree  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import Tree, kill_all  # noqa: E402
 from lib.harness import check, check_equal  # noqa: E402
@@ -74,11 +74,7 @@ class Attacks:
     def packages_are_installed(self):
         self.host.libvirt.is_secret_private = False
         self.host.set_up()
-        # fleet.py adds modules for other versions of QEMU to the folder.
-        version = self.host.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils").split(":")[1]
-        names = "qemu-block-rs_", f"qemu-block-rs-modules-{version}_"
-        packages = [path for path in built_packages() if os.path.basename(path).startswith(names)]
-        check(len(packages) == 2, "there are no packages; scripts/deb.sh trixie makes them")
+        packages = self.host.packages_for_qemu(PACKAGES)
         # The exporter would listen on all addresses of the network, which the tree shares.
         self.host.shell("systemctl", "mask", "prometheus-node-exporter.service")
         self.host.apt("install", "python3-rados", "python3-rbd", "prometheus-node-exporter", *packages)

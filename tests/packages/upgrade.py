@@ -142,14 +142,7 @@ class Upgrade:
 
     def install(self, folder):
         """Install the packages for the tree's QEMU; their version."""
-        qemu = self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils").split(":")[1]
-        paths = [
-            path
-            for name in ("qemu-block-rs", f"qemu-block-rs-modules-{qemu}")
-            for path in glob.glob(os.path.join(folder, f"{name}_*.deb"))
-        ]
-        check(len(paths) == 2, f"{folder} lacks the packages for QEMU {qemu}")
-        self.tree.apt("install", *paths)
+        self.tree.apt("install", *self.tree.packages_for_qemu(folder))
         return self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-block-rs")
 
     def tool(self, *words):
