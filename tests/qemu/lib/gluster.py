@@ -52,6 +52,10 @@ class Gluster:
         with self._lock:
             self._call("volume", name, kind)
 
+    def delete_volume(self, name):
+        with self._lock:
+            self._call("volume-delete", name)
+
     def volume_set(self, name, key, value):
         with self._lock:
             self._call("volume-set", name, key, value)
@@ -74,12 +78,12 @@ class Gluster:
         self._call("restart-bricks", volume)
 
     def is_healed(self, volume):
-        """The three bricks are all there and have the same data."""
+        """The bricks are all there and have the same data."""
         found = self.cli("volume", "heal", volume, "info")
         counts = [
             line.split(":")[1].strip() for line in found.splitlines() if line.startswith("Number of entries")
         ]
-        return len(counts) == 3 and all(count == "0" for count in counts)
+        return len(counts) == len(self.bricks(volume)) and all(count == "0" for count in counts)
 
     def stop_glusterd(self):
         self._call("stop-glusterd")
