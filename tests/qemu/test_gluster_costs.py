@@ -66,8 +66,7 @@ def time_zeroes(t, cell, volume):
             seconds = time.monotonic() - begun
             client.flush()
             check(client.read_all() == (bytes(piece) + b"\1" * piece) * count, "the bytes differ")
-            if volume == "shard":
-                check_equal(descriptors_on_brick(t, volume), 1)
+            check_equal(descriptors_on_brick(t, volume), 1)
     return seconds
 
 

@@ -105,7 +105,6 @@ def volumes_of_two_clusters_with_the_same_name_are_kept_apart(t):
 
 @test(alone=True)
 def concurrent_writes_of_zeroes_survive_a_restart_of_one_replica_after_the_other(t):
-    """The first zeroes open descriptors while one brick is down."""
     volume, piece, count = "replica3", 65536, 32
 
     def zero_without(client, brick):

@@ -22,11 +22,10 @@ use super::durability::Change;
 use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
-use super::spares::{Descriptor, Spare, Spares};
 use super::state::{State, Unblock, DISCONNECTED};
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{spawn_blocking, Completion, Mutex, Request, RwLock, Token};
+use crate::host::{Completion, Mutex, Request, RwLock, Token};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
@@ -52,18 +51,18 @@ pub enum Target {
 
 /// An open file.
 ///
+/// The file is opened only once. A descriptor that was opened while a brick was down skips that brick in its
+/// first zerofill or discard afterwards, even if the brick was healed long ago.
+///
 /// # Invariants
-/// `fd`, `seeker` and `spares` are valid until `close` or drop. Operations in flight hold their own reference
-/// to `fd` inside the library.
+/// `fd` and `seeker` are valid until `close` or drop. Operations in flight hold their own reference to `fd`
+/// inside the library.
 #[derive(Debug)]
 pub struct File {
     fd: NonNull<glfs_fd>,
-    /// A second descriptor of the file, used only for seeks. `glfs_lseek` returns the descriptor's position,
-    /// which every read and write moves when it completes.
+    /// A duplicate of `fd`, used only for seeks: `glfs_lseek` returns the descriptor's position, which every
+    /// read and write moves when it completes. On the bricks, both are the same descriptor.
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
-    spares: Spares,
-    /// The flags of `open(2)` for a spare descriptor.
-    flags: i32,
     /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates
     /// since then.
     known_length: AtomicI64,
@@ -98,7 +97,6 @@ impl File {
             connection.mark_changed()?;
         }
         let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path);
-        file.flags = flags;
         // SAFETY: `fd` is valid (type invariant).
         let seeker = unsafe { glfs_dup(file.fd.as_ptr()) };
         // INVARIANT: the descriptor is new, and only this file has it.
@@ -138,8 +136,6 @@ impl File {
         Self {
             fd,
             seeker: None,
-            spares: Spares::default(),
-            flags: libc::O_WRONLY,
             known_length: AtomicI64::new(0),
             allocated: Mutex::new(None),
             last_hole: Mutex::new(None),
@@ -349,8 +345,12 @@ impl File {
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
         let (began, mark) = (self.now(), Mark::now());
-        // SAFETY: `fd` is valid (type invariant).
-        let stat = unsafe { fstat(self.fd) }?;
+        let mut stat = MaybeUninit::<libc::stat>::zeroed();
+        // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
+        let ret = unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
+        Error::check("glfs_fstat", ret.into())?;
+        // SAFETY: zeroed is a valid struct stat, and the call filled it.
+        let stat = unsafe { stat.assume_init() };
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
         self.state.clear_held_back(mark);
@@ -444,17 +444,17 @@ impl File {
         closed.wait().clone()
     }
 
-    /// Closes all descriptors, even if one close fails. Returns the first error.
+    /// Closes both descriptors, even if one close fails. Returns the first error.
     ///
     /// # Safety
     /// The descriptors are not used again.
     unsafe fn close_descriptors(&self) -> Result<(), Error> {
         let seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
-        let spares = self.spares.remove_all().into_iter().map(|spare| spare.0);
         let mut result = Ok(());
-        for fd in spares.chain(seeker).chain([self.fd]) {
+        for fd in seeker.into_iter().chain([self.fd]) {
             // SAFETY: the caller's promise.
-            result = result.and(unsafe { close(fd) });
+            let ret = unsafe { glfs_close(fd.as_ptr()) };
+            result = result.and(Error::check("glfs_close", ret.into()).map(drop));
         }
         result
     }
@@ -566,76 +566,17 @@ impl File {
         self.completed(discarded).await.map(drop)
     }
 
-    /// A descriptor for a zerofill that runs beside other zerofills. `None` if no more can be opened.
-    async fn spare(self: &Arc<Self>, request: &Request) -> Option<Spare<'_>> {
-        let mut spare = self.spares.take()?;
-        if spare.descriptor.is_none() {
-            let file = Arc::clone(self);
-            // INVARIANT: the descriptor is new, and goes to `spares` when `spare` is dropped.
-            spare.descriptor = Some(spawn_blocking(request, move || file.open_spare()).await.ok()??);
-        }
-        Some(spare)
-    }
-
-    /// Opens the file once more, if its path still leads to it. Blocks.
-    fn open_spare(&self) -> Option<Descriptor> {
-        let _call = begin_call(&self.state);
-        let volume = self.connection.volume().ok()?;
-        // With shards the bricks serialise the zerofills of a file themselves, so a duplicate will do. A
-        // second open would make a replicated volume lock the file anew for each change of its size.
-        if volume.has_shards() {
-            // SAFETY: `fd` is valid (type invariant).
-            return NonNull::new(unsafe { glfs_dup(self.fd.as_ptr()) }).map(Descriptor);
-        }
-        let fd = volume.open(&self.state.path, self.flags).ok()?;
-        // SAFETY: `fd` was opened above.
-        let number = unsafe { fstat(fd) }.map(|stat| stat.st_ino);
-        if number == Ok(self.state.number.load(Ordering::Relaxed)) {
-            return Some(Descriptor(fd));
-        }
-        // A close now could be the sync call that hears of lost writes, so it waits for the close of the
-        // file.
-        self.spares.reject(Descriptor(fd));
-        None
-    }
-
-    /// Writes zeroes to a range through the main descriptor.
+    /// Writes zeroes to a range.
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
     pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        self.completed(self.submit_zerofill(request, None, range)).await.map(drop)
-    }
-
-    /// As [`File::zerofill`], through a spare descriptor, and so beside other zerofills. Returns false if no
-    /// spare descriptor can do it.
-    ///
-    /// # Errors
-    /// As for [`File::zerofill`].
-    pub async fn try_zerofill(self: &Arc<Self>, request: &Request, range: ByteRange) -> Result<bool, Errno> {
-        let Some(mut spare) = self.spare(request).await else { return Ok(false) };
-        let Some(descriptor) = spare.descriptor else { return Ok(false) };
-        let _call = self.begin_changing_call();
-        match self.submit_zerofill(request, Some(descriptor), range).await.and_then(Errno::check) {
-            // A descriptor is not open on a brick that was down at its open. The client may fail to open it
-            // there while another brick is down, although the main descriptor works.
-            Err(errno) if DISCONNECTED.contains(&errno.code()) => {
-                spare.descriptor = None;
-                self.spares.reject(descriptor);
-                Ok(false)
-            }
-            result => result.map(|_| true),
-        }
-    }
-
-    /// Submits a zerofill, through one of `spares` or else through the main descriptor.
-    fn submit_zerofill(&self, request: &Request, spare: Option<Descriptor>, range: ByteRange) -> Completion {
-        self.submit(request, |main, data| {
-            let fd = spare.map_or(main, |spare| spare.0.as_ptr());
-            // SAFETY: both descriptors are valid (type invariant).
+        let zeroed = self.submit(request, |fd, data| {
+            // SAFETY: `fd` is valid (type invariant).
             unsafe { glfs_zerofill_async(fd, range.offset(), range.bytes(), COMPLETED, data) }
-        })
+        });
+        self.completed(zeroed).await.map(drop)
     }
 
     /// Checks the result of a request's synchronous call; must directly follow the call.
@@ -698,29 +639,6 @@ impl Drop for File {
         // `set` can't fail: only this line sets the cell.
         drop(self.closed.set(closed));
     }
-}
-
-/// The attributes of an open file.
-///
-/// # Safety
-/// `fd` is valid.
-unsafe fn fstat(fd: NonNull<glfs_fd>) -> Result<libc::stat, Error> {
-    let mut stat = MaybeUninit::<libc::stat>::zeroed();
-    // SAFETY: the caller's promise, and `stat` is a writable struct stat.
-    let ret = unsafe { glfs_fstat(fd.as_ptr(), stat.as_mut_ptr()) };
-    Error::check("glfs_fstat", ret.into())?;
-    // SAFETY: zeroed is a valid struct stat, and the call filled it.
-    Ok(unsafe { stat.assume_init() })
-}
-
-/// Closes a descriptor.
-///
-/// # Safety
-/// `fd` is valid, and not used again.
-unsafe fn close(fd: NonNull<glfs_fd>) -> Result<(), Error> {
-    // SAFETY: the caller's promise.
-    let ret = unsafe { glfs_close(fd.as_ptr()) };
-    Error::check("glfs_close", ret.into()).map(drop)
 }
 
 /// Converts the return value of an asynchronous call. Reads `errno`, so it must directly follow the call.

@@ -14,7 +14,6 @@ mod held_back;
 mod last_hole;
 mod reaper;
 mod registry;
-mod spares;
 mod state;
 mod volume;
 mod watch;

@@ -109,8 +109,6 @@ pub(super) type Version = (i64, i64, i64);
 #[derive(Debug)]
 pub(super) struct Volume {
     fs: NonNull<glfs>,
-    /// The name of the volume.
-    name: CString,
     /// Whether a file may have been changed through this client.
     is_changed: AtomicBool,
     /// The last version that this client has seen of each file, by path.
@@ -129,12 +127,7 @@ impl Volume {
         // SAFETY: the name is a C string; the library copies it.
         let fs = unsafe { glfs_new(spec.volume.as_ptr()) };
         // INVARIANT: a new handle is valid until glfs_fini().
-        let volume = |fs| Self {
-            fs,
-            name: spec.volume.clone(),
-            is_changed: AtomicBool::new(false),
-            versions: Mutex::default(),
-        };
+        let volume = |fs| Self { fs, is_changed: AtomicBool::new(false), versions: Mutex::default() };
         NonNull::new(fs).map(volume).ok_or_else(|| Error::last("glfs_new"))
     }
 
@@ -209,12 +202,6 @@ impl Volume {
         // SAFETY: as in `open`; `stat` is a writable struct stat.
         let ret = unsafe { glfs_stat(self.fs.as_ptr(), path.as_ptr(), stat.as_mut_ptr()) };
         Error::check("glfs_stat", ret.into()).map(drop)
-    }
-
-    /// Whether the client has the translator for shards. Does not contact a brick.
-    pub(super) fn has_shards(&self) -> bool {
-        let path = CString::new([b"/.meta/graphs/active/", self.name.to_bytes(), b"-shard"].concat());
-        path.is_ok_and(|path| self.look_up(&path).is_ok())
     }
 
     /// Removes a file. Blocks on the network.

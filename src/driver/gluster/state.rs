@@ -50,8 +50,8 @@ pub struct Gluster {
     /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of
     /// date.
     ///
-    /// The write lock also serialises block status queries and the zerofills of the main descriptor. So a
-    /// server that doesn't answer ties up only one thread for a node's queries.
+    /// The write lock also serialises block status queries and zerofills. So a server that doesn't answer
+    /// ties up only one thread for a node's queries.
     pub(super) data_after_hole: RwLock<i64>,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,

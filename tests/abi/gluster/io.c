@@ -259,45 +259,37 @@ static struct request *hold_zerofill(BlockDriverState *bs)
 }
 
 /* The fake library takes two concurrent zerofills on one descriptor for a violation. */
-TEST(write_zeroes_beside_a_zerofill_does_not_wait)
+TEST(small_write_zeroes_beside_a_zerofill_is_left_to_the_block_layer)
 {
     BlockDriverState bs = { 0 };
     struct request *first;
 
-    node_with_image(&bs, 16384);
+    node_with_image(&bs, 1 << 20);
     first = hold_zerofill(&bs);
-    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .offset = 7680, .bytes = 5120 }), 0);
-    for (int at = 0; at < 16384; at++) {
-        CHECK_INT(fake_image_bytes(IMAGE, NULL)[at], at >= 7680 && at < 12800 ? 0 : fake_byte(at));
-    }
-    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = 512 }), 0);
-    CHECK_INT(fake_open_files(), 2);
+    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = 256 << 10 }),
+              -ENOTSUP);
+    CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), 1);
     CHECK(fake_release(0));
     CHECK_INT(request_finish(first), 0);
     gluster.close(&bs);
-    fake_wait_for_no_file();
 }
 
-TEST(write_zeroes_waits_for_a_zerofill_if_it_gets_no_other_descriptor)
+TEST(large_write_zeroes_waits_for_a_zerofill_and_opens_no_descriptor)
 {
-    /* The open fails; the file can't be identified. */
-    for (unsigned way = 0; way < 2; way++) {
-        BlockDriverState bs = { 0 };
-        struct request *first, *second;
-        unsigned zerofills = fake_count(FAKE_ZEROFILL_ASYNC);
+    BlockDriverState bs = { 0 };
+    struct request *first, *second;
 
-        node_with_image(&bs, 16384);
-        first = hold_zerofill(&bs);
-        fake_fail_some(way ? FAKE_FSTAT : FAKE_OPEN, 0, 1, EACCES);
-        second = request_start(loop_default(), (struct request) {
-            .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = 4096 });
-        co_wait_parked(second->co, 1);
-        CHECK(fake_release(0));
-        CHECK_INT(request_finish(first), 0);
-        CHECK_INT(request_finish(second), 0);
-        CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), zerofills + 2);
-        gluster.close(&bs);
-    }
+    node_with_image(&bs, 1 << 20);
+    first = hold_zerofill(&bs);
+    second = request_start(loop_default(), (struct request) {
+        .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = (256 << 10) + 512 });
+    co_wait_parked(second->co, 1);
+    CHECK(fake_release(0));
+    CHECK_INT(request_finish(first), 0);
+    CHECK_INT(request_finish(second), 0);
+    CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), 2);
+    CHECK_INT(fake_count(FAKE_OPEN), 1);
+    gluster.close(&bs);
 }
 
 TEST(full_preallocation_waits_for_a_zerofill)
@@ -318,7 +310,7 @@ TEST(full_preallocation_waits_for_a_zerofill)
 }
 
 /* And so it takes one during a search. */
-TEST(write_zeroes_during_a_search_does_not_wait)
+TEST(small_write_zeroes_during_a_search_is_left_to_the_block_layer)
 {
     BlockDriverState bs = { 0 };
     struct request *status;
@@ -331,7 +323,7 @@ TEST(write_zeroes_during_a_search_does_not_wait)
     status = request_start(loop_default(), (struct request) {
         .op = OP_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = 4096, .pnum = &pnum });
     fake_wait_for(FAKE_LSEEK_ANSWER, asked + 1);
-    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 }), 0);
+    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 }), -ENOTSUP);
     fake_open_gate(FAKE_LSEEK_ANSWER);
     CHECK_INT(request_finish(status), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
     gluster.close(&bs);

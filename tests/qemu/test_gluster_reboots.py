@@ -1,0 +1,185 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""The bricks of a replicated volume are restarted in turn. An outage leaves nothing behind in the client."""
+
+import contextlib
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from lib.harness import LONG_PAUSE, Environment, cases, check_equal, wait_for
+from lib.model import Model, compare
+from lib.nbd import NO_HOLE, ZEROES, Client, StatusClient
+from lib.qmp import Daemon
+
+MIB = 1 << 20
+SIZE = 8 * MIB
+
+
+class Volume:
+    """A new volume, and the log of a VM's client of it."""
+
+    def __init__(self, t, kind):
+        self._t, self._log = t, Path(t.path("client.log"))
+        self.name = t.id.replace(".", "_")
+        t.gluster.volume(self.name, kind)
+        self.bricks = range(len(t.gluster.bricks(self.name)))
+        self.data_bricks = self.bricks[:2] if kind == "arbiter" else self.bricks
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self._t.gluster.delete_volume(self.name)
+
+    def create(self, image="a.img", image_format="raw"):
+        self._t.img("create", "-q", "-f", image_format, self._t.url(image, self.name), str(SIZE))
+
+    def node(self, image="a.img", node="g"):
+        more = {"cache": {"direct": True}, "discard": "unmap", "debug": 7, "logfile": str(self._log)}
+        return self._t.node(image, self.name, node, **more)
+
+    def _reconnections(self):
+        return self._log.read_text(errors="replace").count("notifying CHILD_UP")
+
+    def kill(self, brick):
+        self._t.gluster.kill_brick(self.name, brick)
+
+    def recover(self):
+        """Starts the dead brick, and waits for the VM's client and for the heal."""
+        before = self._reconnections()
+        self._t.gluster.restart_bricks(self.name)
+        wait_for(lambda: self._reconnections() > before, 60, "the reconnection", LONG_PAUSE)
+
+        def is_healed():
+            # The heal daemon's next round may be ten minutes away. It refuses until it has reconnected.
+            with contextlib.suppress(Environment):
+                self._t.gluster.cli("volume", "heal", self.name)
+            return self._t.gluster.is_healed(self.name)
+
+        wait_for(is_healed, 180, "the heal", 2 * LONG_PAUSE)
+
+    def check_bricks(self, expected, image="a.img", image_format="raw"):
+        for brick in self.data_bricks:
+            copy = self._t.path("brick")
+            self._t.img("convert", "-U", "-f", image_format, self._t.brick(image, self.name, brick), copy)
+            compare(expected, Path(copy).read_bytes(), f"{image} on brick {brick}")
+
+
+def zero_at_once(client, piece):
+    """Zeroes the first eight pieces concurrently, and flushes."""
+    for number in range(8):
+        client.submit(ZEROES, number * piece, piece, flags=NO_HOLE)
+    check_equal([client.receive()[1] for _ in range(8)], [0] * 8)
+    client.flush()
+
+
+def zeroes_after_an_outage(t, piece):
+    with Volume(t, "replica2") as volume, Daemon(t.cell, t.work) as daemon:
+        volume.create()
+        daemon.add(volume.node())
+        with Client(t.work, daemon.export()) as client:
+            client.write(0, b"a" * 4096)
+            client.flush()
+            volume.kill(0)
+            zero_at_once(client, piece)
+            volume.recover()
+            client.write(0, b"b" * SIZE)
+            client.flush()
+            zero_at_once(client, piece)
+            expected = bytes(8 * piece).ljust(SIZE, b"b")
+            volume.check_bricks(expected)
+            volume.kill(1)
+            compare(expected, client.read_all(), "the disk")
+
+
+cases(
+    "gluster_reboots",
+    [("small zeroes reach a brick that was down during the first zeroes", zeroes_after_an_outage, 65536)],
+    core=True,
+    alone=True,
+)
+cases(
+    "gluster_reboots",
+    [("large zeroes reach a brick that was down during the first zeroes", zeroes_after_an_outage, MIB)],
+    alone=True,
+)
+
+
+class Disk:
+    """An image that is named after its format, and what the guest has written to it."""
+
+    def __init__(self, t, stack, daemon, volume, image_format):
+        self._t, self._daemon, self._volume, self._name = t, daemon, volume, image_format
+        volume.create(image_format, image_format)
+        file = volume.node(image_format, f"{image_format}-file")
+        daemon.add({"driver": image_format, "node-name": image_format, "file": file, "discard": "unmap"})
+        socket = daemon.export(image_format)
+        self._client = stack.enter_context(Client(t.work, socket, image_format))
+        self._status = stack.enter_context(StatusClient(t.work, socket, image_format))
+        self.model = Model(SIZE, f"{os.environ.get('QBR_SEED', 1)} {image_format}")
+        # Reads, writes, zeroes, discards and flushes.
+        self.model.weights = (15, 35, 40, 8, 2)
+
+    def burst(self):
+        """Concurrent requests, beside a query of the block status."""
+        with ThreadPoolExecutor(1) as pool:
+            query = pool.submit(self._status.status, self.model.random.randrange(7) * MIB, MIB)
+            self.model.run(self._client, 32, limit=512 << 10)
+            query.result()
+
+    def check(self):
+        """Flushes, and compares the bricks and a backup with the guest's data."""
+        self._client.flush()
+        self._volume.check_bricks(self.model.data, self._name, self._name)
+        backup = Path(self._t.path("backup"))
+        backup.write_bytes(b"x" * SIZE)
+        self._daemon.add({"driver": "file", "node-name": "backup", "filename": str(backup)})
+        job = {"device": self._name, "target": "backup", "sync": "full", "auto-dismiss": False}
+        check_equal(self._daemon.job("blockdev-backup", job), None)
+        self._daemon.remove("backup")
+        compare(self.model.data, backup.read_bytes(), f"the backup of {self._name}")
+
+
+@contextlib.contextmanager
+def busy(disks, pause):
+    """Bursts of requests during the block and once more at its end, `pause` seconds apart."""
+    has_ended = threading.Event()
+
+    def work(disk):
+        while not has_ended.wait(pause):
+            disk.burst()
+        disk.burst()
+
+    with ThreadPoolExecutor(len(disks)) as pool:
+        workers = [pool.submit(work, disk) for disk in disks]
+        try:
+            yield
+        finally:
+            has_ended.set()
+        for worker in workers:
+            worker.result()
+
+
+def rolling_reboots(t, kind):
+    rounds = int(os.environ.get("QBR_REBOOTS", 1))
+    with Volume(t, kind) as volume, Daemon(t.cell, t.work) as daemon, contextlib.ExitStack() as stack:
+        disks = [Disk(t, stack, daemon, volume, image_format) for image_format in ("raw", "qcow2")]
+        for brick in list(volume.bricks) * rounds:
+            with busy(disks, 0):
+                volume.kill(brick)
+            with busy(disks, LONG_PAUSE):
+                volume.recover()
+            for disk in disks:
+                disk.check()
+        t.note(f"{rounds} rolling reboots; requests: {[disk.model.counts for disk in disks]}")
+
+
+cases(
+    "gluster_reboots",
+    [
+        (f"all bricks and a backup have the data in a rolling reboot of {kind}", rolling_reboots, kind)
+        for kind in ("replica2", "arbiter", "replica3")
+    ],
+    alone=True,
+)
