@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from lib.harness import LONG_PAUSE, Environment, cases, check_equal, wait_for
+from lib.harness import LONG_PAUSE, Environment, cases, check, check_equal, wait_for
 from lib.model import Model, compare
 from lib.nbd import NO_HOLE, ZEROES, Client, StatusClient
 from lib.qmp import Daemon
@@ -102,6 +102,31 @@ cases(
 cases(
     "gluster_reboots",
     [("large zeroes reach a brick that was down during the first zeroes", zeroes_after_an_outage, MIB)],
+    alone=True,
+)
+
+
+def plug_after_an_outage(t, kind):
+    """The idle connection would reconnect up to three seconds after the brick's return."""
+    with Volume(t, kind) as volume, Daemon(t.cell, t.work) as daemon:
+        volume.create()
+        volume.kill(0)
+        daemon.add(volume.node())
+        t.gluster.restart_bricks(volume.name)
+        daemon.remove()
+        daemon.add(volume.node())
+        with Client(t.work, daemon.export()) as client:
+            client.write(0, os.urandom(4096))
+            client.flush()
+            check(any(t.gluster_bytes(volume=volume.name)[:4096]), "the brick lacks the write")
+
+
+cases(
+    "gluster_reboots",
+    [
+        (f"disk that is plugged again reaches a {kind} brick that has returned", plug_after_an_outage, kind)
+        for kind in ("replica2", "disperse")
+    ],
     alone=True,
 )
 

@@ -100,6 +100,19 @@ impl Connection {
 
     /// Returns a connection that matches `spec` exactly, or makes a new one.
     fn connect(spec: &VolumeSpec) -> Result<Self, Error> {
+        let connection = Self::share_or_init(spec)?;
+        // The brick may have returned, and a client tries it only every three seconds. Writes would skip the
+        // brick meanwhile, although a new client reaches it.
+        if connection.was_idle && !connection.volume()?.has_all_bricks() {
+            connection.settle();
+            connection.retire();
+            return Self::share_or_init(spec);
+        }
+        Ok(connection)
+    }
+
+    /// As [`Connection::connect`], in whatever state an idle connection is.
+    fn share_or_init(spec: &VolumeSpec) -> Result<Self, Error> {
         let (volume, was_idle) = registry().share(spec);
         // If another node is connecting with the same specification, this call waits for that attempt.
         let connected = volume.get_or_try_init(|| {

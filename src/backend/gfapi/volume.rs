@@ -222,7 +222,7 @@ impl Volume {
         const MAX_PAUSE: Duration = Duration::from_millis(16);
         let mut pause = Duration::from_millis(1);
         while self.is_changed.load(Ordering::Relaxed) {
-            let calls = self.calls().unwrap_or_default();
+            let calls = self.virtual_file(frames::FILE).unwrap_or_default();
             // The list includes the read that fetched it.
             if frames::in_flight(&calls) <= 1 {
                 break;
@@ -238,10 +238,25 @@ impl Volume {
         true
     }
 
-    /// The list of calls that the client has in flight, including its internal calls. Does not contact a
-    /// brick.
-    fn calls(&self) -> Result<String, Error> {
-        let fd = self.open(frames::FILE, libc::O_RDONLY)?;
+    /// Whether the client is connected to each of its bricks. Does not contact a brick.
+    pub(super) fn has_all_bricks(&self) -> bool {
+        let read = |file: &str| {
+            let path = CString::new(format!("/.meta/graphs/active/{file}")).unwrap_or_default();
+            self.virtual_file(&path)
+        };
+        let is_connected = |brick: &str| {
+            read(&format!("{brick}/private")).is_ok_and(|state| state.contains("\nconnected = 1\n"))
+        };
+        read("volfile").is_ok_and(|volfile| {
+            // The name of a translator is the last word before its type.
+            let bricks = volfile.rsplit("type protocol/client").skip(1);
+            bricks.filter_map(|text| text.split_whitespace().next_back()).all(is_connected)
+        })
+    }
+
+    /// The text of a file below `/.meta`, in which the client describes itself. Does not contact a brick.
+    fn virtual_file(&self, path: &CStr) -> Result<String, Error> {
+        let fd = self.open(path, libc::O_RDONLY)?;
         let text = read_all(fd);
         // SAFETY: `fd` was opened above, and is not used again.
         unsafe { glfs_close(fd.as_ptr()) };

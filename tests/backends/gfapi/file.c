@@ -19,6 +19,13 @@ static unsigned background;
 /* The client lists its calls in flight in this virtual file. */
 #define FRAMES "/.meta/frames"
 static struct glfs_fd frames;
+/* And in these its translators, and the state of its one brick. */
+#define VOLFILE "/.meta/graphs/active/volfile"
+#define BRICK "/.meta/graphs/active/vol-client-3/private"
+static struct glfs_fd volfile = {
+    .text = "volume vol-client-3\n    type protocol/client\nend-volume\n\nvolume vol-dht\n"
+};
+static struct glfs_fd connected = { .text = "[xlator.protocol.client.vol-client-3.priv]\nconnected = 1\n" };
 
 bool fake_usable(struct glfs_fd *fd)
 {
@@ -113,6 +120,12 @@ struct glfs_fd *glfs_open(struct glfs *fs, const char *path, int flags)
     if (!strcmp(path, FRAMES)) {
         return fake_begin(FAKE_FRAMES) ? &frames : NULL;
     }
+    if (!strcmp(path, VOLFILE)) {
+        return &volfile;
+    }
+    if (!strcmp(path, BRICK)) {
+        return &connected;
+    }
     return open_call(FAKE_OPEN, fs, path, flags);
 }
 
@@ -148,7 +161,7 @@ int glfs_close(struct glfs_fd *fd)
     bool fine;
     int error;
 
-    if (fd == &frames) {
+    if (fd == &frames || fd->text) {
         return 0;
     }
     /* The file is gone whatever the answer is. */
@@ -294,6 +307,9 @@ ssize_t glfs_pread(struct glfs_fd *fd, void *buf, size_t count, off_t offset, in
     (void)poststat;
     if (fd == &frames) {
         return read_frames(buf, count, offset);
+    }
+    if (fd->text) {
+        return offset ? 0 : snprintf(buf, count, "%s", fd->text);
     }
     return begin(FAKE_PREAD, fd) ? end(fake_read(fd, &iov, 1, offset, SIZE_MAX)) : -1;
 }

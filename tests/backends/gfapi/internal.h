@@ -32,6 +32,8 @@ struct glfs_fd {
     struct glfs_fd *next;
     struct glfs *fs;
     struct fake_image *image;
+    /* The content, if it is a virtual file that never changes. */
+    const char *text;
     int flags;
     /* The position, which a search moves, and the end of every read and write. */
     off_t offset;
