@@ -123,6 +123,12 @@ class Server:
     def go_on(self):
         self._process.send_signal(signal.SIGCONT)
 
+    def has_unread_request(self):
+        """Whether bytes wait in one of the server's TCP connections."""
+        with open("/proc/net/tcp", encoding="ascii") as table:
+            rows = [line.split() for line in table]
+        return any(row[1].endswith(f":{self._port:04X}") and int(row[4].split(":")[1], 16) for row in rows)
+
     def content(self):
         """The data in the image. Of a qcow2 image that is what was flushed."""
         path = self.path

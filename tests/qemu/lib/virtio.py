@@ -53,12 +53,11 @@ class Disk:
         self._ports, self._first = PORTS + number * 0x100, number * self._count
         self._free = [list(range(slots)) for _ in range(queues)]
         self._requests = {}
-        address = SLOT + number
         self._device = {
             "driver": "virtio-blk-pci",
             "id": f"disk{number}",
             "drive": node,
-            "addr": f"{address:02x}",
+            "addr": f"{SLOT + number:02x}",
             "disable-modern": True,
             "num-queues": queues,
             **dict(options),
@@ -68,8 +67,13 @@ class Disk:
         elif iothreads:
             self._device["iothread-vq-mapping"] = [{"iothread": name} for name in iothreads]
         guest.raw("device_add", self._device)
-        guest.configure(address, 0x10, self._ports)
-        guest.configure(address, 0x04, 5)
+        self.start()
+
+    def start(self):
+        """Set the PCI device up, as after a reset of the VM, and start the guest's driver."""
+        address = int(self._device["addr"], 16)
+        self._guest.configure(address, 0x10, self._ports)
+        self._guest.configure(address, 0x04, 5)
         self.reset()
 
     def reset(self):

@@ -7,8 +7,9 @@
 //! Once it has expired, the job waits only until the node can continue with the members that work *now*.
 //! These need not have taken part in the job: the request is repeated with them.
 //!
-//! A heartbeat is not abandoned, as no guest waits for it. If a drain waits for it, the heartbeat closes its
-//! connection. Unlike a late write, a late heartbeat is harmless, so the member may connect again.
+//! A heartbeat is not abandoned, as no guest waits for it. If a drain still waits for it after the timeout,
+//! the heartbeat closes its connection. Unlike a late write, a late heartbeat is harmless, so the member may
+//! connect again.
 
 use std::time::Duration;
 
@@ -17,9 +18,6 @@ use crate::driver::quorum::ledger::{ChildId, Event, Health};
 use crate::driver::quorum::mirror::{Delay, Mirror, Replica};
 use crate::errno::Errno;
 use crate::host::graph::{QuorumEvent, Running};
-
-/// After this many ticks a drain stops waiting for the heartbeat of a member that the node can do without.
-const HEARTBEAT_TICKS: u32 = 2 * TICKS_PER_SECOND;
 
 /// Follows the operations of one job that are still in flight.
 #[derive(Debug, Default)]
@@ -80,7 +78,7 @@ impl<'a> Silence<'a> {
         let late: Vec<ChildId> = pending.iter().map(|(_, replica)| replica.id).collect();
         let is_needed = !mirror.ledger().can_do_without(&late, &usable, mirror.whole());
         if mirror.node().is_quiesced() {
-            self.make_way(is_needed);
+            self.make_way();
         }
         if is_needed {
             self.seek_stand_ins(mirror, has_expired);
@@ -108,12 +106,11 @@ impl<'a> Silence<'a> {
         }
     }
 
-    /// Ends a heartbeat that holds up a drain. If that is impossible, the heartbeat becomes an ordinary job.
-    fn make_way(&mut self, is_needed: bool) {
+    /// Ends a heartbeat that holds up a drain after the timeout. If that is impossible, the heartbeat becomes
+    /// an ordinary job.
+    fn make_way(&mut self) {
         let Some((replica, _)) = self.heartbeat else { return };
-        let is_due =
-            replica.is_overdue() || replica.is_silent() || (!is_needed && self.age > HEARTBEAT_TICKS);
-        if is_due && !replica.child.disconnect() {
+        if (replica.is_overdue() || replica.is_silent()) && !replica.child.disconnect() {
             self.heartbeat = None;
         }
     }
