@@ -9,11 +9,11 @@ import random
 
 from lib.harness import cases, check, check_equal, test, wait_for
 from lib.nbd import WRITE, Client
-from lib.qmp import Daemon, Machine
+from lib.qmp import Daemon, Machine, QmpError
 from lib.quorum import answer, file_node, quorum_node, raw_files
 from lib.virtio import FLUSH, READ, Disk, QueueGuest, Request, pausing_options
 from lib.virtio import WRITE as VIRTIO_WRITE
-from test_quorum_faults import cluster, guest_of
+from test_quorum_faults import cluster, guest_of, resync, states
 from test_quorum_members import FIFO, HEADER, REPAIRS, act, nodes_of, qcow2_on, wait_until_in_sync
 
 MIB, BLOCK = 1 << 20, 4096
@@ -92,6 +92,42 @@ def l2_table_that_all_servers_have_lost_is_there_after_a_restart(t):
             when_connected(guest.flush)
         check_equal(daemon.quit(), 0)
         t.io("json:" + json.dumps(qcow2_on(node)), f"read -P 0x6e 0 {BLOCK}", options=(), quiet=False)
+
+
+@test(core=True)
+def yanked_member_with_the_only_copy_is_not_given_up_and_a_restart_continues(t):
+    def advises_a_restart(call, *arguments):
+        try:
+            call(*arguments)
+        except QmpError as error:
+            check("restart QEMU" in str(error), error)
+        else:
+            check(False, f"{arguments} succeeds")
+
+    with volatile_members(t, "ab", 1, program=Machine) as (vm, a, b):
+        vm.add(node := quorum_node(nodes_of((a, b)), 1, **FIFO))
+        with guest_of(t, vm) as guest:
+            guest.write(0, NEW)
+            guest.flush()
+            guest.write(MIB, NEW)
+            vm.raw("yank", {"instances": [{"type": "block-node", "node-name": name} for name in "ab"]})
+            check(answer(guest.write, 2 * MIB, NEW)[0], "a write succeeds without members")
+            cut_power((a, b))
+            vm.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
+            vm.add(a.node())
+            vm.raw("x-blockdev-change", {"parent": "q", "node": "a"})
+            wait_for(lambda: states(vm)["a"] == "resync", 60, "the identification")
+            advises_a_restart(vm.raw, "x-blockdev-change", {"parent": "q", "child": "children.1"})
+            advises_a_restart(resync, vm, "lost:b")
+            advises_a_restart(resync, vm, "new:b")
+        vm.quit()
+        with Daemon(t.cell, t.work) as later:
+            later.add(node)
+            with guest_of(t, later) as guest:
+                check(guest.read(0, BLOCK) == NEW, "flushed data is gone")
+                guest.write(2 * MIB, NEW)
+                guest.flush()
+            wait_until_in_sync(later)
 
 
 @test()

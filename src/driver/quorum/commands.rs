@@ -4,7 +4,7 @@
 //! The operator's commands: which children may be added and removed, and the values of the property `resync`.
 //! Main loop.
 
-use super::error::Error;
+use super::error::{Error, MEMBER_IS_NEEDED};
 use super::ledger::{ChildId, Event, Ranges};
 use super::metadata::Metadata;
 use super::mirror::{Mirror, Replica};
@@ -55,7 +55,7 @@ impl Commands {
     ///   that doesn't work.
     /// - `lost:CHILD`: the child has nothing any more, so it can be removed; plain children continue with
     ///   older data. A removed child is no longer waited for. A member, which may also be named by its UUID,
-    ///   leaves the set.
+    ///   leaves the set, unless it has the only copy of flushed data.
     pub(super) fn resync(&self, metadata: &Metadata, value: &str) -> Result<(), Error> {
         let mirror = metadata.mirror();
         if let Some(reason) = mirror.command_refusal() {
@@ -88,10 +88,7 @@ impl Commands {
             Some(replica) if mirror.role(replica.id).flaw().is_some_and(Flaw::may_be_in_use) => {
                 return Err("a VM may be using that disk; if you are sure that none does, zero its first MiB")
             }
-            Some(replica) if metadata.is_needed(replica) => {
-                return Err("the member in that place has data that no other has; if it is lost for good, \
-                            give it up with 'lost:' first")
-            }
+            Some(replica) if metadata.is_needed(replica) => return Err(MEMBER_IS_NEEDED),
             Some(replica) => drop(mirror.note(replica.id, Change::Announced)),
         }
         Ok(())
@@ -108,6 +105,9 @@ pub(super) fn check_removal(metadata: &Metadata, child: Child) -> Result<(), Err
     if mirror.replicas().len() <= threshold {
         return Err(Error::TooFewChildren(threshold));
     }
+    if metadata.is_needed(replica) {
+        return Err(Error::LastCurrent(replica.label()));
+    }
     let bytes = mirror.ledger().irreplaceable(replica.id, whole).bytes_within(whole);
     if bytes > 0 {
         return Err(Error::LastSource {
@@ -116,9 +116,6 @@ pub(super) fn check_removal(metadata: &Metadata, child: Child) -> Result<(), Err
             quorum: mirror.bs().name(),
             bytes,
         });
-    }
-    if metadata.is_needed(replica) {
-        return Err(Error::LastCurrent(replica.label()));
     }
     Ok(())
 }
@@ -138,7 +135,20 @@ fn retire(metadata: &Metadata, name: &str) -> Result<(), &'static str> {
         return Err("that member works; remove it with x-blockdev-change first");
     }
     let child = missing.map(|missing| missing.id).or(attached.map(|replica| replica.id));
-    metadata.retire(child.ok_or("the set has no such member")?)
+    let child = child.ok_or("the set has no such member")?;
+    if has_only_flushed_copy(metadata, child) {
+        return Err(MEMBER_IS_NEEDED);
+    }
+    metadata.retire(child)
+}
+
+/// Whether the other members and the kept writes can't restore the member's data. The VM couldn't continue
+/// without the member, and giving it up would also make the next start fail.
+fn has_only_flushed_copy(metadata: &Metadata, child: ChildId) -> bool {
+    let (kept, whole) = (metadata.kept().ranges(), metadata.mirror().whole());
+    let ledger = metadata.mirror().ledger();
+    ledger.with_flushed_data().iter().all(|other| *other == child)
+        && !ledger.irreplaceable(child, whole).without(&kept).is_empty()
 }
 
 fn named<'a>(mirror: &'a Mirror, name: &str) -> Result<&'a Replica, &'static str> {

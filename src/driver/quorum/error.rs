@@ -8,6 +8,11 @@ use super::superblock::MAX_MEMBERS;
 use crate::errno::{Errno, ToErrno};
 use crate::host::HostError;
 
+/// Why a member can't be removed, given up or overwritten, and what the operator can do instead.
+pub(super) const MEMBER_IS_NEEDED: &str =
+    "no other member is known to have all its data; wait for the resync; if the member can't reconnect, \
+     restart QEMU; if its disk is lost, stop the VM, and run 'qemu-block-rs quorum choose'";
+
 /// An error of the quorum driver.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -38,11 +43,8 @@ pub enum Error {
     /// The format has no room for another member.
     #[error("A set has at most {MAX_MEMBERS} members")]
     TooManyMembers,
-    /// No open could continue without the member to remove.
-    #[error(
-        "Cannot remove {0}: it is the only member that is known to have all flushed data; wait for the \
-         resync, or give the member up with 'lost:'"
-    )]
+    /// The VM, or the next open, couldn't continue without the member to remove.
+    #[error("Cannot remove {0}: {MEMBER_IS_NEEDED}")]
     LastCurrent(String),
     /// blkverify needs exactly two children.
     #[error("Cannot add a child to a quorum in blkverify mode")]
@@ -75,7 +77,7 @@ pub enum Error {
     /// With fewer children no vote could reach the threshold.
     #[error("The number of children cannot be lower than the vote threshold {0}")]
     TooFewChildren(usize),
-    /// The child to remove has data that the remaining children lack.
+    /// The plain child to remove has data that the remaining children lack.
     #[error(
         "Cannot remove {child}: no other child that works has {bytes} bytes of its data; wait for the \
          resync, or, if that data is lost for good, give it up with 'qom-set /quorum/{quorum} resync \

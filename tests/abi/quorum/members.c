@@ -784,13 +784,28 @@ TEST(flushed_data_that_is_lost_with_a_member_needs_a_new_start)
     miss_a_write(&voters, 0);
     disk_crash(voters.disk[1], true);
     disk_restart(voters.disk[0]);
-    CHECK_TEXT(voters_resync(&voters, "lost:disk1"), "");
-    quorum_rounds(&voters.bs, 1);
-    CHECK_CONTAINS(warnings_keep(0), "until you stop the VM, and choose a member");
-    quorum_rounds(&voters.bs, 2);
+    CHECK_CONTAINS(voters_resync(&voters, "lost:disk1"), "run 'qemu-block-rs quorum choose'");
+    quorum_rounds(&voters.bs, 3);
     quorum.close(&voters.bs);
     OPEN(&voters, "children.0=disk0," ONE ",superblock=choose");
     write_durably(&voters, 0);
+    finish(&voters);
+}
+
+TEST(loss_of_the_only_copy_of_flushed_data_is_reported)
+{
+    struct voters voters;
+    struct image old;
+
+    create(&voters, 2, ONE);
+    old = image_of(voters.disk[1]);
+    miss_a_write(&voters, 0);
+    disk_crash(voters.disk[1], true);
+    CHECK(quorum_flush(&voters.bs) < 0);
+    restore(voters.disk[1], old);
+    disk_restart(voters.disk[1]);
+    quorum_rounds(&voters.bs, 3);
+    CHECK_CONTAINS(warnings_keep(0), "until you stop the VM, and choose a member");
     finish(&voters);
 }
 
@@ -2306,7 +2321,7 @@ TEST(only_current_member_is_not_removed)
     /* A request that fails identifies both members, and no flush follows. */
     disk_fail_some(voters.disk[1], QBR_CHILD_READ, 0, 1, EIO);
     CHECK(!reads_news(&voters, 0));
-    CHECK_CONTAINS(voters_remove(&voters, 1), "the only member that is known to have all flushed data");
+    CHECK_CONTAINS(voters_remove(&voters, 1), "no other member is known to have all its data");
     finish(&voters);
 }
 
