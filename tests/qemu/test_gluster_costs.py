@@ -3,7 +3,6 @@
 
 import os
 import time
-from pathlib import Path
 
 from lib.cell import Tree
 from lib.harness import cases, check, check_equal, check_latency, test
@@ -41,12 +40,6 @@ def mirror_of_unflushed_writes_is_complete_and_thin(t):
             check_equal(os.pread(copy.fileno(), 4096, place), b"w" * 4096)
 
 
-def descriptors_on_brick(t, volume):
-    image = os.stat(t.brick(volume=volume))
-    links = Path(f"/proc/{t.gluster.brick_pids(volume)[0]}/fd").iterdir()
-    return sum(link.exists() and os.path.samestat(link.stat(), image) for link in links)
-
-
 def time_zeroes(t, cell, volume):
     """Zeroes every second piece of a disk, at depth 16 and a round trip of 30 ms; the seconds."""
     piece, count = 65536, 128
@@ -66,7 +59,7 @@ def time_zeroes(t, cell, volume):
             seconds = time.monotonic() - begun
             client.flush()
             check(client.read_all() == (bytes(piece) + b"\1" * piece) * count, "the bytes differ")
-            check_equal(descriptors_on_brick(t, volume), 1)
+            check_equal(t.gluster.descriptors(volume, t.image()), 1)
     return seconds
 
 

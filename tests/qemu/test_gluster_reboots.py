@@ -17,10 +17,10 @@ SIZE = 8 * MIB
 
 
 class Volume:
-    """A new volume, and the log of a VM's client of it."""
+    """A new volume; use as a context, which deletes it."""
 
     def __init__(self, t, kind):
-        self._t, self._log = t, Path(t.path("client.log"))
+        self._t = t
         self.name = t.id.replace(".", "_")
         t.gluster.volume(self.name, kind)
         self.bricks = range(len(t.gluster.bricks(self.name)))
@@ -36,26 +36,28 @@ class Volume:
         self._t.img("create", "-q", "-f", image_format, self._t.url(image, self.name), str(SIZE))
 
     def node(self, image="a.img", node="g"):
-        more = {"cache": {"direct": True}, "discard": "unmap", "debug": 7, "logfile": str(self._log)}
-        return self._t.node(image, self.name, node, **more)
+        return self._t.node(image, self.name, node, cache={"direct": True}, discard="unmap")
 
-    def _reconnections(self):
-        return self._log.read_text(errors="replace").count("notifying CHILD_UP")
+    def watch(self, daemon):
+        """Lets the VM open an image that needs no heal. A brick has it open while the VM is connected."""
+        self.create("idle")
+        daemon.add(self.node("idle", "idle"))
 
     def kill(self, brick):
         self._t.gluster.kill_brick(self.name, brick)
 
-    def recover(self):
-        """Starts the dead brick, and waits for the VM's client and for the heal."""
-        before = self._reconnections()
-        self._t.gluster.restart_bricks(self.name)
-        wait_for(lambda: self._reconnections() > before, 60, "the reconnection", LONG_PAUSE)
+    def recover(self, brick):
+        """Starts the dead brick, and waits for the watched VM and for the heal."""
+        gluster = self._t.gluster
+        gluster.restart_bricks(self.name)
+        idle = self._t.image("idle")
+        wait_for(lambda: gluster.descriptors(self.name, idle, brick), 60, "the reconnection", LONG_PAUSE)
 
         def is_healed():
             # The heal daemon's next round may be ten minutes away. It refuses until it has reconnected.
             with contextlib.suppress(Environment):
-                self._t.gluster.cli("volume", "heal", self.name)
-            return self._t.gluster.is_healed(self.name)
+                gluster.cli("volume", "heal", self.name)
+            return gluster.is_healed(self.name)
 
         wait_for(is_healed, 180, "the heal", 2 * LONG_PAUSE)
 
@@ -76,6 +78,7 @@ def zero_at_once(client, piece):
 
 def zeroes_after_an_outage(t, piece):
     with Volume(t, "replica2") as volume, Daemon(t.cell, t.work) as daemon:
+        volume.watch(daemon)
         volume.create()
         daemon.add(volume.node())
         with Client(t.work, daemon.export()) as client:
@@ -83,7 +86,7 @@ def zeroes_after_an_outage(t, piece):
             client.flush()
             volume.kill(0)
             zero_at_once(client, piece)
-            volume.recover()
+            volume.recover(0)
             client.write(0, b"b" * SIZE)
             client.flush()
             zero_at_once(client, piece)
@@ -189,12 +192,13 @@ def busy(disks, pause):
 def rolling_reboots(t, kind):
     rounds = int(os.environ.get("QBR_REBOOTS", 1))
     with Volume(t, kind) as volume, Daemon(t.cell, t.work) as daemon, contextlib.ExitStack() as stack:
+        volume.watch(daemon)
         disks = [Disk(t, stack, daemon, volume, image_format) for image_format in ("raw", "qcow2")]
         for brick in list(volume.bricks) * rounds:
             with busy(disks, 0):
                 volume.kill(brick)
             with busy(disks, LONG_PAUSE):
-                volume.recover()
+                volume.recover(brick)
             for disk in disks:
                 disk.check()
         t.note(f"{rounds} rolling reboots; requests: {[disk.model.counts for disk in disks]}")

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The private Gluster that the tests use: volumes, bricks and daemons, through scripts/servers/gluster.sh."""
 
+import contextlib
 import os
 import subprocess
 import threading
@@ -111,3 +112,11 @@ class Gluster:
     def on_brick(self, volume, path, index=0):
         """The file on a brick, where its size and existence can be seen past any client."""
         return os.path.join(self.bricks(volume)[index], path)
+
+    def descriptors(self, volume, path, index=0):
+        """How often a brick has the file open. All bricks have to run."""
+        file, count = os.stat(self.on_brick(volume, path, index)), 0
+        for link in os.scandir(f"/proc/{self.brick_pids(volume)[index]}/fd"):
+            with contextlib.suppress(FileNotFoundError):
+                count += os.path.samestat(link.stat(), file)
+        return count
