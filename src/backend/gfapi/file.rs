@@ -51,8 +51,8 @@ pub enum Target {
 
 /// An open file.
 ///
-/// The file is opened only once. A descriptor that was opened while a brick was down skips that brick in its
-/// first zerofill or discard afterwards, even if the brick was healed long ago.
+/// The file is opened only once. A descriptor that was opened while a brick was down may skip that brick in
+/// its first zerofill or discard afterwards, even if the brick was healed long ago.
 ///
 /// # Invariants
 /// `fd` and `seeker` are valid until `close` or drop. Operations in flight hold their own reference to `fd`
