@@ -266,7 +266,8 @@ volume() {
     replica3) count=3 words=(replica 3) ;;
     arbiter) count=3 words=(replica 2 arbiter 1) ;;
     disperse) count=3 words=(disperse 3 redundancy 1) ;;
-    *) die "unknown type of volume '$type': plain, distribute, replica2, replica3, arbiter, disperse or shard" ;;
+    *) die "unknown type of volume '$type': plain, distribute, replica2, replica3, arbiter, disperse or" \
+        "shard" ;;
     esac
     if ! volume_exists "$volume"; then
         rm -rf "${dir:?}/bricks/$volume"
