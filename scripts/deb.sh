@@ -33,6 +33,7 @@ take_lock deb
 mkdir -p "$OUT/cache"
 
 # Everything that git knows, as it is now; or everything, in a source that was unpacked from an archive.
+# The modes don't depend on the umask of the checkout.
 copy_project() {
     mkdir -p "$1"
     if git -C "$QBR_TOP" rev-parse > /dev/null 2>&1; then
@@ -41,6 +42,7 @@ copy_project() {
     else
         tar -c -C "$QBR_TOP" --exclude=./build . | tar -x -C "$1"
     fi
+    chmod -R u+w,go=rX "$1"
 }
 
 # The crates of Cargo.lock, once for all suites. Programs for other systems, which some bring for their tests,

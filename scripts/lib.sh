@@ -52,6 +52,8 @@
 # the compiler and of binutils, and EMULATOR, the words that run a binary of the target. Both are empty
 # otherwise.
 
+# Other users read what is built: the builder of a package, QEMU, and some tests.
+umask 022
 QBR_TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 QBR_BUILD=${QBR_BUILD:-$QBR_TOP/build}
 case $QBR_BUILD in /*) ;; *) QBR_BUILD=$PWD/$QBR_BUILD ;; esac

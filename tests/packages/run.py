@@ -467,6 +467,7 @@ def in_own_mount_namespace():
     """Start this program again, unless that was done. What it mounts then goes when it ends."""
     if os.environ.get("QBR_PACKAGES_INSIDE") != "1":
         os.environ["QBR_PACKAGES_INSIDE"] = "1"
+        os.umask(0o022)
         os.execvp(
             "unshare", ["unshare", "--mount", "--propagation", "private", sys.executable, "-B", *sys.argv]
         )

@@ -48,6 +48,7 @@ class Bench:
         self.folder = folder
         os.chmod(folder, 0o777)
         shutil.copytree(os.path.join(TOP, "scripts"), os.path.join(folder, "scripts"))
+        subprocess.run(["chmod", "-R", "go=rX", os.path.join(folder, "scripts")], check=True)
         self.tools = os.path.join(folder, "tools")
         os.mkdir(self.tools)
         self.write("tools/apt-get", APT)
@@ -117,6 +118,11 @@ def ordinary_user_builds_without_root(bench):
     assert status == 0 and f"built as {NOBODY}" in said, said
 
 
+def other_users_read_what_is_built_with_a_strict_umask(bench):
+    bench.run((), "bash", "-c", "umask 027; source scripts/lib.sh; mkdir -p build/a; echo built > build/a/b")
+    assert bench.run(USER, "cat", "build/a/b") == (0, "built\n")
+
+
 def packages_are_installed_though_a_list_is_expired(bench):
     status, said = bench.function((), "need_packages meson")
     assert status == 0 and "not all package lists could be read" in said, said
@@ -153,6 +159,7 @@ TESTS = [
     servers_of_an_ordinary_user_say_that_they_need_root,
     missing_packages_of_an_ordinary_user_are_named,
     ordinary_user_builds_without_root,
+    other_users_read_what_is_built_with_a_strict_umask,
     packages_are_installed_though_a_list_is_expired,
 ]
 
