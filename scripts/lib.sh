@@ -114,9 +114,18 @@ run_long() {
 # Whether root's rights are there, or can be had by sudo. QBR_NO_ROOT=1: don't ask for them.
 may_be_root() { ((EUID == 0)) || { [[ -z ${QBR_NO_ROOT:-} ]] && command -v sudo > /dev/null; }; }
 
+# Trees have set-user-ID programs, servers have keys and their clients' files, and logs and apt's settings may
+# have passwords. Each command closes these directories, as version 0.5.0 has left them open.
+close_build() {
+    mkdir -p "$QBR_BUILD/log"
+    chmod -f go= "$QBR_BUILD"/{log,in-*/log,roots,packages,servers/*/*} "${QBR_SRC:-$QBR_BUILD/src}/.apt" ||
+        true
+    ((EUID)) || [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID" "$QBR_BUILD/log"
+}
+
 # The script calls it first thing, with its own arguments.
 need_root() {
-    ((EUID)) || return 0
+    ((EUID)) || { close_build; return; }
     may_be_root || cannot "this needs root, as it mounts file systems and starts servers in them"
     local name keep=()
     for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE DRIVER STEPS CI TERM DEBUG SSL_CERT_FILE \
@@ -135,12 +144,12 @@ need_root() {
 # The script calls it first thing, with its own arguments.
 need_build() {
     local foreign
-    ((EUID)) || return 0
+    ((EUID)) || { close_build; return; }
     mkdir -p "$QBR_BUILD" 2> /dev/null && [[ -w $QBR_BUILD ]] ||
         die "you may not write to $QBR_BUILD; QBR_BUILD=FOLDER names another folder for what is built"
     # Commands that need root leave such files.
     foreign=$(find "$QBR_BUILD" -maxdepth 2 ! -user "$EUID" -print -quit 2> /dev/null)
-    [[ -n $foreign ]] || return 0
+    [[ -n $foreign ]] || { close_build; return; }
     may_be_root ||
         cannot "$foreign belongs to another user; QBR_BUILD=FOLDER names another folder for what is built"
     need_root "$@"

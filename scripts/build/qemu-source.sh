@@ -156,8 +156,9 @@ prepare() {
     mkdir -p "$SRC" "$APT_DIR" "$QBR_LOG"
     exec 9> "$SRC/.lock"
     flock 9
-    # A proxy may have a password.
-    (umask 077 && write_configuration > "$APT_DIR/apt.conf")
+    # A proxy or a source may have a password.
+    chmod 700 "$APT_DIR"
+    write_configuration > "$APT_DIR/apt.conf"
 }
 
 by_number() {
@@ -187,8 +188,6 @@ from_own_sources() {
     eval "$(apt-config shell list Dir::Etc::sourcelist/f parts Dir::Etc::sourceparts/d)"
     rm -rf "$APT_DIR"/{sources.list,sources.list.d,updated}
     mkdir -p "$APT_DIR"/{sources.list.d,lists/partial,cache/archives/partial}
-    # A source may have a password.
-    chmod 700 "$APT_DIR/sources.list.d"
     for file in "$list" "$parts"*.list "$parts"*.sources; do
         [[ ! -r $file ]] ||
             sed -E 's/^[[:space:]]*deb[[:space:]]/deb-src /; s/^Types:.*/Types: deb-src/' "$file" \

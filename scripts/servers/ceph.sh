@@ -507,6 +507,7 @@ start() {
     [[ ${want_osds:-1} =~ ^[1-9]$ ]] || die "--osds wants a number from 1 to 9"
     case ${want_store:-memstore} in memstore | bluestore) ;; *) die "--store wants memstore or bluestore" ;;
         esac
+    close_instance
     if load; then
         [[ ${want_osds:-$osds} == "$osds" && ${want_store:-$store} == "$store" ]] ||
             die "the Ceph '$name' has $osds OSDs with $store; for another kind, destroy it or choose" \

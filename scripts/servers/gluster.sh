@@ -192,6 +192,7 @@ move_ports() {
 }
 
 start() {
+    close_instance
     if load; then
         if daemon_pid "$dir/glusterd.pid" > /dev/null; then return; fi
     else

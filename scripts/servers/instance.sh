@@ -20,6 +20,10 @@ select_instance() {
     server=$1 first_port=$2 last_port=$3 name=${!variable:-default}
     [[ $name =~ ^[A-Za-z0-9_-]+$ ]] || die "$variable must be a plain name, not '$name'"
     dir=$QBR_BUILD/servers/$server/$name
+    run=$dir/run
+    # The path of a Unix socket holds 107 bytes. /dev is the same inside and outside of a tree, and unlike in
+    # /dev/shm, no other user can take the name first.
+    ((${#run} <= 80)) || run=/dev/qbr-$server-$(cksum <<< "$dir" | cut -d' ' -f1)
 }
 
 # Print the commands that the script's first comment lists.
@@ -31,6 +35,8 @@ usage() {
 # Read the settings of the instance; fails if it does not exist.
 load() {
     [[ -f $dir/conf ]] || return 1
+    # Version 0.5.0 has saved a directory in /dev/shm.
+    local run
     # shellcheck source=/dev/null
     source "$dir/conf"
     [[ ! -f $dir/port ]] || port=$(< "$dir/port")
@@ -44,22 +50,24 @@ need_daemon() {
     daemon_pid "$1" > /dev/null || die "$2 of '$name' is not running: scripts/servers/$server.sh start"
 }
 
-# Choose suite, run and port for an instance that does not exist yet.
+# Choose suite and port for an instance that does not exist yet.
 new_instance() {
     local variable=QBR_${server^^}_SUITE
     suite=${!variable:-$(host_suite)}
     need_tree_name "$suite"
-    run=$dir/run
-    # The path of a Unix socket holds 107 bytes. /dev is the same inside and outside of a tree.
-    ((${#run} <= 80)) || run=/dev/shm/$server-$(cksum <<< "$dir" | cut -d' ' -f1)
-    mkdir -p "$dir"
     choose_ports
 }
 
-# write_settings [VARIABLE...]: save suite, run and these variables for load.
+# Only root and the user who starts the instance with sudo can enter its directories.
+close_instance() {
+    install -d -m 700 "$dir" "$run"
+    [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID" "$dir" "$run"
+}
+
+# write_settings [VARIABLE...]: save suite and these variables for load.
 write_settings() {
     local word
-    for word in suite run "$@"; do
+    for word in suite "$@"; do
         printf '%s=%q\n' "$word" "${!word}"
     done > "$dir/conf.new"
     mv "$dir/conf.new" "$dir/conf"
@@ -107,9 +115,6 @@ kill_processes() {
 
 # Stop the instance, and remove it with its data.
 destroy() {
-    if load; then
-        stop
-        [[ $run == "$dir"/* ]] || rm -rf "$run"
-    fi
-    rm -rf --one-file-system "$dir"
+    ! load || stop
+    rm -rf --one-file-system "$dir" "$run"
 }

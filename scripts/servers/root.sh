@@ -252,9 +252,11 @@ create)
     need_root "$@"
     is_debian || "$QBR_TOP/scripts/servers/debootstrap.sh" programs
     need_mounts
+    install -d -m 700 "$QBR_BUILD/roots"
     create "$suite" "$root"
     ;;
 versions)
+    need_root "$@"
     versions "$root"
     ;;
 destroy)

@@ -92,6 +92,7 @@ class Scratch(Cell):
         lower = os.path.join(BUILD, "roots", self.release)
         layers = os.path.join(self.base, "layers")
         shutil.rmtree(self.base, ignore_errors=True)
+        os.makedirs(os.path.dirname(self.base), 0o700, exist_ok=True)
         os.makedirs(self.suite)
         os.makedirs(layers)
         for attempt in ("disk", "memory"):
