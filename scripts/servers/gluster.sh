@@ -38,6 +38,9 @@
 # - clients ask port 24007 for a brick's port unless the volume file names another: the same filter adds it;
 # - bricks and the self-heal daemon ask port 24007 for their volume file: they are started through a wrapper
 #   that passes the right port.
+#
+# Gluster runs as root, and believes the user id that a client names. So a table of nftables lets only root
+# and the user who has started the instance with sudo connect to its ports.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -157,6 +160,35 @@ END
     chmod 755 "$dir/sbin/wrapper" "$dir/sbin/filter" "$dir/sbin/gsyncd" "$dir/sbin/launch"
 }
 
+# stop_guards [PIDFILE]: all but this one.
+stop_guards() {
+    local file
+    for file in "$dir"/guard-*.pid; do [[ $file == "${1:-}" ]] || stop_daemon "$file"; done
+}
+
+# The table belongs to a process, the guard: `nft flush ruleset` leaves the table alone, and the kernel
+# removes it when the guard ends.
+guard_ports() {
+    local user table pidfile rules end=$((SECONDS + 60)) tree=("$QBR_TOP/scripts/servers/in-root" "$suite")
+    user=$(stat -c %u "$dir")
+    table=qemu_block_rs_${port}_$user pidfile=$dir/guard-$port-$user.pid
+    if daemon_pid "$pidfile" > /dev/null; then return; fi
+    rules="table ip $table { flags owner; chain output { type filter hook output priority filter;"
+    rules+=" ip daddr $HOST tcp dport $port-$((port + PORT_BLOCK - 1)) tcp flags & (syn | ack) == syn"
+    rules+=" jump { meta skuid { 0, $user } accept; reject with tcp reset; }; }; }"
+    run_logged "gluster-$name" "${tree[@]}" nft "$rules" ||
+        cannot "Gluster's ports can't be closed to other users: this needs nftables in Linux 5.12 or newer"
+    # nft has its input open for writing too, so the input never ends.
+    # shellcheck disable=SC2016
+    start_daemon "$pidfile" "$dir/log/guard.log" "${tree[@]}" \
+        bash -c 'exec nft --interactive <> <(echo "$0")' "$rules"
+    until "${tree[@]}" nft list table ip "$table" > /dev/null 2>&1; do
+        ((SECONDS < end)) || die "Gluster's ports were not closed to other users; see $dir/log/guard.log"
+        sleep 0.05
+    done
+    stop_guards "$pidfile"
+}
+
 start_glusterd() {
     local end volume
     if daemon_pid "$dir/glusterd.pid" > /dev/null; then return; fi
@@ -165,6 +197,7 @@ start_glusterd() {
             die "port $port is taken by another program, and bricks of '$name' still run"
         move_ports
     fi
+    guard_ports
     rm -f "$run/glusterd.socket"
     for volume in "$dir"/work/vols/*/; do
         [[ ! -d $volume ]] || forget_dead_bricks "$(basename "$volume")"
@@ -193,12 +226,12 @@ move_ports() {
 
 start() {
     close_instance
-    if load; then
-        if daemon_pid "$dir/glusterd.pid" > /dev/null; then return; fi
-    else
-        new_instance
-    fi
+    load || new_instance
     "$QBR_TOP/scripts/servers/root.sh" create "$suite"
+    if daemon_pid "$dir/glusterd.pid" > /dev/null; then
+        guard_ports
+        return
+    fi
     step "starting a private Gluster ($suite)"
     mkdir -p "$dir/log"
     write_settings
@@ -318,6 +351,7 @@ stop() {
             kill_processes "${pids[@]}"
         fi
     fi
+    stop_guards
     if mountpoint -q "$dir/bricks"; then
         [[ $(stat -f -c %T "$dir/bricks") != tmpfs ]] || rm -rf "$dir/work"
         umount "$dir/bricks"

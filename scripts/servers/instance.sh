@@ -81,6 +81,8 @@ free_block() {
     local try first used
     used=$(
         ss -Htln | awk '{ sub(/.*:/, "", $4); print $4 }'
+        # The host's own glusterd may start later.
+        echo 24007
         cat "$QBR_BUILD/servers/$server"/*/port 2> /dev/null || true
     )
     for ((try = 0; try < 100; try++)); do

@@ -48,7 +48,7 @@ packages() {
     # For guests: scripts/test/guest.sh.
     echo qemu-system-x86 busybox-static kmod
     echo qemu-utils qemu-block-extra
-    echo glusterfs-server glusterfs-client libglusterfs-dev
+    echo glusterfs-server glusterfs-client libglusterfs-dev nftables
     echo ceph-mon ceph-osd ceph-mgr ceph-common ceph-immutable-object-cache librados-dev libradospp-dev \
         python3-rados python3-rbd rbd-mirror rbd-nbd
     echo libcryptsetup-dev libssl-dev
