@@ -17,6 +17,7 @@ is_debian || QBR_DEMO_SUITE=${QBR_DEMO_SUITE:-trixie}
 need_debian "$@"
 need_root "$@"
 need_mounts
+[[ -n ${QBR_HOST_NETWORK:-} ]] || exec "$QBR_TOP/scripts/servers/in-network" bash "$0" "$@"
 
 PATH=$PATH:/usr/sbin:/sbin
 FILES=3000
@@ -222,17 +223,17 @@ if [[ -n $reason ]]; then
     step "Debian $release's QEMU from a private tree, as $reason"
     if [[ $QBR_BUILD/roots/$suite -ef / ]]; then
         # This script runs in that tree, so make check can use the same archive.
-        "$QBR_TOP/scripts/test/cell.sh" --prepare-only "debian$release"
+        "${ONLINE[@]}" "$QBR_TOP/scripts/test/cell.sh" --prepare-only "debian$release"
     else
         debian "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" \
-            "$QBR_TOP/scripts/modules.sh" > /dev/null
+            "${ONLINE[@]}" "$QBR_TOP/scripts/modules.sh" > /dev/null
     fi
     modules=$QBR_BUILD/in-$suite/modules
 else
     tree=''
     need_packages strace
     step "Debian $release's QEMU, as installed"
-    "$QBR_TOP/scripts/modules.sh" > /dev/null
+    "${ONLINE[@]}" "$QBR_TOP/scripts/modules.sh" > /dev/null
     modules=$QBR_BUILD/modules
 fi
 QBR_GLUSTER_SUITE=$suite gluster start > /dev/null

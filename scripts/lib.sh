@@ -51,6 +51,7 @@
 # In a cross build, which `dpkg-architecture -a ARCH -c` and dpkg-buildpackage announce: CROSS, the prefix of
 # the compiler and of binutils, and EMULATOR, the words that run a binary of the target. Both are empty
 # otherwise.
+# "${ONLINE[@]}" CMD runs CMD with the host's network, also below scripts/servers/in-network.
 
 # Other users read what is built: the builder of a package, QEMU, and some tests.
 umask 022
@@ -69,6 +70,8 @@ CROSS='' EMULATOR=()
 # shellcheck disable=SC2034
 [[ -z ${DEB_BUILD_ARCH:-} || $DEB_BUILD_ARCH == "$DEB_HOST_ARCH" ]] ||
     CROSS=$DEB_HOST_GNU_TYPE- EMULATOR=("qemu-$DEB_HOST_GNU_CPU")
+ONLINE=()
+[[ -z ${QBR_HOST_NETWORK:-} ]] || ONLINE=(nsenter "--net=$QBR_HOST_NETWORK" env -u QBR_HOST_NETWORK)
 
 say() { printf '%s\n' "    $*" >&2; }
 step() { printf '%s\n' "==> $*" >&2; }
@@ -266,7 +269,7 @@ need_packages() {
     may_be_root ||
         cannot "these packages are missing, and installing them needs root: apt-get install ${missing[*]}"
     # Marked as automatically installed, so that `apt-get autoremove` takes them back.
-    apt=(env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C.UTF-8
+    apt=("${ONLINE[@]}" env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C.UTF-8
         apt-get -q -y --no-install-recommends --no-remove -o APT::Get::Mark-Auto=true
         -o DPkg::Lock::Timeout=600 -o Acquire::Retries=3 -o Dpkg::Use-Pty=0)
     ((EUID == 0)) || apt=(sudo "${apt[@]}")

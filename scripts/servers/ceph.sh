@@ -508,6 +508,7 @@ start() {
     case ${want_store:-memstore} in memstore | bluestore) ;; *) die "--store wants memstore or bluestore" ;;
         esac
     close_instance
+    stop_if_unreachable
     if load; then
         [[ ${want_osds:-$osds} == "$osds" && ${want_store:-$store} == "$store" ]] ||
             die "the Ceph '$name' has $osds OSDs with $store; for another kind, destroy it or choose" \

@@ -40,7 +40,7 @@
 #   that passes the right port.
 #
 # Gluster runs as root, and believes the user id that a client names. So a table of nftables lets only root
-# and the user who has started the instance with sudo connect to its ports.
+# and the user who has started the instance with sudo connect to its ports on the host's network.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -55,11 +55,11 @@ real=$dir/sbin/glusterfsd
 
 need_running() { need_daemon "$dir/glusterd.pid" glusterd; }
 
-# The gluster tool, in the mount namespace of glusterd (its helpers look for the socket in /run).
+# The gluster tool, in the namespaces of glusterd (its helpers look for the socket in /run).
 gcli() {
     local pid
     pid=$(daemon_pid "$dir/glusterd.pid") || return 1
-    nsenter --target "$pid" --mount --root --wd -- /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin \
+    nsenter --target "$pid" --mount --net --root --wd -- /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin \
         HOME=/root \
         LC_ALL=C.UTF-8 gluster --mode=script --log-file="$dir/log/cli.log" "$@"
 }
@@ -169,6 +169,8 @@ stop_guards() {
 # The table belongs to a process, the guard: `nft flush ruleset` leaves the table alone, and the kernel
 # removes it when the guard ends.
 guard_ports() {
+    # Other users can't enter the network of scripts/servers/in-network.
+    [[ -z ${QBR_HOST_NETWORK:-} ]] || return 0
     local user table pidfile rules end=$((SECONDS + 60)) tree=("$QBR_TOP/scripts/servers/in-root" "$suite")
     user=$(stat -c %u "$dir")
     table=qemu_block_rs_${port}_$user pidfile=$dir/guard-$port-$user.pid
@@ -226,6 +228,7 @@ move_ports() {
 
 start() {
     close_instance
+    stop_if_unreachable
     load || new_instance
     "$QBR_TOP/scripts/servers/root.sh" create "$suite"
     if daemon_pid "$dir/glusterd.pid" > /dev/null; then

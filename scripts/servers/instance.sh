@@ -3,8 +3,8 @@
 # What ceph.sh and gluster.sh share: the name, folder, settings and ports of an instance. Sourced after
 # lib.sh.
 #
-# The script defines stop, and calls select_instance first. The functions keep the instance in these
-# variables:
+# The script defines stop and instance_pids, and calls select_instance first. The functions keep the instance
+# in these variables:
 #   server   "ceph" or "gluster"               name   the instance's name
 #   dir      build/servers/SERVER/NAME         run    the folder of its Unix sockets
 #   suite    the Debian tree that it runs in   port   the first of its PORT_BLOCK ports
@@ -62,6 +62,14 @@ new_instance() {
 close_instance() {
     install -d -m 700 "$dir" "$run"
     [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID" "$dir" "$run"
+}
+
+# Daemons that an earlier run has left in its own network can't be reached.
+stop_if_unreachable() {
+    local pid
+    for pid in $(instance_pids); do
+        if [[ -e /proc/$pid/ns/net && ! /proc/$pid/ns/net -ef /proc/self/ns/net ]] && load; then stop; fi
+    done
 }
 
 # write_settings [VARIABLE...]: save suite and these variables for load.

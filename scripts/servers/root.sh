@@ -250,6 +250,7 @@ run)
     ;;
 create)
     need_root "$@"
+    ((${#ONLINE[@]} == 0)) || exec "${ONLINE[@]}" "$0" "$@"
     is_debian || "$QBR_TOP/scripts/servers/debootstrap.sh" programs
     need_mounts
     install -d -m 700 "$QBR_BUILD/roots"

@@ -57,7 +57,8 @@ echo "guest: files are written"
 while :; do dd if=/dev/urandom of=more bs=99991 count=30 2> /dev/null; sync; done
 END
 # shellcheck disable=SC2016
-run_logged "guest-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" "GUEST=$folder" bash -euxc '
+run_logged "guest-$suite" "${ONLINE[@]}" "$QBR_TOP/scripts/servers/in-root" "$suite" "GUEST=$folder" \
+    bash -euxc '
     cd "$GUEST"
     kernel=$(apt-cache depends linux-image-cloud-amd64 | sed -n "s/^ *Depends: //p" | head -n 1)
     apt-get -q download "$kernel" || { apt-get -q update; apt-get -q download "$kernel"; }

@@ -8,7 +8,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 command -v shellcheck > /dev/null || cannot "shellcheck is not installed: apt-get install shellcheck"
 cd "$QBR_TOP"
 status=0
-for script in scripts/*.sh scripts/*/*.sh scripts/servers/in-root tests/*/*.sh .ci/run \
+for script in scripts/*.sh scripts/*/*.sh scripts/servers/in-* tests/*/*.sh .ci/run \
     packaging/modules/prerm packaging/tools/{completion.bash,qemu-block-rs,rebuild,select,setting}; do
     if shellcheck -x -S warning "$script"; then
         echo "ok - shellcheck $script"

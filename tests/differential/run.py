@@ -27,7 +27,7 @@ sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "
 sys.dont_write_bytecode = True
 
 from exceptions import row_of  # noqa: E402
-from lib.cell import BUILD, Cell, Tree, kill_all  # noqa: E402
+from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all  # noqa: E402
 from lib.harness import Environment  # noqa: E402
 from play import play  # noqa: E402
 from scenario import generate  # noqa: E402
@@ -240,6 +240,7 @@ def arguments():
     args = parser.parse_args()
     if os.geteuid():
         parser.error("this needs root")
+    in_own_network()
     args.modules = os.path.realpath(args.modules or Cell(CELL).folder)
     # Without our module, QEMU would load its own driver, and every scenario would pass.
     for driver in args.drivers:

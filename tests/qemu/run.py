@@ -17,6 +17,9 @@ tests of `make check`. --own: the tests that no other cell runs. --part: only th
 test_DRIVER_software.py, only the other tests that are marked `alone`, or only the rest. Runs that differ in
 cell, driver or these three options have their own servers, and can run side by side. --servers: the Debian
 tree of the servers (bookworm, trixie or trixie-forky); default: that of the programs, or of this machine.
+
+Root runs the tests in a network namespace of their own. Servers that --keep leaves stay in that namespace:
+`nsenter --target PID --net` enters it.
 """
 
 import argparse
@@ -36,7 +39,7 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path.insert(0, HERE)
 sys.dont_write_bytecode = True
 
-from lib.cell import BUILD, CELLS, Cell, Tree, kill_all  # noqa: E402
+from lib.cell import BUILD, CELLS, Cell, Tree, in_own_network, kill_all  # noqa: E402
 from lib.gluster import Gluster  # noqa: E402
 from lib.harness import TESTS, Context, Environment, Failure, Skip, remove_folders  # noqa: E402
 from lib.rbd import Clusters  # noqa: E402
@@ -162,6 +165,7 @@ def main():
     if args.list:
         print("\n".join(function.title for _, function in tests))
         return 0
+    in_own_network()
     missing = cell.missing(drivers if os.environ.get("QBR_QUORUM_OURS") != "c" else ())
     if missing:
         print(f"not ok - {cell.name} is ready\n# {missing}")

@@ -8,6 +8,7 @@ import glob
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 
@@ -53,6 +54,15 @@ CRASH_SIGNALS = (
 
 _children = set()
 _stopped = threading.Event()
+
+
+def in_own_network():
+    """Start this program again where no other user can reach its servers, unless that was done."""
+    if os.geteuid():
+        print("# without root, other users of this host can connect to the tests' NBD servers", flush=True)
+    elif not os.environ.get("QBR_HOST_NETWORK"):
+        script = os.path.join(TOP, "scripts", "servers", "in-network")
+        os.execv(script, [script, sys.executable, *sys.orig_argv[1:]])
 
 
 def spawn(argv, **popen):
