@@ -130,7 +130,7 @@ close_build() {
 need_root() {
     ((EUID)) || { close_build; return; }
     may_be_root || cannot "this needs root, as it mounts file systems and starts servers in them"
-    local name keep=()
+    local name file keep=("PATH=$PATH")
     for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE DRIVER STEPS CI TERM DEBUG SSL_CERT_FILE \
         SSL_CERT_DIR CURL_CA_BUNDLE \
         http_proxy https_proxy no_proxy; do
@@ -141,7 +141,12 @@ need_root() {
     [[ ! -d ${RUSTUP_HOME:-$HOME/.rustup} ]] ||
         keep+=("RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}" "CARGO_HOME=$QBR_BUILD/cargo-home")
     step "this needs root: going on with sudo"
-    exec sudo -- env "PATH=$PATH" "${keep[@]}" bash "$0" "$@"
+    # A proxy or a mirror may have a password. Every user can read sudo's command line, and sudo logs the
+    # values of --preserve-env too.
+    file=$(mktemp)
+    printf 'export %q\n' "${keep[@]}" > "$file"
+    # shellcheck disable=SC2016
+    exec sudo -- bash -c 'source "$0" && rm "$0" && exec bash "$@"' "$file" "$0" "$@"
 }
 
 # The script calls it first thing, with its own arguments.
@@ -199,7 +204,8 @@ privileges.become(privileges.STRANGER)
 print(os.getuid())' "$QBR_TOP/packaging/tools") || die "there is no free user id for the build"
     chown -R "$id:$id" "$1"
     # shellcheck disable=SC2034
-    AS_BUILDER=(setpriv "--reuid=$id" "--regid=$id" --clear-groups --no-new-privs)
+    AS_BUILDER=(setpriv "--reuid=$id" "--regid=$id" --clear-groups --no-new-privs
+        env -u http_proxy -u https_proxy -u QBR_MIRROR -u QBR_SECURITY_MIRROR)
 }
 
 host_suite() {

@@ -132,17 +132,24 @@ configure() {
 stamp_matches() { [[ -f $2/.complete && $(< "$2/.complete") == "$(packages "$1" && newer_packages "$1")" ]]; }
 
 bootstrap() {
-    local suite=${1%%-*} tmp=$2 proxy='' cache=$QBR_BUILD/cache/apt/$1
+    local suite=${1%%-*} tmp=$2 proxy='' url cache=$QBR_BUILD/cache/apt/$1
     local debootstrap=(debootstrap "--keyring=$KEYRING") tools=$QBR_BUILD/tools/debootstrap
     eval "$(apt-config shell proxy Acquire::http::Proxy 2> /dev/null)"
     [[ ${proxy:-DIRECT} == DIRECT ]] || export http_proxy=$proxy
+    # A mirror's password stays out of the command lines of debootstrap and wget.
+    url=$(mirror main http://deb.debian.org/debian/)
+    if [[ $url =~ ^(https?://)([^/:]*):([^/]*)@(.*) ]]; then
+        url=${BASH_REMATCH[1]}${BASH_REMATCH[4]}
+        local -x WGETRC=$tmp.wgetrc
+        at_exit "rm -f ${WGETRC@Q}"
+        printf 'user=%b\npassword=%b\n' "${BASH_REMATCH[2]//%/\\x}" "${BASH_REMATCH[3]//%/\\x}" > "$WGETRC"
+    fi
     if is_debian; then
         [[ -x /usr/sbin/debootstrap && -f $KEYRING ]] || need_packages debootstrap debian-archive-keyring
         [[ -e /usr/share/debootstrap/scripts/$suite ]] ||
             die "debootstrap on this machine does not know $suite"
     else
-        "$QBR_TOP/scripts/servers/debootstrap.sh" fetch "$(mirror main http://deb.debian.org/debian/)" \
-            "$tools"
+        "$QBR_TOP/scripts/servers/debootstrap.sh" fetch "$url" "$tools"
         debootstrap=(env "DEBOOTSTRAP_DIR=$tools/usr/share/debootstrap" "$tools/usr/sbin/debootstrap"
             --arch=amd64
             "--keyring=$tools$KEYRING" --force-check-gpg)
@@ -156,8 +163,7 @@ bootstrap() {
     rm "$tmp/null"
     step "making a Debian $suite tree (about a minute)"
     run_logged "root-$suite" "${debootstrap[@]}" --variant=minbase --cache-dir="$cache" \
-        "$suite" "$tmp" "$(mirror main http://deb.debian.org/debian/)" ||
-        die "debootstrap $suite failed"
+        "$suite" "$tmp" "$url" || die "debootstrap $suite failed"
 }
 
 copy_of_trixie() {
@@ -255,6 +261,8 @@ create)
     need_mounts
     install -d -m 700 "$QBR_BUILD/roots"
     create "$suite" "$root"
+    # The builder of a package runs in the tree, and must not read the password of a proxy or a mirror.
+    chmod 700 "$root/etc/apt"
     ;;
 versions)
     need_root "$@"

@@ -109,6 +109,8 @@ class Scratch(Cell):
                 ).returncode
                 == 0
             ):
+                # The rebuild runs apt as a user of its own.
+                os.chmod(self.path("/etc/apt"), 0o755)
                 # apt locks its cache, so copies of one tree can't share it.
                 with open(self.path("/etc/apt/apt.conf.d/91own-cache"), "w", encoding="utf-8") as file:
                     file.write('Dir::Cache::archives "/var/cache/apt/archives/";\n')
