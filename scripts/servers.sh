@@ -16,6 +16,7 @@ ceph() { "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 {
     gluster start
     gluster volume vol plain
+    gluster volume-set vol storage.owner-uid "${SUDO_UID:-0}"
     ceph start
     ceph pool rbd
     ceph start-cache
