@@ -22,7 +22,7 @@ READERS = {
         f"tests/qemu/test_{driver}_*": (f"{driver}*@*", *PACKAGES)
         for driver in ("gluster", "quorum", "rbd", "replication")
     },
-    "tests/scripts/*": ("adapters-*", "prometheus"),
+    "tests/scripts/*": ("adapters-*", "local-users", "prometheus"),
     **dict.fromkeys(
         ("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "README.md", "docs/testing.md"), PACKAGES
     ),

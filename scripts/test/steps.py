@@ -243,6 +243,7 @@ def others(driver, host):
     yield abi("abi", ALL, "-v plain", driver, "archive")
     yield Step("chaos", ALL, 2, f"{ABI} --chaos 60 {driver or ''}", ("archive",))
     yield Step("prometheus", ALL, 0.5, "scripts/test/prometheus.sh", drivers=())
+    yield Step("local-users", CHECK, 1, "tests/scripts/local-users.py", ("tree-trixie",), drivers=())
     yield Step("loom", CHECK, 1, "scripts/test/rust.sh loom")
     yield Step("rustdoc", CHECK, 1, "scripts/test/rust.sh doc")
     yield Step("fuzz", ALL, 1, "scripts/test/fuzz.sh")
