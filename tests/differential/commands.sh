@@ -20,6 +20,7 @@ ours() { c "QEMU_MODULE_DIR=$MODULES" ${LOADER:+"LD_PRELOAD=$MODULES/qbr-loader.
 
 ceph_server() { "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 gluster_server() { "$QBR_TOP/scripts/servers/gluster.sh" "$@"; }
+bricks() { echo "$QBR_BUILD/servers/gluster/$QBR_GLUSTER/bricks"; }
 gfapi() { c python3 -B "$QBR_TOP/tests/qemu/lib/gfapi.py" 127.0.0.1 "$PORT" "$VOLUME" "$@"; }
 
 # --- Faults. A SERVER is osd, mon, glusterd, brickN, nbdN or vmN. ---
@@ -96,11 +97,10 @@ start() {
 }
 
 fill() {
-    local bricks=$QBR_BUILD/servers/gluster/${QBR_GLUSTER:-}/bricks
     case $1 in
     osd) set_osd_full full ;;
-    brick*) mountpoint -q "$bricks" && { fallocate -l 2G "$bricks/filler" ||
-        cat /dev/zero >> "$bricks/filler" || true; } ;;
+    brick*) mountpoint -q "$(bricks)" && { fallocate -l 16G "$(bricks)/filler" ||
+        cat /dev/zero >> "$(bricks)/filler" || true; } ;;
     nbd*) prlimit --pid "$(pid_of "$1")" --fsize=0: ;;
     esac
 }
@@ -108,17 +108,16 @@ fill() {
 free_space() {
     case $1 in
     osd) set_osd_full none ;;
-    brick*) rm -f "$QBR_BUILD/servers/gluster/$QBR_GLUSTER/bricks/filler" ;;
+    brick*) rm -f "$(bricks)/filler" ;;
     nbd*) prlimit --pid "$(pid_of "$1")" --fsize=unlimited: ;;
     esac
 }
 
-# Waits at most 20 s for the self-heal of a replicated volume.
+# Waits about 40 s at most for the self-heal of a replicated volume.
 heal() {
-    local bricks=$QBR_BUILD/servers/gluster/$QBR_GLUSTER/bricks
-    local pending="$bricks/$VOLUME/*/.glusterfs/indices/xattrop/[0-9a-f]*" _
-    for _ in {1..10}; do
-        compgen -G "$pending" > /dev/null || break
+    local _
+    for _ in {1..20}; do
+        compgen -G "$(bricks)/$VOLUME/*/.glusterfs/indices/xattrop/[0-9a-f]*" > /dev/null || break
         gluster_server cli volume heal "$VOLUME" || true
         sleep 2
     done

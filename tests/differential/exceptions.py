@@ -1,14 +1,18 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The findings that "Where we are worse, and why" in docs/divergences.md admits, by the name of the row.
 
-Each function gets the Evidence of a finding. No row admits a crash, or wrong data.
+Each function gets the Evidence of a cost. Crashes, hangs, wrong data and stale copies never get here.
 """
 
-from verdict import SECONDS, excess_operations
+import os
+import re
 
-ERRORS = ("retried", "failed", "fatal")
-# The faults that make requests fail.
-FAILURES = ("reset", "crashed", "down", "full")
+from content import MIB, SECTOR
+from storage import FAILURES
+from verdict import FACTOR, SECONDS, SPACE, excess_operations
+
+# The VM continues after these errors.
+ERRORS = ("retried", "failed")
 
 
 class Evidence:
@@ -16,7 +20,8 @@ class Evidence:
 
     def __init__(self, scenario, c, ours, finding):
         self.layout, self.c, self.ours, self.rule = scenario.disk["layout"], c, ours, finding.rule
-        self.format, self.cache = scenario.disk["format"], scenario.disk["cache"]
+        self.format, self.cache, self.size = (scenario.disk[key] for key in ("format", "cache", "size"))
+        self.discard = scenario.disk.get("discard")
         self.past = [
             one for one in ours.outcomes.values() if one.step.number <= (finding.step or one.step).number
         ]
@@ -26,6 +31,12 @@ class Evidence:
 
     def has_logged(self, text):
         return any(text in line for line in self.ours.commands)
+
+    def has_more_by_at_most(self, count, *names):
+        return self.rule in names and self.now.left[self.rule] - self.theirs.left[self.rule] <= count
+
+    def is_larger_by_at_most(self, size):
+        return self.rule == "space" and self.ours.cost.space <= FACTOR * self.c.cost.space + SPACE + size
 
     def is_later_by_at_most(self, seconds):
         return self.rule == "slow" and self.now.seconds - self.theirs.seconds < seconds + SECONDS
@@ -43,12 +54,19 @@ def is_price_of_lock(e, holders):
     """
     if e.layout == "layering":
         return False
-    if e.rule in ERRORS:
-        return (e.now in holders and e.now.step.arguments.get("action") == "apply") or any(
-            has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in holders
+    frozen = [one for one in holders if has_fault(one, "frozen")]
+    if e.rule in (*ERRORS, "fatal"):
+        return (
+            e.rule == "failed" and e.now in holders and e.now.step.arguments.get("action") == "apply"
+        ) or (
+            e.has_logged("blocklisted")
+            and any(has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in frozen)
         )
-    return e.is_later_by_at_most(30) and any(
-        one.step.arguments.get("how") == "SIGKILL" or has_fault(one, "frozen") for one in holders
+    lost = frozen + [one for one in holders if one.step.arguments.get("how") == "SIGKILL"]
+    return (
+        (bool(lost) and e.is_later_by_at_most(30))
+        or e.has_more_by_at_most(len(lost), "dead locks", "blocklist entries")
+        or e.has_more_by_at_most(len(lost) + (e.now in holders), "locks")
     )
 
 
@@ -90,39 +108,47 @@ def other_clients(e):
         return e.has_logged("blocklisted") and excess_operations(e.c, e.ours) <= sum(
             one.failed_requests for one in e.past
         )
-    if e.format != "qcow2":
-        return False
-    if e.rule == "space":
-        tools = [one for one in e.past if one.vm and one.step.kind.startswith("img_")]
-        is_damaged = any(one.wrong or one.status for one in e.c.outcomes.values())
-        return is_damaged and any(one.changes_data for one in tools)
-    return e.rule == "failed" and bool(e.now.vm) and "can't be grown by a write" in e.now.message
+    is_growth = e.format == "qcow2" and "can't be grown by a write" in e.now.message
+    return e.rule == "failed" and bool(e.now.vm) and is_growth
 
 
 def extra_work_of_gluster(e):
-    """Five operations for each spare descriptor, two more searches for a hole, an fstat a second in a stall,
-    and reads of the backing image of a node that has lost writes."""
+    """Two more searches for a hole, an fstat a second in a stall, and reads of the backing image of a node
+    that has lost writes. A tool reports that its last fsync has failed. On an overloaded host, an exit waits
+    for a close in the background."""
+    if e.now.step.kind == "quit" and e.is_later_by_at_most(60):
+        return os.getloadavg()[1] > os.cpu_count()
+    if e.rule == "failed":
+        return has_fault(e.now, *FAILURES) and bool(re.match("status 1: .*fsync of .* failed", e.now.message))
     if e.rule != "operations":
         return False
     ours, theirs = e.ours.cost.operations, e.c.cost.operations
     extra = ours - theirs
     return excess_operations(e.c, e.ours) <= (
-        5 * min(extra["open"], ours["zerofill"])
-        + min(extra["seek"], 2 * theirs["seek"])
+        min(extra["seek"], 2 * theirs["seek"])
         + extra["read"] * e.has_logged("takes no more requests")
         + min(extra["fstat"], 3 * e.fault_seconds)
     )
 
 
+def has_failed_child(e, *stalls):
+    return any(has_fault(one, *FAILURES, *stalls) or one.step.kind == "replace_child" for one in e.past)
+
+
+def operations_of_resync(e):
+    """Each copy asks for the block status, reads, and writes. So does each probe."""
+    changes = e.c.cost.operations["write"] + e.c.cost.operations["write zeroes"]
+    return 3 * changes + 3 * e.layout[2] * e.fault_seconds
+
+
 def resync(e):
     """A child that has failed is probed, and gets the writes that QEMU's driver leaves out."""
-    if not any(has_fault(one, *FAILURES) or one.step.kind == "replace_child" for one in e.past):
+    if not has_failed_child(e):
         return False
     if e.rule == "operations":
-        # Each copy asks for the block status, reads, and writes.
-        changes = e.c.cost.operations["write"] + e.c.cost.operations["write zeroes"]
-        return excess_operations(e.c, e.ours) <= 3 * changes + 3 * e.layout[2] * e.fault_seconds
-    return e.rule == "space" and any(one.wrong for one in e.c.outcomes.values())
+        return excess_operations(e.c, e.ours) <= operations_of_resync(e)
+    stale = max(sum(map(len, one.wrong.values())) for one in e.c.outcomes.values())
+    return e.is_larger_by_at_most(stale * SECTOR)
 
 
 def error_instead_of_old_data(e):
@@ -131,22 +157,57 @@ def error_instead_of_old_data(e):
         server for one in e.past if has_fault(one, *FAILURES) for server in one.step.fault.servers.split()
     }
     return e.rule in ERRORS and bool(
-        e.theirs.wrong or (e.layout[0] == "primary" and failed == {"nbd0", "nbd1"})
+        (failed and e.theirs.wrong) or (e.layout[0] == "primary" and failed == {"nbd0", "nbd1"})
     )
 
 
+def concurrent_flush(e):
+    """QEMU's driver flushes one child after the other, so a later child's server may have returned."""
+    is_outage = has_fault(e.now, *FAILURES) and len(e.now.step.fault.servers.split()) > 1
+    return e.rule == "retried" and is_outage and "flush fails" in e.now.message
+
+
+def members(e):
+    """Superblocks, a read of each member every second, the comparison after a crash, the resync, and the loss
+    of a member that times out in a drain."""
+    if not e.has_logged("quorum create"):
+        return False
+    count = e.layout[2]
+    # A member that returns after a close or a removal gets whole chunks.
+    absences = sum(one.step.kind == "replace_child" or bool(one.step.fault) for one in e.past)
+    if e.rule == "operations":
+        kills = sum(one.step.is_kill() for one in e.past)
+        # Each connection has an open and a close. The comparison reads 1 MiB at a time, and precedes reads.
+        return excess_operations(e.c, e.ours) <= (
+            count * e.ours.cost.seconds
+            + 10 * e.ours.cost.operations["disconnect"]
+            + count * kills * (e.size // MIB + e.c.cost.operations["read"])
+            + (operations_of_resync(e) + 3 * absences * e.size // MIB) * has_failed_child(e, "silent")
+        )
+    if e.has_logged("its NBD connection was ended"):
+        return e.rule in ERRORS or e.has_more_by_at_most(count - 1, "pending heals")
+    return e.is_larger_by_at_most(count * MIB + min(absences, count - 1) * e.size * (e.discard == "ignore"))
+
+
+RBD, QUORUM = ("rbd",), ("quorum", "replication")
+# The drivers that a row concerns, and its function.
 ROWS = {
-    "1. rbd: read-ahead": lock_for_reads,
-    "2. rbd: the write cache of `cache=writeback`": uncached_zeroes,
-    "4. rbd: handing the lock over": handover,
-    "5. rbd: blocklisting and other writers": other_clients,
-    "9. gluster: extra work": extra_work_of_gluster,
-    "11. quorum: the resync": resync,
-    "12. quorum and replication: errors instead of old data": error_instead_of_old_data,
+    "1. rbd: read-ahead": (RBD, lock_for_reads),
+    "2. rbd: the write cache of `cache=writeback`": (RBD, uncached_zeroes),
+    "4. rbd: handing the lock over": (RBD, handover),
+    "5. rbd: blocklisting and other writers": (RBD, other_clients),
+    "9. gluster: extra work": (("gluster",), extra_work_of_gluster),
+    "11. quorum: the resync": (("quorum",), resync),
+    "12. quorum and replication: errors instead of old data": (QUORUM, error_instead_of_old_data),
+    "13. quorum: concurrent flushes": (("quorum",), concurrent_flush),
+    "members of a quorum": (("quorum",), members),
 }
 
 
 def row_of(scenario, c, ours, finding):
-    """The name of the row that admits a finding of the Run `ours`, or None."""
+    """The name of the row that admits a cost of the Run `ours`, or None."""
     evidence = Evidence(scenario, c, ours, finding)
-    return next((name for name, admits in ROWS.items() if scenario.driver in name and admits(evidence)), None)
+    return next(
+        (name for name, (drivers, admits) in ROWS.items() if scenario.driver in drivers and admits(evidence)),
+        None,
+    )

@@ -8,16 +8,17 @@ import time
 
 import steps
 from lib.cell import CRASH_SIGNALS
+from lib.harness import Environment
 from lib.qmp import QmpError
 from scenario import Step, features
 from storage import FAULTS, space_of
 from verdict import Cost, Run, Status
 from vm import Failed
-from world import Crashed, beside
+from world import beside
 
 # The operations of a step with one of these don't count. A server that restarts forgets its counters, and
-# librbd asks for a user's lock as fast as the host allows.
-UNCOUNTED = {"crashed", "down", "restart", "locked"}
+# librbd asks for a user's lock as fast as the host allows. The work of a heal depends on timing.
+UNCOUNTED = {"crashed", "down", "restart", "locked", "inspect", "heal"}
 
 
 @contextlib.contextmanager
@@ -35,6 +36,7 @@ def fault_of(w, step):
     meanwhile += f"; {w.storage.recovery(step.fault)}"
     w.arrange(before)
     w.is_healthy.clear()
+    w.is_recovering = True
     w.log(f"{{ {meanwhile}; }} & fault=$!")
     try:
         with beside(end):
@@ -52,8 +54,10 @@ def perform(w, step):
     with contextlib.ExitStack() as fault, contextlib.ExitStack() as stack:
         if step.fault:
             w.late_fault = lambda: fault.enter_context(fault_of(w, step))
-            if not step.fault.is_late:
+            if step.fault.start != "midway":
                 w.midway()
+            if step.fault.start == "early":
+                w.sleep(min(1.5, step.fault.seconds / 2))
         w.start_clock()
         began = time.monotonic()
         stack.callback(lambda: setattr(w.outcome, "seconds", time.monotonic() - began))
@@ -68,6 +72,10 @@ def perform(w, step):
         w.check_image(image, content)
 
 
+def note_crash(w, vm):
+    w.note_crash(vm.side, -(vm.machine.process.poll() or 0) in CRASH_SIGNALS, vm.machine.output())
+
+
 def play_step(w, step):
     """Returns the Outcome. Afterwards only w.vm runs, if it still can."""
     w.log(f"# {step}")
@@ -77,11 +85,10 @@ def play_step(w, step):
     try:
         perform(w, step)
     except (Failed, QmpError, ConnectionError) as error:
-        outcome.status, outcome.message = Status.FAILED, str(error)
+        outcome.worsen(Status.FAILED, str(error))
     except TimeoutError:
-        outcome.status = Status.BLOCKED
-    except Crashed as error:
-        outcome.status, outcome.message = error.status, str(error)
+        outcome.worsen(Status.BLOCKED)
+    outcome.leaves_watch = w.driver == "rbd" and step.is_kill()
     if steps.KINDS[step.kind].feature == "guest":
         outcome.changes_data |= not w.content.keeps(content)
     if w.vm and (outcome.status == Status.BLOCKED or w.vm.has_exited(outcome.status)):
@@ -91,9 +98,7 @@ def play_step(w, step):
     for vm in w.vms[first_vm:]:
         if vm is not w.vm:
             vm.kill()
-        if -(vm.machine.process.poll() or 0) in CRASH_SIGNALS:
-            crash = Crashed(vm.side, vm.machine.output()[-600:])
-            outcome.status, outcome.message = crash.status, str(crash)
+        note_crash(w, vm)
         for line in vm.new_messages():
             w.log(f"#   {vm.name}: {line[:400]}")
     w.log(
@@ -101,8 +106,8 @@ def play_step(w, step):
             f"#   {outcome.status.name} after {outcome.seconds:.1f} s {' '.join(outcome.message.split())}"
         ).rstrip()
     )
-    for image, violation in outcome.wrong.items():
-        w.log(f"#   wrong data in {image}: {violation}")
+    if +outcome.left:
+        w.log(f"#   on the servers: {dict(+outcome.left)}")
     return outcome
 
 
@@ -116,16 +121,25 @@ def prepare(w, has_snapshots):
     w.storage.prepare(w)
 
 
-def play(w, scenario, judge=None):
-    """Returns the Run. If a step fails only here or only in the Run `judge`, later steps would start from
-    different states. The run then continues with the scenario's ending."""
-    prepare(w, "snapshots" in features(scenario.driver, scenario.disk))
-    outcomes, cost, had_fault, is_corrupt = {}, None, False, False
-    operations, counter = collections.Counter(), w.storage.operations()
+def play_steps(w, scenario, judge, outcomes):
+    """Fills `outcomes`, and returns the Cost. If a step fails only here or only in the Run `judge`, later
+    steps would start from different states. The run then continues with the scenario's ending."""
+    cost, had_fault, space, is_complete = None, False, 0, True
+    operations, counter, began = collections.Counter(), w.storage.operations(), time.monotonic()
+
+    def space_now():
+        return w.storage.space() + space_of(w.path("").glob("image*"))
+
     for step in scenario.steps:
-        trouble = {step.fault and step.fault.kind, step.arguments.get("command")}
+        trouble = {step.fault and step.fault.kind, step.arguments.get("command"), step.kind}
+        if step.fault and w.storage.needs_heal(w.disk):
+            trouble.add("heal")
         if trouble & UNCOUNTED:
             operations += w.storage.operations() - counter
+        may_corrupt = step.kind.startswith("img_") and w.top.format == "qcow2"
+        if may_corrupt and w.vm:
+            # After a second writer, QEMU's driver may truncate the image.
+            space = max(space, space_now())
         outcome = outcomes[step.number] = play_step(w, step)
         if trouble & UNCOUNTED:
             counter = w.storage.operations()
@@ -137,23 +151,31 @@ def play(w, scenario, judge=None):
             and not is_explained
             and not re.search("not support|Unsupported", outcome.message)
         )
-        outcome.is_corrupt = is_corrupt
-        is_corrupt |= bool(
-            outcome.vm and outcome.changes_data and step.kind.startswith("img_") and w.top.format == "qcow2"
-        )
+        w.is_corrupt |= bool(may_corrupt and outcome.vm and outcome.changes_data)
         theirs = judge.outcomes[step.number] if judge else outcome
         worst, best = max(outcome.status, theirs.status), min(outcome.status, theirs.status)
         if worst > Status.FAILED or worst == Status.FAILED > best:
+            is_complete = False
             break
-    else:
-        outcomes[scenario.ENDING[0].number] = play_step(w, scenario.ENDING[0])
-        cost = Cost(
-            operations + (w.storage.operations() - counter),
-            w.storage.space() + space_of(w.path("").glob("image*")),
-        )
-        w.log(f"# {cost}")
     for step in scenario.ENDING:
-        if step.number not in outcomes and all(one.status != Status.VOID for one in outcomes.values()):
+        if all(one.status != Status.VOID for one in outcomes.values()):
             outcomes[step.number] = play_step(w, step)
-            outcomes[step.number].is_corrupt = is_corrupt
+        if is_complete and step.kind == "quit":
+            operations += w.storage.operations() - counter
+            cost = Cost(operations, max(space, space_now()), round(time.monotonic() - began))
+            w.log(f"# {cost}")
+    return cost
+
+
+def play(w, scenario, judge=None):
+    """Returns the Run. If the servers fail, the exception has the Run so far."""
+    prepare(w, "snapshots" in features(scenario.driver, scenario.disk))
+    outcomes = {}
+    try:
+        cost = play_steps(w, scenario, judge, outcomes)
+    except Environment as error:
+        for vm in w.vms:
+            note_crash(w, vm)
+        error.run = Run(outcomes | {w.step.number: w.outcome}, None, w.commands)
+        raise
     return Run(outcomes, cost, list(map(w.storage.portable, w.commands)))

@@ -3,13 +3,13 @@
 """The differential test: random scenarios on real servers, with QEMU's drivers as the judge.
 
 Each scenario runs with QEMU's drivers, with ours, and with a random driver for each process. A finding is
-repeated, shrunk, and printed as shell commands. Needs root, and
-`scripts/test/cell.sh --prepare-only debian13`.
+shrunk, and printed as shell commands. Needs root, and `scripts/test/cell.sh --prepare-only debian13`.
 See docs/testing.md.
 """
 
 import argparse
 import collections
+import contextlib
 import itertools
 import math
 import os
@@ -32,11 +32,13 @@ from lib.harness import Environment  # noqa: E402
 from play import play  # noqa: E402
 from scenario import generate  # noqa: E402
 from storage import STORAGES  # noqa: E402
-from verdict import verdict  # noqa: E402
+from verdict import costs, faults  # noqa: E402
 from world import World  # noqa: E402
 
+# QEMU's drivers have races too. They get these rounds of further runs to show the same fault as ours.
+HEARINGS = (1, 4)
 # Rounds of further runs: how many with QEMU's drivers, how many with the suspect drivers, and how many of the
-# latter so far must be worse than all of the former. QEMU's drivers have races too.
+# latter so far must be worse than all of the former.
 CONFIRMATION, SHRINKING = ((1, 2, 1), (5, 2, 2)), ((1, 1, 1), (1, 1, 2))
 # The files of an OSD only grow, so servers are replaced after this many runs.
 RUNS_PER_SERVER = 60
@@ -78,6 +80,9 @@ class Lab:
             except Environment as error:
                 if STOPPED.is_set():
                     raise
+                # A second try could hide what the first one has seen.
+                if judge and (run := getattr(error, "run", None)) and any(faults([judge], run)):
+                    return run
                 say(f"# {scenario.driver} {scenario.seed} gets new servers: {' '.join(str(error).split())}")
                 return self._run_on(storage, scenario, sides, judge)
         finally:
@@ -129,27 +134,56 @@ def describe(sides, finding):
     return " ".join(f"{sides}: {finding.rule}: {finding.step or 'in total'}: {finding.detail}".split())
 
 
-def repeat(lab, case, scenario, rounds):
-    """The Case in new runs of a scenario; None if its finding is rare, or if QEMU's drivers have it too."""
+class Found(Exception):
+    """Ends the examination of a scenario with a Case."""
 
-    def again(c, run):
-        return next(
-            (
-                one
-                for one in verdict(c, run)
-                if one.key() == case.finding.key() and not row_of(scenario, c, run, one)
-            ),
-            None,
-        )
 
+def until(scenario, run, finding):
+    """The steps that the Run has played, up to the finding."""
+    last = finding.step.number if finding.step else math.inf
+    return scenario._replace(
+        steps=[step for step in scenario.steps if step.number in run.outcomes and step.number <= last]
+    )
+
+
+def check_faults(lab, scenario, sides, run, judges):
+    """Raises Found for a crash, and for wrong data or a hang that QEMU's drivers don't show."""
+    if not (found := list(faults(judges, run))):
+        return
+    short, first = until(scenario, run, found[-1]), found[0]
+    for count in HEARINGS:
+        if found and all(one.rule != "crashed" for one in found):
+            judges = judges + in_parallel(lambda _: lab.judge(short), range(count))
+            found = list(faults(judges, run))
+    if found:
+        raise Found(Case(until(scenario, run, found[0]), sides, run, found[0]))
+    say(f"# {scenario.driver} {scenario.seed}: QEMU's driver has it too: {describe(sides, first)}")
+
+
+def findings(scenario, judges, run):
+    """The faults of a Run, and the costs that it has against each of the judges and that no row admits."""
+    each = [[one for one in costs(c, run) if not row_of(scenario, c, run, one)] for c in judges]
+    keys = set.intersection(*({one.key() for one in some} for some in each))
+    return [*faults(judges, run), *(one for one in each[0] if one.key() in keys)]
+
+
+def repeat(lab, case, scenario, rounds, check=lambda *_: None):
+    """The Case in new runs of a scenario; None if its finding is rare, or if QEMU's drivers have it too.
+    Each new run is passed to `check`."""
     judges, runs = [], []
     for judge_count, run_count, needed in rounds:
         judges += in_parallel(lambda _: lab.judge(scenario), range(judge_count))
         runs += in_parallel(lambda _: lab.run(scenario, case.sides, judges[0]), range(run_count))
-        worse = [run for run in runs if all(again(c, run) for c in judges)]
+        for run in runs[-run_count:]:
+            check(lab, scenario, case.sides, run, judges)
+        worse = [
+            Case(scenario, case.sides, run, one)
+            for run in runs
+            for one in [one for one in findings(scenario, judges, run) if one.key() == case.finding.key()][:1]
+        ]
         if len(worse) < needed:
             return None
-    return Case(scenario, case.sides, worse[0], again(judges[0], worse[0]))
+    return worse[0]
 
 
 def shrink(lab, case):
@@ -170,41 +204,50 @@ def shrink(lab, case):
         case = smaller if len(parts) > 1 else spare[parts[0]]
 
 
-def examine(lab, scenario, args):
-    """Prints the result of one scenario. Returns whether it has passed."""
+def search(lab, scenario, args):
+    """Raises Found for the first finding that counts. Returns the Run with QEMU's drivers."""
     name, c = f"{scenario.driver} {scenario.seed}", lab.judge(scenario)
+    # A mistake of the test would look the same, and would hide our faults in these sectors.
+    if step := next((one.step for one in c.outcomes.values() if one.wrong and not one.is_corrupt), None):
+        say(f"# {name}: QEMU's driver has wrong data: {step}")
     for sides in args.sides:
-        run, rare_rules = lab.run(scenario, sides, c), set()
-        for finding in verdict(c, run):
+        run = lab.run(scenario, sides, c)
+        check_faults(lab, scenario, sides, run, [c])
+        for finding in costs(c, run):
             if row := row_of(scenario, c, run, finding):
                 say(f'# {name}: admitted by "{row}": {describe(sides, finding)}')
                 continue
-            short = scenario._replace(
-                steps=[
-                    step
-                    for step in scenario.steps
-                    if step.number in run.outcomes and step.number <= (finding.step or step).number
-                ]
-            )
-            case = Case(short, sides, run, finding)
-            # One crash is proof enough.
-            if args.effort != "once" and finding.rule != "crashed":
-                if finding.rule in rare_rules or not (case := repeat(lab, case, short, CONFIRMATION)):
-                    say(f"# {name}: not repeatable: {describe(sides, finding)}")
-                    rare_rules.add(finding.rule)
-                    continue
-            if args.effort == "shrink":
-                say(f"# {name}: shrinking: {describe(sides, finding)}")
-                case = shrink(lab, case)
-            say(
-                f"not ok - differential {name}: {describe(sides, case.finding)}",
-                f"# tests/differential/run.py {scenario.driver} --seed {scenario.seed} --sides {sides} "
-                f"--only {' '.join(case.scenario.parts())}",
-                *(f"#     {line}" for line in script(scenario, case.run)),
-            )
-            return False
-    say(f"ok - differential {name}" + " (until QEMU's driver crashed)" * c.is_void())
-    return True
+            case = Case(until(scenario, run, finding), sides, run, finding)
+            if args.effort == "once" or (
+                case := repeat(lab, case, case.scenario, CONFIRMATION, check_faults)
+            ):
+                raise Found(case)
+            say(f"# {name}: not repeatable: {describe(sides, finding)}")
+    return c
+
+
+def examine(lab, scenario, args):
+    """Prints the result of one scenario. Returns whether it has passed."""
+    name = f"{scenario.driver} {scenario.seed}"
+    try:
+        c = search(lab, scenario, args)
+    except Found as found:
+        (case,) = found.args
+    else:
+        say(f"ok - differential {name}" + " (until QEMU's driver crashed)" * c.is_void())
+        return True
+    if args.effort == "shrink":
+        say(f"# {name}: shrinking: {describe(case.sides, case.finding)}")
+        # Servers that fail meanwhile must not hide the finding.
+        with contextlib.suppress(Environment):
+            case = shrink(lab, case)
+    say(
+        f"not ok - differential {name}: {describe(case.sides, case.finding)}",
+        f"# tests/differential/run.py {scenario.driver} --seed {scenario.seed} --sides {case.sides} "
+        f"--only {' '.join(case.scenario.parts())}",
+        *(f"#     {line}" for line in script(scenario, case.run)),
+    )
+    return False
 
 
 def arguments():

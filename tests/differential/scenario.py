@@ -6,7 +6,8 @@ import random
 
 from content import MIB
 from steps import KINDS
-from storage import STORAGES
+from storage import FAILURES, LARGE, STORAGES
+from vm import DEPTH
 
 # Below and above the timeouts of the drivers and the libraries: 3, 5, 15, 30, 42 and 60 s.
 SECONDS = (1, 1, 2, 8, 8, 20, 20, 20, 38, 70)
@@ -16,7 +17,7 @@ CHOICES = {
     "cache": ("none", "writeback"),
     "iothread": (False, True),
     "data": ("full", "thin", "thin", "empty"),
-    "size": (12 * MIB, 12 * MIB, 96 * MIB),
+    "size": (12 * MIB, 12 * MIB, 96 * MIB, LARGE),
     "snapshot": (True, True, True, False),
 }
 
@@ -28,27 +29,42 @@ QUIT, USE = (
 )
 PRELUDES = {"raw": (QUIT, USE, USE, None, None), "qcow2": (QUIT, QUIT, QUIT, USE, None)}
 
-# A late fault starts in the middle of its step, and any other fault before the step.
-Fault = collections.namedtuple("Fault", "kind servers seconds is_late")
+# Concurrent requests that change the disk.
+BURST = {
+    "kind": ("mixed", "mixed", "zero", "unmap", "write", "discard"),
+    "depth": (DEPTH,),
+    "then": ("", "flush"),
+}
+
+# `start` is "early" (a second or two before its step), "before" or "midway".
+Fault = collections.namedtuple("Fault", "kind servers seconds start")
 
 
 class Step(collections.namedtuple("Step", "number kind arguments fault is_busy", defaults=({}, None, False))):
     """`kind` is a key of steps.KINDS. With `is_busy`, the guest writes during the step."""
 
+    def is_kill(self):
+        return self.kind == "kill" or "SIGKILL" in self.arguments.values()
+
     def __str__(self):
         words = [f"{self.number}. {self.kind}", *(f"{key}={value}" for key, value in self.arguments.items())]
-        fault = (
-            self.fault
-            and ", while {1} is {0} for {2} s".format(*self.fault) + " (midway)" * self.fault.is_late
-        )
+        fault = self.fault and ", while {1} is {0} for {2} s ({3})".format(*self.fault)
         return " ".join(words) + ", with a busy guest" * self.is_busy + (fault or "")
+
+
+INSPECT = Step(0, "inspect")
 
 
 class Scenario(collections.namedtuple("Scenario", "driver seed disk steps")):
     """`disk` has a value for each key of CHOICES."""
 
     # Every run ends with these steps, also if it has left out others.
-    ENDING = (Step(97, "quit", {"how": "quit"}), Step(98, "read_with_c"), Step(99, "check_with_c"))
+    ENDING = (
+        Step(96, "quit", {"how": "quit"}),
+        Step(97, "inspect"),
+        Step(98, "read_with_c"),
+        Step(99, "check_with_c"),
+    )
 
     def parts(self):
         """What shrinking can remove: step 4 is "4", its fault "4f", and its busy guest "4b"."""
@@ -87,46 +103,105 @@ def features(driver, disk):
     }
 
 
-def generate(driver, seed):
-    """Each scenario uses only some kinds of steps and faults, so these meet each other more often."""
-    chance, storage = random.Random(f"{driver} {seed}"), STORAGES[driver]
+class Generator:
+    """Each scenario uses only some kinds of steps and some of their arguments (swarm testing), so that rare
+    combinations repeat."""
 
-    def choose(choices):
-        return {key: chance.choice(values) for key, values in choices.items()}
+    def __init__(self, driver, seed):
+        self._driver, self._storage, self.steps = driver, STORAGES[driver], []
+        self._chance = chance = random.Random(f"{driver} {seed}")
+        self.disk = disk = self._choose(CHOICES | self._storage.CHOICES)
+        disk |= self._storage.restrict(disk)
+        if disk["data"] == "full":
+            disk["size"] = min(CHOICES["size"])
+        share = chance.choice((0.15, 0.3, 0.6))
+        self._kinds = [
+            kind._replace(choices={key: self._some(values) for key, values in kind.choices.items()})
+            for kind in KINDS.values()
+            if kind.weight
+            and kind.feature in features(driver, disk)
+            and (kind.name == "requests" or chance.random() < share)
+        ]
 
-    disk = choose(CHOICES | storage.CHOICES)
-    if disk["data"] == "full":
-        disk["size"] = min(CHOICES["size"])
-    kinds = [
-        kind
-        for kind in KINDS.values()
-        if kind.feature in features(driver, disk) and (kind.name == "requests" or chance.random() < 0.6)
-    ]
-    steps = []
-    for kind in chance.choices(kinds, [kind.weight for kind in kinds], k=chance.randint(6, 12)):
-        if kind.is_tool and (prelude := chance.choice(PRELUDES[disk["format"]])):
-            steps.append(Step(len(steps) + 1, prelude[0], choose(KINDS[prelude[0]].choices | prelude[1])))
-        is_busy = kind.allows_busy and chance.random() < 0.3
-        steps.append(Step(len(steps) + 1, kind.name, choose(kind.choices), is_busy=is_busy))
-        # Later steps would only write to a local overlay.
-        if kind.name in ("external_snapshot", "shorten_chain", "img_chain") and chance.random() < 0.7:
-            arguments = steps[-1].arguments
-            if (arguments["is_local"] or not storage.CREATES) and "commit" not in arguments.values():
-                break
-    # A longer step meets more faults.
-    lengths = [1 + KINDS[step.kind].has_middle for step in steps]
-    for index in chance.choices(range(len(steps)), lengths, k=chance.choice((0, 1, 2, 2, 3))):
-        kind = KINDS[steps[index].kind]
-        faults = storage.faults(disk) + [("frozen", "vm")] * 3 * kind.is_tool
-        fault = Fault(
-            *chance.choice(faults), chance.choice(SECONDS), kind.has_middle and chance.random() < 0.6
-        )
-        if (
-            driver == "gluster"
-            and kind.feature != "guest"
-            and fault.kind in ("reset", "crashed", "down", "full")
-        ):
+    def _some(self, values):
+        return self._chance.sample(values, self._chance.randint(1, len(values)))
+
+    def _choose(self, choices):
+        return {key: self._chance.choice(values) for key, values in choices.items()}
+
+    def _step(self, name, **choices):
+        return Step(0, name, self._choose(KINDS[name].choices | choices))
+
+    def _work(self, kinds, count):
+        """Steps without faults. There may be fewer, and tools have a prelude."""
+        chance, steps = self._chance, []
+        for kind in chance.choices(kinds, [kind.weight for kind in kinds], k=count):
+            # A second writer takes the members away from the VM.
+            preludes = (QUIT,) if self.disk.get("members") else PRELUDES[self.disk["format"]]
+            if kind.is_tool and (prelude := chance.choice(preludes)):
+                steps.append(self._step(prelude[0], **prelude[1]))
+            step = self._step(kind.name, **kind.choices)
+            steps.append(step._replace(is_busy=kind.allows_busy and chance.random() < 0.3))
+            # Later steps would only write to a local overlay.
+            if kind.name in ("external_snapshot", "shorten_chain", "img_chain") and chance.random() < 0.7:
+                is_local = step.arguments["is_local"] or not self._storage.creates(self.disk)
+                if is_local and "commit" not in step.arguments.values():
+                    break
+        return steps
+
+    def _fault(self, step, name=None, spared=None):
+        """A fault for a step. If possible, it has this `name`, and other servers than the `spared` ones."""
+        chance, kind = self._chance, KINDS[step.kind]
+        faults = self._storage.faults(self.disk) + [("frozen", "vm")] * 3 * kind.is_tool
+        others = [one for one in faults if one[0] == name and one[1] != spared]
+        # In a history, most work begins when the clients have noticed the fault.
+        starts = {"early": 4 if name else 1, "before": 1, "midway": 2 * kind.has_middle}
+        (start,) = chance.choices(list(starts), starts.values())
+        fault = Fault(*chance.choice(others or faults), chance.choice(SECONDS), start)
+        if self._driver == "gluster" and kind.feature != "guest" and fault.kind in FAILURES:
             # QEMU's driver sleeps for 10 s at each close, and would sleep through a shorter fault.
             fault = fault._replace(seconds=max(fault.seconds, 38))
-        steps[index] = steps[index]._replace(fault=fault)
-    return Scenario(driver, seed, disk, [*steps, Step(96, "read_back")])
+        return fault
+
+    def _add(self, *steps):
+        for step in steps:
+            self.steps.append(step._replace(number=len(self.steps) + 1))
+            if self._storage.needs_heal(self.disk) and (step.fault or "restart" in step.arguments.values()):
+                self._add(INSPECT)
+
+    def walk(self):
+        """Any steps, with up to three faults anywhere."""
+        steps = self._work(self._kinds, self._chance.randint(6, 12))
+        # A longer step meets more faults.
+        lengths = [1 + KINDS[step.kind].has_middle for step in steps]
+        for index in self._chance.choices(range(len(steps)), lengths, k=self._chance.choice((0, 1, 2, 2, 3))):
+            steps[index] = steps[index]._replace(fault=self._fault(steps[index]))
+        self._add(*steps)
+
+    def history(self):
+        """Some work meets a fault, or follows a kill. After the recovery, the same work is done again. Then
+        the next server may fail in the same way."""
+        chance, servers = self._chance, None
+        kinds = [kind for kind in self._kinds if kind.feature != "guest"] or self._kinds
+        operation, burst = self._work(kinds, chance.randint(1, 2)), [self._step("requests", **BURST)]
+        work = chance.choice((operation, burst, operation + burst))
+        event = chance.choice(self._storage.EVENTS)
+        for _ in range(chance.choice((1, 1, 2))):
+            if event == "kill":
+                self._add(self._step("kill"), *work)
+            else:
+                fault = self._fault(work[-1], event, servers)
+                self._add(*work[:-1], work[-1]._replace(fault=fault))
+                servers = fault.servers
+            self._add(*[INSPECT] * (self.steps[-1].kind != "inspect"))
+            # Zeroes and discards need data to change.
+            self._add(self._step("requests", kind=("write",), then=("", "flush")), *work, INSPECT)
+
+
+def generate(driver, seed):
+    generator = Generator(driver, seed)
+    if seed % 3:
+        generator.history()
+    else:
+        generator.walk()
+    return Scenario(driver, seed, generator.disk, [*generator.steps, Step(95, "read_back")])

@@ -11,14 +11,16 @@ import json
 import subprocess
 import time
 
-from content import ANY, KIB, MIB, Content
+from content import ANY, KIB, MIB, PATTERNS, Content
 from lib.qmp import QmpError
-from lib.virtio import BUFFER, DISCARD, FLUSH, READ, WRITE, ZEROES, Request
-from vm import DEPTH, Failed
-from world import Image, beside
+from lib.virtio import BUFFER, DISCARD, FLUSH, READ, ZEROES, Request
+from vm import DEPTH, Failed, Write
+from world import beside
 
 BOTH, FORMATS, MOSTLY = (False, True), ("raw", "qcow2"), (True,) * 5 + (False,)
 BLOCK = 4 * KIB
+# Seconds after which Ceph has dropped the watch of a dead client.
+EXPIRY = 36
 
 Kind = collections.namedtuple(
     "Kind", "name function weight feature needs_vm is_tool allows_busy has_middle choices"
@@ -70,16 +72,12 @@ def places(w, shape):
 
 
 def make_requests(w, kind, ranges):
-    kinds = {"read": READ, "write": WRITE, "zero": ZEROES, "unmap": ZEROES, "discard": DISCARD}
+    kinds = {"read": READ, "write": None, "zero": ZEROES, "unmap": ZEROES, "discard": DISCARD}
     names = [w.chance.choice(list(kinds)) if kind == "mixed" else kind for _ in ranges]
     return [
-        Request(
-            kinds[name],
-            offset,
-            length,
-            bytes([w.chance.randrange(1, 256)]) * (length * (name == "write")),
-            name == "unmap",
-        )
+        Write(w.chance.choice(PATTERNS), offset, length)
+        if name == "write"
+        else Request(kinds[name], offset, length, unmap=name == "unmap")
         for name, (offset, length) in zip(names, ranges)
     ]
 
@@ -116,7 +114,8 @@ def flush(w):
 
 @step(2, "guest", kind=("discard", "discard", "unmap", "zero"), share=(1, 3))
 def wipe(w, kind, share):
-    w.vm.requests(make_requests(w, kind, [(0, w.content.size // share // BLOCK * BLOCK)]))
+    length = min(w.content.size, 96 * MIB) // share // BLOCK * BLOCK
+    w.vm.requests(make_requests(w, kind, [(0, length)]))
 
 
 @step(2, "guest")
@@ -174,6 +173,25 @@ def quit_(w, how):
         w.forget_vm()
 
 
+@step(3, "guest", needs_vm=False, client=("vm", "vm", "tool"), seconds=(0, EXPIRY, EXPIRY))
+def kill(w, client, seconds):
+    """A writer dies, and the disk then stays unused."""
+    if client == "vm" or w.driver == "replication":
+        start(w)
+        write_some(w)
+        w.forget_vm()
+    else:
+        quit_(w, "quit")
+        (offset, length), *_ = places(w, "few")
+        value = w.chance.choice(PATTERNS)
+        w.content = w.content.written(
+            offset, offset + length, frozenset({value}), is_certain=False
+        ).uncached()
+        commands = f"-c '{w.write_command(value, offset, length)}' -c flush -c 'sigraise 9'"
+        w.tool(f"qemu-io -t {cache(w)} {commands} {w.words(w.top)}", good=(137,))
+    w.sleep(seconds if w.driver == "rbd" else min(seconds, 3))
+
+
 @step(2)
 def replug(w):
     try:
@@ -210,12 +228,7 @@ def migrate(w, writes, is_cancelled):
     target.qmp("stop")
     target.qmp("migrate-incoming", {"uri": f"unix:{target.name}.socket"})
     w.midway()
-    source.qmp("migrate", {"uri": f"unix:{target.name}.socket"})
-    if (reply := source.wait("query-migrate", "completed", "failed"))["status"] == "failed":
-        source.wait("query-status", "running", "postmigrate", "paused")
-        resume(w)
-        raise Failed(reply.get("error-desc", "the migration has failed"))
-    source.wait("query-status", "postmigrate")
+    send_state(w, f"unix:{target.name}.socket")
     try:
         target.wait("query-status", "paused")
         if is_cancelled:
@@ -227,6 +240,33 @@ def migrate(w, writes, is_cancelled):
         resume(w)
     if w.vm is target:
         await_exit(w, source)
+
+
+@step(3, has_middle=True, is_restored=BOTH)
+def save(w, is_restored):
+    """The VM's state goes to a file. The VM then continues, or is restored as after `virsh save`."""
+    source = w.vm
+    w.midway()
+    send_state(w, "file:state")
+    if is_restored:
+        quit_(w, "quit")
+        target = w.boot("-incoming", "defer")
+        target.plug(open_chain(w, target), source)
+        target.qmp("stop")
+        target.qmp("migrate-incoming", {"uri": "file:state"})
+        target.wait("query-status", "paused")
+        w.vm, target.disk = target, source.disk
+        target.disk.move_to(target.machine)
+    resume(w)
+
+
+def send_state(w, uri):
+    w.vm.qmp("migrate", {"uri": uri})
+    if (reply := w.vm.wait("query-migrate", "completed", "failed"))["status"] == "failed":
+        w.vm.wait("query-status", "running", "postmigrate", "paused")
+        resume(w)
+        raise Failed(reply.get("error-desc", "the migration has failed"))
+    w.vm.wait("query-status", "postmigrate")
 
 
 def resume(w):
@@ -338,7 +378,7 @@ def mirror(w, image_format, is_local, writes, mode, pivots):
         w.copies.append((target, w.content))
 
 
-@step(3, has_middle=True, image_format=FORMATS, is_local=BOTH, writes=BOTH, is_incremental=BOTH)
+@step(6, has_middle=True, image_format=FORMATS, is_local=BOTH, writes=BOTH, is_incremental=BOTH)
 def backup(w, image_format, is_local, writes, is_incremental):
     """A full backup. An incremental backup then updates the same image. The bitmap stays."""
     target, content = create(w, image_format, is_local), w.content
@@ -441,9 +481,9 @@ def write_file(w, name, image_format, size, data):
     }[data]
     content, commands = Content().resized(size), ""
     for offset, length in ranges:
-        value = w.chance.randrange(1, 256)
+        value = w.chance.choice(PATTERNS)
         content = content.written(offset, offset + length, frozenset({value}))
-        commands += f" -c 'write -q -P {value} {offset} {length}'"
+        commands += f" -c '{w.write_command(value, offset, length)}'"
     w.arrange(f"c qemu-img create -q -f {image_format} {name} {size}")
     if commands:
         w.arrange(f"c qemu-io -t unsafe -f {image_format} {name}{commands}")
@@ -476,7 +516,8 @@ def img_inspect(w, command):
     if command.startswith("map"):
         for extent in json.loads(w.path("output").read_text()):
             if extent["zero"]:
-                w.note_wrong("map", content.violation(extent["start"], bytes(extent["length"])))
+                wrong = content.not_zero(extent["start"], extent["start"] + extent["length"])
+                w.note_wrong("map", wrong, f"{extent} has data")
 
 
 @tool(
@@ -487,6 +528,8 @@ def img_inspect(w, command):
     is_local=BOTH,
 )
 def img_copy(w, command, image_format, is_local):
+    # dd would write all holes of a large disk.
+    command = "convert" if command == "dd" and w.content.size > 256 * MIB else command
     target = w.new_image("qcow2" if command == "convert -c" else image_format, is_local)
     content, source, copy = w.content.uncached(), w.url(w.top), w.url(target)
     names = f"bs=1M 'if={source}' 'of={copy}'" if command == "dd" else f"'{source}' '{copy}'"
@@ -509,7 +552,7 @@ def img_overwrite(w, command, data):
             time.sleep(1.5)
             w.midway()
 
-    command = command if w.storage.CREATES else "convert -n"
+    command = command if w.storage.creates(w.disk) else "convert -n"
     content = write_file(w, "source", "raw", w.content.size, "empty" if command == "create" else data)
     words = (
         f"{w.words(w.top)} {content.size}"
@@ -525,9 +568,9 @@ def img_overwrite(w, command, data):
 @tool(2, command=("qemu-io", "qemu-img bench"))
 def img_write(w, command):
     (offset, _), *_ = places(w, "few")
-    value = w.chance.randrange(1, 256)
+    value = w.chance.choice(PATTERNS if command == "qemu-io" else range(1, 256))
     options = (
-        f"-c 'write -q -P {value} {offset} {BUFFER}' -c flush"
+        f"-c '{w.write_command(value, offset, BUFFER)}' -c flush"
         if command == "qemu-io"
         else f"-w --pattern={value} -o {offset} -c 16 -d 4 --flush-interval=16"
     )
@@ -572,6 +615,17 @@ def img_resize(w, mib, preallocation):
 def img_metadata(w, command):
     w.tool(f"qemu-img {command} {w.words(w.top)}{' bitmap' * command.startswith('bitmap')}")
     note_new_tables(w)
+
+
+@step(6, "qcow2", command=("snapshot -c backing", "snapshot -c backing", "amend -o refcount_bits=64"))
+def img_backing(w, command):
+    """A tool changes the wrong image: the base of a running VM's chain."""
+    if len(w.chain) == 1:
+        write_some(w)
+        external_snapshot(w, False)
+    if w.chain[0].format == "qcow2" and not w.disk.get("members"):
+        w.tool(f"qemu-img {command} '{w.url(w.chain[0])}'")
+        note_new_tables(w)
 
 
 @tool(3, command=("create", "commit", "rebase -b ''"), is_local=BOTH)
@@ -647,6 +701,7 @@ def gluster_maintenance(w, command):
     if w.step.fault:
         # These commands would fail halfway, and leave the volume unusable for later runs.
         command = "heal"
+    w.is_recovering |= command == "restart"
     w.tool(
         {
             "rename": "gfapi rename disk moved; sleep 1; gfapi rename moved disk",
@@ -682,7 +737,7 @@ def wrong_child(w, mib, index, request):
     try:
         w.tool(f"qemu-io -f raw -c '{request} 0 64k' 'json:{json.dumps({'file': node})}'")
     finally:
-        w.outcome.changes_data = bool(content.violation(0, w.path("other").read_bytes()))
+        w.outcome.changes_data = bool(content.violations(0, w.path("other").read_bytes()[:MIB]))
 
 
 # --- Replication ---
@@ -727,11 +782,11 @@ def start_replication(w, vm):
 def primary_writes(w):
     if w.replica:
         (offset, length), *_ = places(w, "scattered")
-        value = w.chance.randrange(1, 256)
+        value = w.chance.choice(PATTERNS)
         write = offset, offset + length, frozenset({value})
         w.replica = w.replica.written(*write, is_certain=False)
         w.tool(
-            f"qemu-io -f raw -c 'write -P {value} {offset} {length}' "
+            f"qemu-io -f raw -c '{w.write_command(value, offset, length)}' "
             f"'nbd+unix:///disk?socket={w.vm.name}.nbd'"
         )
         w.replica = w.replica.written(*write).flushed()
@@ -765,24 +820,35 @@ def failover(w):
     w.replica = None
 
 
-# --- The end of each run ---
+# --- Looking at the servers, and the end of each run ---
+
+
+@step(0, "guest", needs_vm=False)
+def inspect(w):
+    """Waits for the recovery from earlier faults, flushes, and looks at what the servers have."""
+    try:
+        if w.vm:
+            if w.is_recovering and w.storage.needs_heal(w.disk):
+                # As docs/gluster.md says: a write opens the image on a brick that has returned.
+                write_some(w)
+            flush(w)
+    finally:
+        w.start_clock()
+        w.outcome.left.update(w.storage.inspect(w))
+        w.is_recovering = False
 
 
 @tool(0)
 def read_with_c(w):
     w.check_image(w.top, w.content)
-    others = [(w.top, content, name) for (image, name), content in w.snapshots.items() if image == w.top.name]
-    if w.top.name == "disk":
-        others += [(Image(name, w.top.format, True), w.content, None) for name in w.storage.replicas()]
-    for image, content, snapshot in others:
-        try:
-            w.check_image(image, content, snapshot)
-        except Failed as error:
-            w.note_wrong(snapshot or image.name, str(error))
+    for (image, name), content in w.snapshots.items():
+        if image == w.top.name:
+            w.check_readable(w.top, content, name)
 
 
 @tool(0)
 def check_with_c(w):
+    w.outcome.left.update(w.storage.check(w))
     if w.top.format == "qcow2":
         # Status 3 is for leaked clusters, which any crash may leave.
-        w.tool(f"qemu-img check {w.words(w.top)}", "c", good=(0, 3))
+        w.read(f"check {w.words(w.top)}", good=(0, 3))

@@ -9,12 +9,14 @@ import json
 import os
 import re
 import signal
+import time
 
 from content import MIB
-from lib.ceph import Ceph
+from lib.ceph import Ceph, quick_keys
 from lib.costs import operations
 from lib.gluster import Gluster
 from lib.replication import free_port
+from world import Image
 
 # The commands of commands.sh before a step, and beside the step. Requests are in flight at a reset or a
 # crash.
@@ -36,6 +38,28 @@ FAULTS = {
     ),
 }
 OUTAGES = ("slow", "very slow", "silent", "silent", "silent", "reset", "crashed", "down", "down")
+# The faults that make requests fail.
+FAILURES = ("reset", "crashed", "down", "full")
+# The size of a disk that is nearly all holes. A job that copies the holes shows in the costs.
+LARGE = 384 * MIB
+
+
+# Prints the state of all images of a pool. A lock is dead if its owner doesn't watch the image.
+RBD_STATE = """
+import collections, rbd
+left = collections.Counter()
+for name in rbd.RBD().list(pool):
+    with rbd.Image(pool, name, read_only=True) as image:
+        watchers = {f"client.{one['id']}" for one in image.watchers_list()}
+        for client, _, _ in dict(image.list_lockers()).get("lockers", ()):
+            left["locks"] += 1
+            left["dead locks"] += client not in watchers
+        for snapshot in (None, *(one["id"] for one in image.list_snaps())):
+            image.set_snap_by_id(snapshot)
+            left["invalid object maps"] += bool(image.flags())
+_, dump, _ = cluster.mon_command(json.dumps({"prefix": "osd dump", "format": "json"}), b"")
+print(json.dumps({**left, "blocklist entries": len(json.loads(dump)["blocklist"])}))
+"""
 
 
 def space_of(paths):
@@ -48,31 +72,57 @@ def space_of(paths):
     return 512 * sum(blocks.values())
 
 
+def check_replica(world, name, path, offset=0):
+    """A file on a server has to have the whole disk."""
+    copy = f"dd if={path} of={name} bs=1M skip={offset // MIB} conv=sparse status=none"
+    world.arrange(f"rm -f {name}; " + (copy if offset else f"cp --sparse=always {path} {name} || : > {name}"))
+    if world.top.format == "raw":
+        world.check_file(name, world.content, name)
+    else:
+        world.check_readable(Image(name, world.top.format, True), world.content)
+
+
 class Storage:
     """A subclass also has CHOICES, and these methods:
 
     faults(disk)         the pairs of a key of FAULTS and servers that a scenario chooses from
     prepare(world)       empties the servers, and copies the file `initial` to the image `disk`
-    url(name)            the file name of an image
+    url(name, snapshot)  the file name of an image, or of its snapshot on the servers
     node(name)           its arguments for blockdev-add
     operations()         a Counter of the requests at the servers, by their type
     space()              the bytes in use at the servers
+    inspect(world)       checks the replicas, and returns what else the servers have: see Outcome.left
     """
 
-    # Whether the driver can create images.
-    CREATES = True
+    # What a scenario with a history recovers from: a key of FAULTS, any fault, or the kill of a client.
+    EVENTS = ("down", "down", "down", "silent", "silent", "any", "any", "kill")
 
     def __init__(self, name, suite):
         self.name, self.suite, self.variables = name, suite, {}
+
+    @staticmethod
+    def restrict(disk):
+        """The choices that have to replace those of a disk."""
+        return {}
+
+    @staticmethod
+    def creates(disk):
+        """Whether the driver can create images."""
+        return True
+
+    @staticmethod
+    def needs_heal(disk):
+        """Whether an operator has to wait for a heal after each fault, with any driver."""
+        return False
 
     def recovery(self, fault):
         """A command that gives the clients time to reconnect. Their pauses grow up to 16 s, and no event ends
         them."""
         return f"sleep {5 + min(fault.seconds, 13) * (fault.kind == 'down')}"
 
-    def replicas(self):
-        """The files that each should have the whole image `disk`."""
-        return []
+    def check(self, world):
+        """The last inspection, which may change the image."""
+        return {}
 
     def portable(self, line):
         """A command without what only these servers have."""
@@ -93,9 +143,26 @@ class RbdStorage(Storage):
         "clone": "",
         "layering": "--image-feature layering",
         "striped": "--stripe-unit 64K --stripe-count 3",
+        "journal": "--image-feature layering,exclusive-lock,object-map,fast-diff,deep-flatten,journaling",
+        "encrypted": "",
     }
-    CHOICES = {"layout": ("default", "default", "default", "clone", "clone", "layering", "striped")}
+    CHOICES = {"layout": (*LAYOUTS, "default", "default", "clone")}
+    # Only Ceph keeps the state of a dead client.
+    EVENTS = ("down", "silent", "any", "kill", "kill", "kill")
+    # The size of a LUKS 1 header.
+    HEADER = 4 * MIB
     _ceph = None
+
+    @staticmethod
+    def restrict(disk):
+        # In an encrypted object, librbd reads garbage where nobody has written.
+        if disk["layout"] == "encrypted":
+            return {"format": "raw", "data": "full"}
+        return {"size": min(disk["size"], 96 * MIB)} if disk["layout"] in ("layering", "striped") else {}
+
+    @staticmethod
+    def creates(disk):
+        return disk["layout"] != "encrypted"
 
     @staticmethod
     def faults(_):
@@ -113,27 +180,52 @@ class RbdStorage(Storage):
             self.variables = {"QBR_CEPH": self.name, "CEPH_CONF": self._ceph.conf}
         self._ceph.command("osd pool rm", pool="rbd", pool2="rbd", yes_i_really_really_mean_it=True)
         self._ceph.command("osd pool create", pool="rbd", pg_num=1)
+        self._ceph.command("osd blocklist clear")
         world.log('ceph_server start --store bluestore; ceph_server pool rbd; eval "$(ceph_server env)"')
-        layout = world.disk["layout"]
+        self._layout = layout = world.disk["layout"]
         lines = [
             f"import {self.LAYOUTS[layout]} {world.path('initial')} {'base' if layout == 'clone' else 'disk'}"
         ]
+        if layout == "encrypted":
+            world.arrange("echo -n passphrase > passphrase")
+            self._rbd(world, f"create -s {(world.disk['size'] + self.HEADER) // MIB} disk")
+            self._rbd(world, f"encryption format disk luks1 {world.path('passphrase')}")
+            world.tool(f"qemu-img convert -n -f raw -O raw initial '{self.url('disk')}'", "c")
+            lines = []
         if layout == "clone":
             lines += ["snap create base@base", "clone --rbd-default-clone-format 2 base@base disk"]
         if world.disk["snapshot"] and world.disk["format"] == "raw":
             lines.append("snap create disk@old")
         for line in lines:
-            world.log(f"c rbd {line}")
-            self._ceph.rbd(*line.split())
+            self._rbd(world, line)
 
-    def url(self, name):
-        return f"rbd:rbd/{name}"
+    def _rbd(self, world, line):
+        world.log(f"c rbd {line}")
+        self._ceph.rbd(*line.split(), variables=quick_keys() if "encryption" in line else None)
+
+    def url(self, name, snapshot=None):
+        if self._layout == "encrypted":
+            return "json:" + json.dumps(
+                {"file": self.node(name) | ({"snapshot": snapshot} if snapshot else {})}
+            )
+        return f"rbd:rbd/{name}" + (f"@{snapshot}" if snapshot else "")
 
     def node(self, name):
-        return {"driver": "rbd", "pool": "rbd", "image": name}
+        key = {"encrypt": {"format": "luks", "key-secret": "key"}} if self._layout == "encrypted" else {}
+        return {"driver": "rbd", "pool": "rbd", "image": name, **key}
 
     def operations(self):
         return collections.Counter(op=operations(self._ceph))
+
+    def inspect(self, world):
+        world.log("c rbd lock ls disk; c rbd status disk; c rbd info disk; c ceph osd blocklist ls")
+        return json.loads(self._ceph.in_pool("rbd", RBD_STATE))
+
+    def check(self, world):
+        """A map that lacks an object becomes invalid."""
+        # A dead owner's watch would delay the check.
+        world.arrange("rbd_unlock disk auto || true; c rbd object-map check --no-progress disk || true")
+        return {name: count for name, count in self.inspect(world).items() if name == "invalid object maps"}
 
     def space(self):
         (pool,) = self._ceph.command("osd dump")["pools"]
@@ -148,8 +240,10 @@ class RbdStorage(Storage):
 class GlusterStorage(Storage):
     """A glusterd with one volume of each layout, on a small file system of its own."""
 
-    CHOICES = {"layout": ("plain", "plain", "replica3", "shard")}
-    SMALL_STORE = {"QBR_BRICK_STORE": "file", "QBR_BRICK_SIZE": "2G"}
+    CHOICES = {"layout": ("plain", "shard", "replica2", "replica2", "arbiter", "replica3")}
+    # The number of bricks, and of those with data.
+    REPLICAS = {"replica2": (2, 2), "arbiter": (3, 2), "replica3": (3, 3)}
+    SMALL_STORE = {"QBR_BRICK_STORE": "file", "QBR_BRICK_SIZE": "16G"}
     # The brick's own periodic checks would prolong a lack of space by a random time.
     OPTIONS = (
         "storage.reserve 0 storage.health-check-interval 0 "
@@ -158,9 +252,24 @@ class GlusterStorage(Storage):
     _gluster = None
 
     @staticmethod
-    def faults(disk):
-        bricks = "brick0 brick1 brick2" if disk["layout"] == "replica3" else "brick0"
-        return [*itertools.product(OUTAGES, ("brick0", bricks, "glusterd")), *[("full", bricks)] * 3]
+    def restrict(disk):
+        # With shards, block status finds no holes.
+        return {"size": min(disk["size"], 96 * MIB)} if disk["layout"] == "shard" else {}
+
+    @classmethod
+    def needs_heal(cls, disk):
+        return disk["layout"] in cls.REPLICAS
+
+    @classmethod
+    def faults(cls, disk):
+        bricks = [f"brick{number}" for number in range(cls.REPLICAS.get(disk["layout"], (1,))[0])]
+        # Two bricks have no quorum: if both fail, any client can cause a split brain.
+        together = [" ".join(bricks)] * (len(bricks) != 2)
+        return [
+            *itertools.product(OUTAGES, (*bricks, *together, "glusterd")),
+            *itertools.product(["down"] * 2, bricks),
+            *[("full", " ".join(bricks))] * 3,
+        ]
 
     def prepare(self, world):
         if not self._gluster:
@@ -183,7 +292,7 @@ class GlusterStorage(Storage):
             path for brick in self._gluster.bricks(self._volume) for path in glob.glob(f"{brick}/{pattern}")
         }
 
-    def url(self, name):
+    def url(self, name, snapshot=None):
         return self._gluster.url(self._volume, name)
 
     def node(self, name):
@@ -202,7 +311,19 @@ class GlusterStorage(Storage):
         return space_of(self._files("*") | self._files(".shard/*") - self._old_files)
 
     def recovery(self, fault):
-        return super().recovery(fault) + "; heal" * (self._volume == "replica3")
+        return super().recovery(fault) + "; heal" * (self._volume in self.REPLICAS)
+
+    def inspect(self, world):
+        if self._volume not in self.REPLICAS:
+            return {}
+        if world.is_recovering:
+            world.arrange("heal")
+        pending = len(self._files(".glusterfs/indices/xattrop/[0-9a-f]*"))
+        is_alone = len(world.chain) == 1 and not world.top.is_local
+        if is_alone and not (pending and world.is_recovering):
+            for number in range(self.REPLICAS[self._volume][1]):
+                check_replica(world, f"brick{number}.img", f'"$(bricks)/$VOLUME/{number}/{world.top.name}"')
+        return {"pending heals": pending}
 
     def portable(self, line):
         port = self._gluster.port
@@ -219,7 +340,7 @@ class GlusterStorage(Storage):
 
 
 class QuorumStorage(Storage):
-    """A qemu-nbd for each plain child of the one image."""
+    """A qemu-nbd for each child of the one image. With `members`, only our run has superblocks."""
 
     # The read pattern, the threshold and the number of children.
     CHOICES = {
@@ -235,17 +356,31 @@ class QuorumStorage(Storage):
         "rewrite": (False, True),
         "reconnect": (0, 0, 10),
         "discard": ("ignore", "unmap"),
+        "members": (False, True),
     }
-    CREATES = False
+    # The states of a child that has all data, and of a child that is not attached.
+    IN_SYNC, ABSENT = ("in-sync", "assumed-equal"), ("missing", "removed")
+    # Seconds for a reconnection and a resync.
+    RESYNC = 45
 
     def __init__(self, name, suite):
         super().__init__(name, suite)
         self._ports, self.variables, self._world = [free_port() for _ in range(3)], {"LOADER": "1"}, None
 
     @staticmethod
+    def restrict(disk):
+        # docs/quorum.md forbids the option for members.
+        return {"reconnect": 0} if disk["members"] else {}
+
+    @staticmethod
+    def creates(disk):
+        return False
+
+    @staticmethod
     def faults(disk):
         servers = [f"nbd{number}" for number in range(disk["layout"][2])]
-        return list(itertools.product((*OUTAGES, "full"), (*servers, " ".join(servers))))
+        subsets = (some for count in (1, 2, 3) for some in itertools.combinations(servers, count))
+        return list(itertools.product((*OUTAGES, "full"), map(" ".join, subsets)))
 
     def prepare(self, world):
         self._world, self._disk = world, world.disk
@@ -253,13 +388,18 @@ class QuorumStorage(Storage):
         if world.disk["format"] == "qcow2":
             # An NBD export can't grow.
             world.arrange(f"truncate -s {world.disk['size'] + 96 * MIB} initial")
+        files = " ".join(self._files())
+        world.arrange(
+            f'ours python3 -B "$QBR_TOP/packaging/tools/main" quorum create --from raw:initial {files}'
+            if world.has_members
+            else f"for file in {files}; do cp initial $file; done"
+        )
         for number, port in enumerate(self._ports[: world.disk["layout"][2]]):
             world.arrange(
-                f"cp initial nbd{number}.img; "
                 f"echo -p {port} --discard={world.disk['discard']} > nbd{number}.options; start nbd{number}"
             )
 
-    def url(self, name):
+    def url(self, name, snapshot=None):
         # With rewrite-corrupted, QEMU's driver can't open a quorum read-only.
         node = {key: value for key, value in self.node(name).items() if key != "rewrite-corrupted"}
         return "json:" + json.dumps({"file": node})
@@ -281,8 +421,27 @@ class QuorumStorage(Storage):
             "children": list(map(self.child, range(count))),
         }
 
-    def replicas(self):
+    def _files(self):
         return [f"nbd{number}.img" for number in range(self._disk["layout"][2])]
+
+    def _states(self, world):
+        """The states of the attached children, when the resync has ended. QEMU's driver has none."""
+        if not world.vm or world.vm.side != "ours" or world.chain[0].name != "disk":
+            return []
+        end, query = time.monotonic() + self.RESYNC, {"path": "/quorum/disk-file", "property": "children"}
+        world.vm.qmp("qom-get", query)
+        for _ in world.polls():
+            states = [child["state"] for child in world.vm.machine.raw("qom-get", query, world.time_left())]
+            if set(states) <= {*self.IN_SYNC, *self.ABSENT} or time.monotonic() > end:
+                return states
+
+    def inspect(self, world):
+        """A member may be stale as long as the superblocks say so."""
+        states = self._states(world)
+        if world.top.name == "disk" and (not world.has_members or set(states) == {"in-sync"}):
+            for file in self._files():
+                check_replica(world, f"copy-{file}", file, MIB * world.has_members)
+        return {"pending heals": sum(state not in self.IN_SYNC + self.ABSENT for state in states)}
 
     def operations(self):
         return collections.Counter(
@@ -292,7 +451,7 @@ class QuorumStorage(Storage):
         )
 
     def space(self):
-        return space_of(map(self._world.path, self.replicas()))
+        return space_of(map(self._world.path, self._files()))
 
     def release(self):
         for path in self._world.path("").glob("nbd*.pid") if self._world else ():
@@ -318,10 +477,16 @@ class ReplicationStorage(QuorumStorage):
         "layout": (("primary", 1, 2), ("secondary", 1, 1), ("secondary", 1, 1)),
         "rewrite": (False,),
         "iothread": (False,),
+        "members": (False,),
+        "size": (12 * MIB, 12 * MIB, 96 * MIB),
     }
 
     def node(self, _):
         return self.child(0)
+
+    def inspect(self, world):
+        """A running secondary has its guest's writes in an overlay."""
+        return {} if world.vm else super().inspect(world)
 
 
 STORAGES = {

@@ -1,15 +1,16 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Decides whether one run of a scenario is worse than the run with QEMU's drivers."""
+"""Decides whether one run of a scenario is worse than the runs with QEMU's drivers."""
 
 import collections
 import dataclasses
 import enum
 
-from content import MIB
+from content import MIB, SECTOR
 
 FACTOR = 1.3
 # What may be added to FACTOR times the figure of QEMU's drivers. SECONDS is for a step, the others for a run.
 SECONDS, OPERATIONS, SPACE = 15, 100, 4 * MIB
+WATCH = 30
 
 
 class Status(enum.IntEnum):
@@ -22,9 +23,10 @@ class Status(enum.IntEnum):
     # The step has failed, and the VM can't continue.
     FATAL = 3
     BLOCKED = 4
-    CRASHED = 5
     # A process with QEMU's driver has crashed, as its gluster driver often does. The run ends there.
-    VOID = 6
+    VOID = 5
+    # A process with our drivers has crashed, or has panicked.
+    CRASHED = 6
 
 
 @dataclasses.dataclass
@@ -45,14 +47,22 @@ class Outcome:
     vm: str = None
     # At the start of the step, the guest has just read, and has not written yet.
     has_fresh_reader: bool = False
+    # The step has killed a client of Ceph. The first step that needs its lock waits up to WATCH seconds.
+    leaves_watch: bool = False
     # How often a guest request has failed, retries included.
     failed_requests: int = 0
-    # For each image with wrong data, a description.
+    # For each image or replica with wrong data, the set of the wrong sectors.
     wrong: dict = dataclasses.field(default_factory=dict)
+    # What an inspection has found on the servers, such as "locks". More is worse.
+    left: collections.Counter = dataclasses.field(default_factory=collections.Counter)
+
+    def worsen(self, status, message=""):
+        if status > self.status:
+            self.status, self.message = status, message
 
 
-# `operations` is a Counter, by the type of the request. `space` is in bytes.
-Cost = collections.namedtuple("Cost", "operations space")
+# `operations` is a Counter, by the type of the request. `space` is in bytes. `seconds` is the run's time.
+Cost = collections.namedtuple("Cost", "operations space seconds")
 
 
 class Run(collections.namedtuple("Run", "outcomes cost commands")):
@@ -70,24 +80,45 @@ class Finding(collections.namedtuple("Finding", "rule step detail")):
         return self.rule, self.step and self.step.number
 
 
-def verdict(c, ours):
-    """Yields each way in which the Run `ours` is worse than the Run `c`."""
+def faults(judges, ours):
+    """Yields the crashes of the Run `ours`, and the wrong data and hangs that none of the Runs `judges` has.
+
+    One such finding fails the test, and no exception applies.
+    """
     for number, our in ours.outcomes.items():
-        if not (their := c.outcomes.get(number)) or our.status == Status.VOID:
+        theirs = [c.outcomes[number] for c in judges if number in c.outcomes]
+        if our.status == Status.CRASHED:
+            yield Finding("crashed", our.step, our.message)
+        if our.status == Status.BLOCKED and all(their.status != Status.BLOCKED for their in theirs):
+            yield Finding("blocked", our.step, our.message)
+        if our.is_corrupt and any(their.is_corrupt for their in theirs):
             continue
-        if their.is_corrupt and our.status < Status.BLOCKED:
+        for image, wrong in sorted(our.wrong.items()):
+            if wrong := wrong.difference(*(their.wrong.get(image, ()) for their in theirs)):
+                detail = f"{image}: {len(wrong)} sectors, from byte {min(wrong) * SECTOR}"
+                yield Finding("wrong data", our.step, detail)
+
+
+def costs(c, ours):
+    """Yields each other way in which the Run `ours` is worse than the Run `c`. These depend on timing."""
+    # The seconds that `ours` has gained since a kill. QEMU's driver may have needed the lock earlier.
+    lead = None
+    for number, our in ours.outcomes.items():
+        their = c.outcomes.get(number)
+        if not their or their.is_corrupt or max(our.status, their.status) >= Status.BLOCKED:
             continue
-        if their.status < Status.FAILED:
-            for image in sorted(our.wrong.keys() - their.wrong.keys()):
-                yield Finding("wrong data", our.step, f"{image}: {our.wrong[image]}")
+        allowed = FACTOR * their.seconds + SECONDS + min(max(lead or 0, 0), WATCH)
+        lead = 0 if our.leaves_watch else None if lead is None else lead + their.seconds - our.seconds
         if our.status > their.status:
             yield Finding(
                 our.status.name.lower(), our.step, f"{our.message} (C: {their.status.name.lower()})"
             )
-        elif our.status == their.status and our.seconds > FACTOR * their.seconds + SECONDS:
+        elif our.status == their.status and our.seconds > allowed:
             yield Finding("slow", our.step, f"{our.seconds:.0f} s, C: {their.seconds:.0f} s")
         if their.is_refusal and our.changes_data and not their.changes_data:
             yield Finding("changes data where C refuses", our.step, f"C: {their.message}")
+        for name in our.left - their.left:
+            yield Finding(name, our.step, f"{our.left[name]}, C: {their.left[name]}")
     if c.cost and ours.cost:
         if excess_operations(c, ours) > 0:
             yield Finding("operations", None, f"{dict(ours.cost.operations)}, C: {dict(c.cost.operations)}")

@@ -6,8 +6,9 @@ import json
 import subprocess
 import time
 
+from content import data_of
 from lib.qmp import QmpError
-from lib.virtio import DISCARD, FLUSH, READ, WRITE, ZEROES, Disk, QueueGuest
+from lib.virtio import DISCARD, FLUSH, READ, WRITE, ZEROES, Disk, QueueGuest, Request
 
 DEPTH = 16
 # A guest repeats a failed request after each of these pauses, in seconds.
@@ -16,6 +17,12 @@ RETRIES = (0.2, 1, 3)
 
 class Failed(Exception):
     """A request, a job or a command has reported an error."""
+
+
+class Write(Request):
+    def __init__(self, value, offset, length):
+        super().__init__(WRITE, offset, data=data_of(value, offset, length))
+        self.value = value
 
 
 class Vm:
@@ -117,9 +124,10 @@ class Vm:
                 for one in self._world.content.between(request.offset, request.offset + request.length)
                 for value in one.cached
             }
-            return f"{prefix}read -q {f'-P {min(allowed)} ' if len(allowed) == 1 else ''}{place}"
+            return f"{prefix}read -q {f'-P {min(allowed) % 256} ' if len(allowed) == 1 else ''}{place}"
+        if request.kind == WRITE:
+            return f"{prefix}write -q -P {request.value % 256} {place}"
         return {
-            WRITE: f"{prefix}write -q -P {sum(request.data[:1])} {place}",
             DISCARD: f"discard -q {place}",
             ZEROES: f"{prefix}write -q -z {'-u ' * request.unmap}{place}",
             FLUSH: "flush",
@@ -142,7 +150,7 @@ class Vm:
                     world.outcome.failed_requests += 1
                 elif request.kind == READ:
                     self._last_read = time.monotonic()
-                    world.note_wrong("guest", world.content.violation(request.offset, data))
+                    world.check_read("guest", world.content, request.offset, data)
                 elif request.kind in (WRITE, ZEROES):
                     self._has_written |= request.kind == WRITE
                     world.content = world.content.written(

@@ -14,7 +14,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from content import ANY, MIB, ZERO, Content
+from content import ANY, MIB, ZERO, Content, data_of, sectors
 from lib.cell import CRASH_SIGNALS, TOP, Tree, spawn
 from lib.harness import Environment
 from lib.virtio import DISCARD, WRITE, ZEROES
@@ -27,19 +27,13 @@ PATIENCE = 100
 # The exit statuses of the shell after a crash.
 CRASHES = [128 + number for number in CRASH_SIGNALS]
 HOLE = bytes(MIB)
+# The passphrase of an encrypted disk. Each process gets it.
+SECRET = "secret,id=key,data=passphrase"
 # The log of libgfapi, and QEMU's standard warnings.
 NOISE = re.compile(r"^\[20.*\n|^.*is deprecated\n|^WARNING: Image format.*\n.*\n.*\n", re.MULTILINE)
 
 # A local image is a file in the run's directory.
 Image = collections.namedtuple("Image", "name format is_local")
-
-
-class Crashed(Exception):
-    """A process has died of a signal that the scenario has not sent."""
-
-    def __init__(self, side, message):
-        super().__init__(message)
-        self.status = Status.CRASHED if side == "ours" else Status.VOID
 
 
 @contextlib.contextmanager
@@ -76,6 +70,12 @@ class World:
         # The Content that a secondary has from its primary, while it replicates.
         self.replica = None
         self.is_direct = self.disk["cache"] == "none"
+        # QEMU's driver can't open members, so other runs have plain children.
+        self.has_members = bool(self.disk.get("members")) and sides == "ours"
+        # A fault has ended, and no inspection has waited for the recovery yet.
+        self.is_recovering = False
+        # See Outcome.
+        self.is_corrupt = False
         # Clear while a fault lasts.
         self.is_healthy = threading.Event()
         self.is_healthy.set()
@@ -86,7 +86,7 @@ class World:
 
     def begin(self, step):
         """A step's random choices don't depend on other steps, so shrinking leaves them as they are."""
-        self.step, self.outcome, self.late_fault = step, Outcome(step), None
+        self.step, self.outcome, self.late_fault = step, Outcome(step, is_corrupt=self.is_corrupt), None
         # The images that the step has written, with their Content. They are read after the fault.
         self.copies = []
         self.chance = random.Random(f"{self._seed} {step.number}")
@@ -120,14 +120,24 @@ class World:
 
     def prepare_retry(self, message):
         """Waits for the end of the fault, as an operator does before a paused VM continues."""
-        self.outcome.status, self.outcome.message = Status.RETRIED, self.outcome.message or message
+        self.outcome.worsen(Status.RETRIED, message)
         if not self.is_healthy.is_set():
             self.log("wait $fault")
             self.is_healthy.wait()
 
-    def note_wrong(self, image, violation):
-        if violation:
-            self.outcome.wrong.setdefault(image, violation)
+    def note_crash(self, side, has_crashed, output):
+        if has_crashed or "(panic)" in output:
+            self.outcome.worsen(Status.CRASHED if side == "ours" else Status.VOID, output[-600:])
+
+    def note_wrong(self, image, wrong, description):
+        if wrong:
+            if image not in self.outcome.wrong:
+                self.log(f"#   wrong data in {image}: {description}")
+            self.outcome.wrong.setdefault(image, set()).update(wrong)
+
+    def check_read(self, image, content, offset, data):
+        if wrong := content.violations(offset, data):
+            self.note_wrong(image, wrong, content.explain(offset, data, min(wrong)))
 
     def expect(self, requests):
         """From now on, these requests may have changed the disk."""
@@ -136,16 +146,23 @@ class World:
                 self.content = self.content.written(one.offset, one.offset + one.length, values, False)
 
     def values_of(self, request):
-        """The bytes that a request may leave; None if it changes nothing. A discard may uncover a parent."""
-        has_parent = len(self.chain) > 1 or self.disk["layout"] == "clone"
-        return {WRITE: frozenset(request.data[:1]), ZEROES: ZERO, DISCARD: ANY if has_parent else ZERO}.get(
-            request.kind
-        )
+        """The values that a request may leave; None if it changes nothing."""
+        if request.kind == WRITE:
+            return frozenset({request.value})
+        # A discard may uncover a parent, or leave zeroes that are then decrypted.
+        is_zero = len(self.chain) == 1 and self.disk["layout"] not in ("clone", "encrypted")
+        return {ZEROES: ZERO, DISCARD: ZERO if is_zero else ANY}.get(request.kind)
+
+    def write_command(self, value, offset, length):
+        """The command of qemu-io that writes a pattern. In the log it writes a byte that repeats."""
+        self.path(f"pattern{value}-{offset}").write_bytes(data_of(value, offset, length))
+        return f"write -q -s pattern{value}-{offset} {offset} {length}"
 
     def path(self, name):
         return self._directory / name
 
     def log(self, line):
+        line = re.sub(r"-s pattern(\d+)-\d+", lambda match: f"-P {int(match[1]) % 256}", line)
         self.commands.append(line.replace(f"{self._directory}/", ""))
 
     def sleep(self, seconds):
@@ -195,24 +212,28 @@ class World:
     def tool(self, line, side=None, good=(0,)):
         """Runs a command as part of a step."""
         side = self.next_side() if side is None else side
+        if self.disk["layout"] == "encrypted":
+            line = re.sub(r"^qemu-(io|img \w+)", rf"\g<0> --object {SECRET}", line)
         line = f"{side} {line}".strip()
         self.log(line)
         status, output = self.shell(line, self.time_left())
+        self.note_crash(side, status in CRASHES and status not in good, output)
         if status not in good:
-            message = f"status {status}: {output[-600:]}"
-            raise Crashed(side, message) if status in CRASHES else Failed(message)
+            raise Failed(f"status {status}: {output[-600:]}")
         for message in re.findall("^qemu.*", output, re.MULTILINE)[:8]:
             self.log(f"#   {message}")
 
     def new_image(self, image_format, is_local):
-        return Image(f"image{self.step.number}", image_format, is_local or not self.storage.CREATES)
+        return Image(
+            f"image{self.step.number}", image_format, is_local or not self.storage.creates(self.disk)
+        )
 
-    def url(self, image):
+    def url(self, image, snapshot=None):
         # With a protocol, a backing file name is not taken as relative to the overlay.
-        return f"file:{image.name}" if image.is_local else self.storage.url(image.name)
+        return f"file:{image.name}" if image.is_local else self.storage.url(image.name, snapshot)
 
-    def words(self, image):
-        return f"-f {image.format} '{self.url(image)}'"
+    def words(self, image, snapshot=None):
+        return f"-f {image.format} '{self.url(image, snapshot)}'"
 
     def location(self, image):
         return {"driver": "file", "filename": image.name} if image.is_local else self.storage.node(image.name)
@@ -233,6 +254,7 @@ class World:
         ]
 
     def boot(self, *options):
+        options += ("-object", SECRET) * (self.disk["layout"] == "encrypted")
         self.vms.append(Vm(self, f"vm{len(self.vms) + 1}", *options))
         return self.vms[-1]
 
@@ -244,25 +266,33 @@ class World:
     def check_file(self, name, content, label):
         """Compares a local raw file with `content`, and removes the file."""
         with open(self.path(name), "rb") as file:
-            if (size := os.fstat(file.fileno()).st_size) < content.size:
-                self.note_wrong(label, f"the size is {size}, not {content.size}")
+            size = os.fstat(file.fileno()).st_size
+            self.note_wrong(label, sectors(size, content.size), f"the size is {size}, not {content.size}")
             for offset in range(0, content.size, MIB):
-                if violation := content.violation(offset, read_mib(file.fileno(), offset)):
-                    self.log(f"od -A d -t u1 {name}    # {violation}")
-                    self.note_wrong(label, violation)
-                    break
+                self.check_read(label, content, offset, read_mib(file.fileno(), offset))
         self.path(name).unlink()
 
+    def read(self, command, good=(0,)):
+        """Runs qemu-img with QEMU's drivers, if they can open the disk."""
+        self.tool(f"qemu-img {command}", "ours" if self.has_members else "c", good)
+
     def check_image(self, image, content, snapshot=None):
-        """Reads an image, or an internal snapshot of it, with QEMU's drivers."""
-        words = self.words(image)
-        if snapshot:
-            is_rbd = image.format == "raw" or snapshot.startswith("@")
-            words = f"{words}@{snapshot.lstrip('@')}" if is_rbd else f"-l snapshot.name={snapshot} {words}"
+        """Reads an image, or an internal snapshot of it."""
+        if snapshot and image.format == "qcow2" and not snapshot.startswith("@"):
+            words = f"-l snapshot.name={snapshot} {self.words(image)}"
+        else:
+            words = self.words(image, snapshot and snapshot.lstrip("@"))
         self.path("read.raw").write_bytes(b"")
         # QEMU's gluster driver sometimes crashes at the exit. The copy shows whether it has read the image.
-        self.tool(f"qemu-img convert -U {words} -O raw read.raw", "c", good=(0, *CRASHES))
+        self.read(f"convert -U {words} -O raw read.raw", (0, *CRASHES * (self.driver == "gluster")))
         self.check_file("read.raw", content, snapshot or image.name)
+
+    def check_readable(self, image, content, snapshot=None):
+        """The same, where an error means that all data is lost."""
+        try:
+            self.check_image(image, content, snapshot)
+        except Failed as error:
+            self.note_wrong(snapshot or image.name, sectors(0, content.size), " ".join(str(error).split()))
 
     @contextlib.contextmanager
     def changing(self, content):

@@ -3,7 +3,9 @@
 """The parts of tests/differential that need no server: the verdict, the repeats, the shrinking, the
 content."""
 
+import argparse
 import collections
+import contextlib
 import itertools
 import os
 import re
@@ -13,108 +15,162 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(TOP, "tests", "differential"))
 import run  # noqa: E402
-from content import MIB, Content  # noqa: E402
-from exceptions import ROWS  # noqa: E402
+from content import MIB, SECTOR, Content, data_of  # noqa: E402
+from exceptions import ROWS, row_of  # noqa: E402
 from scenario import Fault, Step, generate  # noqa: E402
 from steps import KINDS  # noqa: E402
 from storage import FAULTS, STORAGES  # noqa: E402
-from verdict import Cost, Outcome, Run, Status, verdict  # noqa: E402
+from verdict import Cost, Outcome, Run, Status, costs, faults  # noqa: E402
 
 LAST = Step(9, "flush")
 SCENARIO = generate("rbd", 1)._replace(
+    disk={"layout": "default", "format": "raw", "cache": "none", "size": MIB},
     steps=[
-        *(Step(number, "flush", {}, Fault("silent", "osd", 1, False), True) for number in range(1, 9)),
+        *(Step(number, "flush", {}, Fault("silent", "osd", 1, "before"), True) for number in range(1, 9)),
         LAST,
-    ]
+    ],
 )
-FAILED = {"status": Status.FAILED}
+FAILED, FATAL, BLOCKED = ({"status": status} for status in (Status.FAILED, Status.FATAL, Status.BLOCKED))
+CRASHED, VOID = {"status": Status.CRASHED}, {"status": Status.VOID}
+WRONG, OTHER_SECTOR = {"wrong": {"disk": {0}}}, {"wrong": {"disk": {1}}}
 
 
-def result(operations=1000, space=100 * MIB, **outcome):
-    return Run({LAST.number: Outcome(LAST, **outcome)}, Cost(collections.Counter(op=operations), space), [])
+def result(operations=1000, space=100 * MIB, step=LAST, log="", **outcome):
+    cost = Cost(collections.Counter(op=operations), space, 10)
+    return Run({step.number: Outcome(step, **outcome)}, cost, [log])
 
 
 def rules(c, ours):
-    return [finding.rule for finding in verdict(result(**c), result(**ours))]
+    c, ours = result(**c), result(**ours)
+    return [finding.rule for finding in (*faults([c], ours), *costs(c, ours))]
 
 
 class Lab:
-    """The last step fails if fails(parts, sides) says so."""
+    """outcome(parts, sides) has the arguments of result() for each run."""
 
-    def __init__(self, fails):
-        self._fails = fails
+    def __init__(self, outcome):
+        self._outcome = outcome
 
     def run(self, scenario, sides="c", _=None):
-        return result(**FAILED) if self._fails(set(scenario.parts()), sides) else result()
+        return result(**self._outcome(set(scenario.parts()), sides))
 
     judge = run
 
 
-CASE = run.Case(SCENARIO, "ours", None, next(verdict(result(), result(**FAILED))))
-
-
-def is_confirmed(c, ours):
-    """Each side has a cycle of whether its runs fail."""
-    cycles = {"c": itertools.cycle(c), "ours": itertools.cycle(ours)}
-    return bool(run.repeat(Lab(lambda _, sides: next(cycles[sides])), CASE, SCENARIO, run.CONFIRMATION))
+def reported(c, ours):
+    """The rule that fails a scenario, or None. Each side has a list of its runs; the last one repeats."""
+    runs = {"c": c, "ours": ours}
+    runs = {side: itertools.chain(some, itertools.repeat(some[-1])) for side, some in runs.items()}
+    args = argparse.Namespace(sides=["ours"], effort="repeat")
+    try:
+        with contextlib.redirect_stdout(None):
+            run.search(Lab(lambda _, sides: next(runs[sides])), SCENARIO, args)
+    except run.Found as found:
+        return found.args[0].finding.rule
+    return None
 
 
 def shrunk(fails):
-    return run.shrink(Lab(lambda parts, sides: sides == "ours" and fails(parts)), CASE).scenario.parts()
+    case = run.Case(SCENARIO, "ours", None, next(costs(result(), result(**FAILED))))
+    lab = Lab(lambda parts, sides: FAILED if sides == "ours" and fails(parts) else {})
+    return run.shrink(lab, case).scenario.parts()
+
+
+def is_admitted(driver, fault, c, ours):
+    """Whether a row admits the only cost of a step with a fault."""
+    layout = "default" if driver == "rbd" else ("fifo", 1, 2)
+    scenario = SCENARIO._replace(driver=driver, disk=SCENARIO.disk | {"layout": layout})
+    step = LAST._replace(fault=Fault(*fault, "before"))
+    c, ours = result(step=step, **c), result(step=step, **ours)
+    (finding,) = costs(c, ours)
+    return bool(row_of(scenario, c, ours, finding))
 
 
 def documented_rows():
     with open(os.path.join(TOP, "docs", "divergences.md"), encoding="utf-8") as file:
-        return {
-            re.sub(r"\[(.*)\]\(.*\)", r"\1", name) for name in re.findall(r"\n\| (\d+\. .*?) \|", file.read())
-        }
+        names = re.findall(r"\n\| (.*?) \|", file.read())
+    return {re.sub(r"\[(.*)\]\(.*\)", r"\1", name) for name in names}
 
 
-def checks():
-    """Yields a name, what was found, and what is right."""
-    wrong, refusal = {"wrong": {"disk": "byte 0"}}, {**FAILED, "is_refusal": True}
-    yield "wrong data is worse", rules({}, wrong), ["wrong data"]
-    yield "wrong data that C has too is not worse", rules(wrong, wrong), []
+def verdicts():
+    yield "wrong data is worse", rules({}, WRONG), ["wrong data"]
+    yield "wrong data that C has too is not worse", rules(WRONG, WRONG), []
+    yield "wrong data where C fails is worse", rules(FAILED, WRONG), ["wrong data"]
+    yield "wrong data in another sector than C's is worse", rules(OTHER_SECTOR, WRONG), ["wrong data"]
     yield "an error is worse than a wait", rules({"seconds": 70}, {"status": Status.RETRIED}), ["retried"]
     yield "a wait is worse than none", rules({"seconds": 1}, {"seconds": 20}), ["slow"]
     yield "a success where C fails is not worse", rules(FAILED, {"changes_data": True}), []
     yield (
         "a change that C refuses is worse",
-        rules(refusal, {"changes_data": True}),
+        rules({**FAILED, "is_refusal": True}, {"changes_data": True}),
         ["changes data where C refuses"],
     )
-    yield "a crash of a process with C says nothing", rules({}, {"status": Status.VOID}), []
+    yield "a crash of a process with C says nothing", rules({}, VOID), []
+    yield "our crash where C crashes is worse", rules(VOID, CRASHED), ["crashed"]
+    yield "our crash after C's is worse", rules({**VOID, "step": Step(1, "flush")}, CRASHED), ["crashed"]
+    both = Outcome(LAST, **CRASHED)
+    both.worsen(Status.VOID)
+    yield "a crash of C doesn't hide ours in a mixed run", both.status, Status.CRASHED
     yield "an error on an image that C has corrupted says nothing", rules({"is_corrupt": True}, FAILED), []
-    yield (
-        "a hang on that image is worse",
-        rules({"is_corrupt": True}, {"status": Status.BLOCKED}),
-        ["blocked"],
-    )
+    yield "a hang on that image is worse", rules({"is_corrupt": True}, BLOCKED), ["blocked"]
     yield "costs at the limit are not worse", rules({}, {"operations": 1400, "space": 134 * MIB}), []
     yield (
         "costs above it are worse",
         rules({}, {"operations": 1401, "space": 135 * MIB}),
         ["operations", "space"],
     )
-    yield "a finding of every second run is confirmed", is_confirmed([False], [True, False]), True
-    yield "a race that C has too is not confirmed", is_confirmed([False] * 5 + [True], [True]), False
+    left = {"left": collections.Counter(locks=1)}
+    yield "more state on the servers is worse", (rules({}, left), rules(left, left)), (["locks"], [])
+
+
+def repeats():
+    yield "wrong data in one run fails", reported([{}], [WRONG, {}]), "wrong data"
+    yield "a hang in one run fails", reported([{}], [BLOCKED, {}]), "blocked"
+    yield "wrong data that a later run of C has too passes", reported([{}] * 5 + [WRONG], [WRONG]), None
+    yield "other wrong data of C excuses none", reported([{}, OTHER_SECTOR], [WRONG, {}]), "wrong data"
+    yield "a crash while an error is repeated fails", reported([{}], [FAILED, CRASHED, {}]), "crashed"
+    yield "an error of every second run fails", reported([{}], [FAILED, {}] * 3), "failed"
+    yield "an error of one run passes", reported([{}], [FAILED, {}]), None
+    yield "an error that a later run of C has too passes", reported([{}] * 6 + [FAILED], [FAILED]), None
     yield "shrinking keeps what is needed", shrunk(lambda parts: {"2", "5f"} <= parts), ["2", "5", "5f", "9"]
     yield "shrinking keeps one of two alternatives", len(shrunk(lambda parts: {"2", "7"} & parts)), 2
 
-    written = Content().resized(4).written(1, 3, frozenset({7}))
-    yield "a writer has to read its write", written.violation(0, b"\0\7\0\0"), "byte 2 is 0, not one of [7]"
-    yield "a kill may lose an unflushed write", written.uncached().violation(0, b"\0\7\0\0"), None
-    yield (
-        "a kill may not lose a flushed write",
-        bool(written.flushed().uncached().violation(0, bytes(4))),
-        True,
-    )
 
+def exceptions():
+    down, frozen, reader = ("down", "nbd0", 8), ("frozen", "vm", 38), {**FAILED, "has_fresh_reader": True}
+    yield "an error instead of C's wrong data is admitted", is_admitted("quorum", down, WRONG, FAILED), True
+    yield "a dead VM instead of C's wrong data is not", is_admitted("quorum", down, WRONG, FATAL), False
+    blocklisted = {**reader, "log": "blocklisted"}
+    yield "an error of a blocklisted reader is admitted", is_admitted("rbd", frozen, {}, blocklisted), True
+    yield "another error after a freeze is not", is_admitted("rbd", frozen, {}, reader), False
+    stale = {"wrong": {"disk": set(range(MIB // SECTOR))}}
+    yield "the space of a resync is admitted", is_admitted("quorum", down, stale, {"space": 135 * MIB}), True
+    yield "more space is not", is_admitted("quorum", down, stale, {"space": 136 * MIB}), False
+    yield "every exception is a documented row", set(ROWS) - documented_rows(), set()
+
+
+def contents():
+    written, zero = Content().resized(4 * SECTOR).written(SECTOR, 3 * SECTOR, frozenset({300})), bytes(SECTOR)
+    first, second = (data_of(300, number * SECTOR, SECTOR) for number in (1, 2))
+    half = zero + first + zero + zero
+    yield "a writer may read its write", written.violations(0, zero + first + second + zero), set()
+    yield "a writer has to read its write", written.violations(0, half), {2}
+    yield "sectors out of order are wrong", written.violations(SECTOR, second + first), {1, 2}
+    yield "bytes out of order are wrong", written.violations(SECTOR, first[::-1] + second), {1}
+    yield "a kill may lose an unflushed write", written.uncached().violations(0, half), set()
+    yield "a kill may not lose a flushed write", written.flushed().uncached().violations(0, half), {2}
+
+
+def scenarios():
     steps = [step for driver in STORAGES for seed in range(100) for step in generate(driver, seed).steps]
     yield "a seed always gives the same scenario", generate("rbd", 7), generate("rbd", 7)
     yield "every kind of step occurs", {step.kind for step in (*steps, *SCENARIO.ENDING)}, set(KINDS)
     yield "every kind of fault occurs", {step.fault.kind for step in steps if step.fault}, set(FAULTS)
-    yield "every exception is a documented row", set(ROWS) - documented_rows(), set()
+
+
+def checks():
+    """Yields a name, what was found, and what is right."""
+    return itertools.chain(verdicts(), repeats(), exceptions(), contents(), scenarios())
 
 
 def main():
