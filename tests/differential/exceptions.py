@@ -113,9 +113,9 @@ def other_clients(e):
 
 
 def extra_work_of_gluster(e):
-    """Two more searches for a hole, an fstat a second in a stall, and reads of the backing image of a node
-    that has lost writes. A tool reports that its last fsync has failed. On an overloaded host, an exit waits
-    for a close in the background."""
+    """Two more searches for a hole, a lock and a changelog update around each serialised zerofill, an fstat a
+    second in a stall, and reads of the backing image of a node that has lost writes. A tool reports that its
+    last fsync has failed. On an overloaded host, an exit waits for a close in the background."""
     if e.now.step.kind == "quit" and e.is_later_by_at_most(60):
         return os.getloadavg()[1] > os.cpu_count()
     if e.rule == "failed":
@@ -126,6 +126,7 @@ def extra_work_of_gluster(e):
     extra = ours - theirs
     return excess_operations(e.c, e.ours) <= (
         min(extra["seek"], 2 * theirs["seek"])
+        + min(extra["finodelk"] + extra["fxattrop"], 4 * ours["zerofill"])
         + extra["read"] * e.has_logged("takes no more requests")
         + min(extra["fstat"], 3 * e.fault_seconds)
     )
