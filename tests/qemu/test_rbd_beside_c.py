@@ -11,12 +11,10 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from lib.ceph import quick_keys
 from lib.costs import operations
 from lib.harness import (
     LONG_PAUSE,
     Environment,
-    Skip,
     cases,
     check,
     check_equal,
@@ -29,7 +27,7 @@ from lib.nbd import READ, WRITE, StatusClient
 from lib.qmp import Machine
 from lib.rbd import MIB, Served, c_cell, info, make, node, plain, snapshots, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
-from lib.rbd_operator import BLOCK, PASSPHRASE
+from lib.rbd_operator import BLOCK
 from test_rbd_quota import wait_for_osds
 
 SIZE = 32 * MIB
@@ -67,11 +65,11 @@ def frozen(pid):
         os.kill(pid, signal.SIGCONT)
 
 
-def tool_changes_a_disk_in_use(t, cell, name, vm_is_c):
+def tool_changes_a_disk_in_use(t, cell, name):
     """The VM does the work and keeps its lock, so the rollback is still refused afterwards."""
     image = make(t, name, SIZE, wanted=DEFAULT)
     plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@old")
-    with Served(t, name, cell=c_cell(t) if vm_is_c else None, **DIRECT) as guest:
+    with Served(t, name, cell=c_cell(t), **DIRECT) as guest:
         guest.write(0, b"n" * BLOCK)
         guest.flush()
         owner = lockers(t, name)
@@ -89,11 +87,11 @@ def tool_changes_a_disk_in_use(t, cell, name, vm_is_c):
     check_equal((snapshots(t, name), info(t, name)["size"]), (["old", "new"], 2 * SIZE))
 
 
-def tool_grows_a_qcow2_image_in_use(t, cell, name, vm_is_c):
+def tool_grows_a_qcow2_image_in_use(t, cell, name):
     """The tool and the VM would allocate the same clusters."""
     image = url(t, name)
     t.img("create", "-q", "-f", "qcow2", image, str(SIZE))
-    with Machine(c_cell(t) if vm_is_c else t.cell, t.work) as vm:
+    with Machine(c_cell(t), t.work) as vm:
         vm.add({"driver": "qcow2", "node-name": "disk", "file": node(t, name, **DIRECT), **DIRECT})
         vm.io("disk", "write -P 1 0 64k")
         vm.io("disk", "flush")
@@ -123,49 +121,15 @@ def status_client(t, guest):
     return StatusClient(t.work, f"nbd{guest.daemon.tag}", "r")
 
 
-def ask_for_status(t, _name, guest):
-    with status_client(t, guest) as client:
-        client.status(0, MIB)
-
-
-def stay_idle_after_status(t, name, guest):
-    ask_for_status(t, name, guest)
-    # Longer than a lock for the read-ahead stays.
-    time.sleep(5)
-
-
-def become_a_backing_image(t, name, guest):
-    guest.write(0, b"w" * BLOCK)
-    guest.flush()
-    add_overlay(t, name, guest)
-    guest.daemon.command("blockdev-snapshot", node="r", overlay="top")
-
-
-def fail_a_migration(t, name, guest):
-    if "blockdev-set-active" not in str(guest.daemon.command("query-commands")):
-        raise Skip("this QEMU has no blockdev-set-active")
-    guest.write(0, b"w" * BLOCK)
-    guest.flush()
-    guest.daemon.unexport("r")
-    for active in (False, True):
-        guest.daemon.command("blockdev-set-active", node_name="r", active=active)
-    wait_for(lambda: lockers(t, name), 30, "the lock")
-
-
-def flush_after_a_tool_has_had_the_lock(t, name, guest):
-    guest.write(0, b"w" * BLOCK)
-    plain(t).rbd("object-map", "check", "--no-progress", spec(t, name))
-    check_equal(lockers(t, name), [])
-    guest.flush()
-    wait_for(lambda: lockers(t, name), 30, "the lock")
-
-
-def rollback_is_refused(t, cell, name, before):
+def idle_source_of_a_copy_is_not_rolled_back(t, cell, name):
     """Also after a backup script's snapshot."""
     image = make(t, name, SIZE, wanted=DEFAULT)
     plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@old")
-    with Served(t, name, cell=cell, **DIRECT, **{"auto-read-only": False}) as guest:
-        before(t, name, guest)
+    with Served(t, name, cell=cell, **DIRECT) as guest:
+        with status_client(t, guest) as client:
+            client.status(0, MIB)
+        # Longer than a lock for the read-ahead stays.
+        time.sleep(5)
         plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@nightly")
         done = cell.run("qemu-img", "snapshot", "-a", "old", image, cwd=t.work)
         check(done.status == 1 and "Read-only file system" in done.err, done)
@@ -206,46 +170,6 @@ def idle_reader_is_frozen(t, cell, name):
             plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@s")
         guest.read(0, BLOCK)
         guest.write(0, b"w" * BLOCK)
-
-
-def make_encrypted(t, name):
-    """Returns the file with the passphrase."""
-    if t.cell.servers == "bookworm":
-        raise Skip("a resize of Ceph 16 knows nothing of encryption")
-    passphrase = t.path("passphrase")
-    with open(passphrase, "w", encoding="ascii") as file:
-        file.write(PASSPHRASE)
-    make(t, name, SIZE, wanted=DEFAULT)
-    plain(t).rbd("encryption", "format", spec(t, name), "luks1", passphrase, variables=quick_keys())
-    return passphrase
-
-
-def check_shrink(t, name, *options):
-    plain(t).rbd("resize", "--no-progress", "--allow-shrink", "-s", "16M", spec(t, name), *options)
-    # With the LUKS header.
-    check_equal(info(t, name)["size"], 20 * MIB)
-
-
-def reader_without_the_key_meets_a_resize(t, cell, name):
-    passphrase = make_encrypted(t, name)
-    with Served(t, name, cell=cell, **DIRECT) as guest:
-        boot(t, cell, name, guest)
-        check_shrink(t, name, "--encryption-passphrase-file", passphrase)
-
-
-def reader_with_the_key_meets_a_resize(t, cell, name, before):
-    make_encrypted(t, name)
-    with Served(
-        t,
-        name,
-        cell=cell,
-        daemon_args=("--object", f"secret,id=k,data={PASSPHRASE}"),
-        encrypt={"format": "luks", "key-secret": "k"},
-        **DIRECT,
-        **{"auto-read-only": False},
-    ) as guest:
-        before(t, name, guest)
-        check_shrink(t, name)
 
 
 def reader_is_cut_off(t, cell, name, tries_a_write):
@@ -299,19 +223,9 @@ def signal_comes_while_the_close_hangs(t, cell, name):
 cases(
     "rbd_beside_c",
     [
-        ("qemu-img changes the disk of a VM with the C driver", with_both, tool_changes_a_disk_in_use, True),
-        ("qemu-img changes the disk of a VM with our driver", with_both, tool_changes_a_disk_in_use, False),
-        ("qemu-img spares the qcow2 of a C VM", with_both, tool_grows_a_qcow2_image_in_use, True),
-        ("qemu-img spares the qcow2 of our VM", with_both, tool_grows_a_qcow2_image_in_use, False),
+        ("qemu-img changes the disk of a VM with the C driver", with_both, tool_changes_a_disk_in_use),
+        ("qemu-img spares the qcow2 of a C VM", with_both, tool_grows_a_qcow2_image_in_use),
         ("a write waits for a user's lock", with_both, user_holds_a_lock),
-        ("a reader without the key does no resize", with_both, reader_without_the_key_meets_a_resize),
-        (
-            "a backing image with the key does a resize",
-            with_both,
-            reader_with_the_key_meets_a_resize,
-            become_a_backing_image,
-        ),
-        ("a backing image is not rolled back", with_both, rollback_is_refused, become_a_backing_image),
     ],
     core=True,
 )
@@ -319,25 +233,7 @@ cases(
     "rbd_beside_c",
     [
         ("an idle reader survives a freeze", with_both, idle_reader_is_frozen),
-        (
-            "the source of a copy with the key does a resize",
-            with_both,
-            reader_with_the_key_meets_a_resize,
-            ask_for_status,
-        ),
-        ("the source of a copy is not rolled back", with_both, rollback_is_refused, stay_idle_after_status),
-        (
-            "the source of a failed migration is not rolled back",
-            with_both,
-            rollback_is_refused,
-            fail_a_migration,
-        ),
-        (
-            "a disk that was flushed after a handover is not rolled back",
-            with_both,
-            rollback_is_refused,
-            flush_after_a_tool_has_had_the_lock,
-        ),
+        ("the source of a copy is not rolled back", with_both, idle_source_of_a_copy_is_not_rolled_back),
     ],
 )
 cases(

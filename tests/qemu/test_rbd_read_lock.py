@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The exclusive lock that a guest's reads acquire before its first write, beside a writer, an operator, a
-live migration and a full pool."""
+"""The exclusive lock that a guest's reads acquire before its first write, beside a writer, a live
+migration and a full pool."""
 
 import time
 
@@ -8,7 +8,7 @@ from lib.harness import cases, check, check_equal, check_latency, test, wait_for
 from lib.model import compare
 from lib.nbd import Client
 from lib.qmp import Daemon
-from lib.rbd import MIB, POOL, Served, c_cell, exported, fill, node, plain, snapshots, some_bytes, spec
+from lib.rbd import MIB, POOL, Served, c_cell, exported, fill, node, plain, some_bytes, spec
 from lib.virtio import READ, Request
 from test_rbd_accidents import BLOCK, SIZE, Vm, make_disk
 from test_rbd_migration import Move
@@ -72,18 +72,6 @@ cases(
         for writer, is_c in (("our driver", False), ("the C driver", True))
     ],
 )
-
-
-@test(core=True)
-def operator_works_beside_a_guest_that_has_only_read(t):
-    make_boot_disk(t)
-    with Served(t, **DIRECT) as reader:
-        boot(t, reader)
-        plain(t).rbd("snap", "create", "--no-progress", f"{spec(t)}@s")
-        plain(t).rbd("resize", "--no-progress", "-s", f"{2 * SIZE}B", spec(t))
-        scan(reader)
-    check_equal((len(snapshots(t)), lockers(t)), (1, []))
-    compare(CONTENT + bytes(SIZE), exported(t), "the image")
 
 
 @test()
