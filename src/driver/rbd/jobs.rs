@@ -48,8 +48,8 @@ pub(crate) enum Job {
     Refresh,
     /// One writer: acquire the exclusive lock again after another client has released it.
     Reacquire,
-    /// Acquire the exclusive lock if it is free, and this client wants it.
-    AcquireFree,
+    /// Try to acquire the exclusive lock, if this client wants it and can do without.
+    AcquireOptional,
     /// Follow changes of the client's settings, add the background jobs that are due, and release a lock that
     /// reads no longer use.
     Poll,
@@ -81,7 +81,7 @@ impl Job {
         Self::WriteBack,
         Self::Refresh,
         Self::Reacquire,
-        Self::AcquireFree,
+        Self::AcquireOptional,
         Self::Poll,
         Self::ReadPoolSettings,
         Self::StoreTimestamps,

@@ -74,7 +74,7 @@ pub fn open(
         }
         opened => opened,
     }?;
-    node.image.state().owner().arrive(true);
+    node.image.state().owner().policy().arrive();
     Ok(node)
 }
 
@@ -101,7 +101,6 @@ pub fn reopen(old: &Rbd, mode: Mode) -> Result<Rbd, Error> {
     let new = connect_and_open(options, key.clone(), &encryption, mode, old.image.state().stats())?;
     // QEMU need not ask for the length again.
     new.image.take_over(&old.image);
-    new.image.set_perm(old.image.state().owner().lock.has_writer());
     Ok(new)
 }
 

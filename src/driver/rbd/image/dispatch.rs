@@ -19,12 +19,11 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::config::Config;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
-use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::RequestId;
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::refusal::{self, Access};
+use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
@@ -176,26 +175,9 @@ impl Image {
         let owner = self.state.owner();
         let would_help =
             config.reads_own_data_ahead && range.bytes().unsigned_abs() <= config.read_ahead_block;
-        if would_help
-            && self.may_write()
-            && self.may_take_free_lock(config)
-            && owner.lock.want_for_reads(|| reading.pay())
-        {
-            owner.jobs.add(Job::AcquireFree);
+        if would_help && owner.policy().want_for_reads(|| reading.pay()) {
+            owner.jobs.add(Job::AcquireOptional);
         }
-    }
-
-    /// Whether a device, an export or a job may write to the node.
-    fn may_write(&self) -> bool {
-        self.state.access() == Access::Write && self.state.owner().lock.has_writer()
-    }
-
-    /// Whether a request that changes nothing may acquire a free lock. With `exclusive` only the claim
-    /// acquires it.
-    fn may_take_free_lock(&self, config: &Config) -> bool {
-        !config.is_exclusive
-            && self.state.header().readiness.is_ready_but_for(Reason::NotLocked)
-            && !self.operations.replay().is_inactive()
     }
 
     /// See [`Rbd::write`](crate::driver::rbd::Rbd::write).
@@ -291,10 +273,6 @@ impl Image {
             Box::pin(self.grow(rq, range.end())).await?;
         }
         let guard = self.lock.shared(rq, Purpose::Write).await?;
-        // The load keeps the cache line shared among the threads of a busy disk.
-        if !self.node.is_established.load(Ordering::Relaxed) {
-            self.node.is_established.store(true, Ordering::Relaxed);
-        }
         // Another client may have had the lock meanwhile, and have shrunk the image.
         if range.end() > self.state.size() {
             return Err(Changed::Size.into());
@@ -306,7 +284,8 @@ impl Image {
         // Only a format such as qcow2 writes past the end, and its tables allow only one writer.
         // DIVERGES: only a node's first write can't grow the image beside another writer, and never that of
         // a running guest.
-        if !self.node.is_established.load(Ordering::Relaxed) && !qemu::is_vm_running() {
+        let is_vm_running = qemu::is_vm_running();
+        if self.state.owner().policy().is_tool(is_vm_running) {
             self.state
                 .owner()
                 .check_no_other_writer(rq)
@@ -335,20 +314,13 @@ impl Image {
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
         let _tracked = self.state.requests().track(Io::FLUSH);
         self.cache.saw_flush();
-        if self.state.header().readiness.has(Reason::NotLocked) {
-            self.lock_for_flush();
+        let owner = self.state.owner();
+        // DIVERGES: a flush acquires only a free lock. A request for it would take the lock from a VM after
+        // `qemu-img resize`.
+        if owner.header.readiness.has(Reason::NotLocked) && owner.policy().want_for_flush() {
+            owner.jobs.add(Job::AcquireOptional);
         }
         self.make_durable(rq).await
-    }
-
-    /// Has the worker acquire a free lock, which protects the flushed writes from a rollback. Does not wait.
-    // DIVERGES: a flush acquires only a free lock. A request for it would take the lock from a VM after
-    // `qemu-img resize`.
-    fn lock_for_flush(&self) {
-        let owner = self.state.owner();
-        if self.may_write() && self.may_take_free_lock(&self.state.config()) && owner.lock.want_to_keep() {
-            owner.jobs.add(Job::AcquireFree);
-        }
     }
 
     /// Makes all acknowledged writes durable.
@@ -429,10 +401,12 @@ impl Image {
             return Ok(BlockStatus { bytes: range.bytes(), zero: true });
         }
         self.state.check_not_removed()?;
-        if self.state.header().readiness.has(Reason::NotLocked)
-            || self.state.owner().lock.for_reads.is_active()
+        let owner = self.state.owner();
+        if self.state.data().snapshot.is_none()
+            && (owner.header.readiness.has(Reason::NotLocked) || owner.policy().is_for_reads())
         {
-            Box::pin(self.lock_for_block_status(rq)).await;
+            let acquired = Box::pin(self.lock.acquire_for_status(rq, self.chain.may_have_valid_map())).await;
+            owner.header.ignore("the lock for block status", acquired);
         }
         // The cache comes first, as in a read: it may write its bytes back meanwhile.
         let cached = self.cache.first_cached_set(inside);
@@ -451,24 +425,6 @@ impl Image {
         } else {
             status
         })
-    }
-
-    /// Acquires a free lock, as librbd does, also for a read-only node. Without the lock each query of a hole
-    /// takes a round trip.
-    async fn lock_for_block_status(&self, rq: &Request) {
-        let state = &self.state;
-        // Other clients may have a use for the lock of an image that this client could not write to.
-        let suits =
-            |features: Features| features.contains(Features::FAST_DIFF) && refusal::allows_writes(features);
-        let is_allowed = || {
-            self.may_take_free_lock(&state.config())
-                && state.context().peek(|context| suits(context.features)) == Some(true)
-        };
-        if self.chain.has_map_for_status() {
-            state
-                .header()
-                .ignore("the lock for block status", self.lock.acquire_for_status(rq, is_allowed).await);
-        }
     }
 
     /// Runs an operation for QEMU, or for the request of another client. See
@@ -527,14 +483,12 @@ impl Image {
     /// Has another client that owns the lock run an operation, and refreshes. False if this client has to run
     /// the operation.
     async fn forward(&self, rq: &Request, operation: &Operation) -> Result<bool, Error> {
+        let (owner, has_key) = (self.state.owner(), self.state.data().crypto.is_some());
         // The owner knows nothing of cached writes.
-        if self.state.access() == Access::Read || !self.cache.is_clean() {
+        if !self.cache.is_clean() || !owner.policy().forwards(operation, has_key) {
             return Ok(false);
         }
-        let owner = self.state.owner();
         let is_done = match *operation {
-            // An owner without the key would count the LUKS header as data, and cut the disk short.
-            Operation::Resize { .. } if self.state.data().crypto.is_some() => false,
             Operation::Resize { size, .. } => {
                 owner.forward(rq, operation).await.map_err(|error| match error {
                     Error::Errno(errno) => Error::Resize { size, errno },

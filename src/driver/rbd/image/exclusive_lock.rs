@@ -2,7 +2,7 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! Gives out guards under which the image may be changed, and acquires and releases the exclusive lock for
-//! that. Source: RBD format document, section 12.
+//! that, as the [policy](crate::driver::rbd::owner::policy) decides. Source: RBD format document, section 12.
 //!
 //! After an acquisition the header and the object map are read again. Before a release all dirty bytes are
 //! written, and no operation is on its way to an OSD. While a journal has to be replayed, only the replay
@@ -26,6 +26,7 @@ use crate::driver::rbd::journal::{self, JournalHeader};
 use crate::driver::rbd::owner::acquire::{Attempts, Next};
 use crate::driver::rbd::owner::lock::{Event, State, GRACE};
 use crate::driver::rbd::owner::object_map::LockedMap;
+use crate::driver::rbd::owner::policy::{Motive, Release};
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
@@ -40,8 +41,15 @@ use crate::host::{Mutex, Request, RwLock};
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an acquisition waits for a watch before it checks why there is none.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time between two attempts of block status to acquire the lock, as in librbd.
-const STATUS_RETRY: Duration = Duration::from_secs(5);
+
+/// Why a guard for this purpose needs the lock.
+fn motive_of(purpose: Purpose) -> Motive {
+    match purpose {
+        Purpose::Write | Purpose::Discard => Motive::Write,
+        Purpose::Replay => Motive::Replay,
+        Purpose::Rollback => Motive::Rollback,
+    }
+}
 
 /// The exclusive lock of an open image.
 #[derive(Debug)]
@@ -54,8 +62,8 @@ pub(super) struct ExclusiveLock {
     ownership: AtomicU64,
     /// The last message about why nothing can be written.
     reported: Mutex<Option<String>>,
-    /// When block status has last tried to acquire the lock. Locked during an attempt.
-    status_attempt: RwLock<Option<Instant>>,
+    /// Locked while block status tries to acquire the lock.
+    status_attempt: RwLock<()>,
 }
 
 impl ExclusiveLock {
@@ -65,7 +73,7 @@ impl ExclusiveLock {
         cache: Arc<Cache>,
         refresh: Arc<Refresh>,
     ) -> Self {
-        let (ownership, reported, status_attempt) = (AtomicU64::new(0), Mutex::new(None), RwLock::new(None));
+        let (ownership, reported, status_attempt) = (AtomicU64::new(0), Mutex::new(None), RwLock::new(()));
         Self { state, objects, cache, refresh, ownership, reported, status_attempt }
     }
 
@@ -86,48 +94,40 @@ impl ExclusiveLock {
                 None => Box::pin(self.shared_if(rq, purpose, || true)).await?.ok_or(Errno::EIO)?,
             };
             // Under the guard, as reads may have acquired the lock while this request waited.
-            let for_reads = &self.owner().lock.for_reads;
-            if !for_reads.is_active() || Box::pin(self.keep(rq)).await? {
-                for_reads.end();
+            if self.owner().begin_write() {
                 return Ok(guard);
             }
+            Box::pin(self.confirm(rq, Motive::Write)).await?;
         }
     }
 
-    /// Keeps a lock that only the read-ahead has wanted, if the cluster confirms it: from now on the lock
-    /// counts without a lease. False if another client has broken the lock.
-    async fn keep(&self, rq: &Request) -> Result<bool, Error> {
+    /// Gives a lock for reads another motive, if the cluster confirms the lock: from now on it counts without
+    /// a lease. False if another client has broken the lock.
+    async fn confirm(&self, rq: &Request, motive: Motive) -> Result<bool, Error> {
         let owner = self.owner();
         if owner.lock.state() == State::Locked && owner.find_own_cookie(rq).await?.is_none() {
             owner.transition(Event::Doubt);
             return Ok(false);
         }
-        owner.lock.for_reads.keep();
+        owner.policy().want(motive);
         Ok(true)
     }
 
-    /// Acquires a free lock for block status if `is_allowed`, and keeps it, as librbd does. Concurrent
-    /// queries wait for one attempt.
+    /// Tries to acquire the lock for block status, which `has_map` if it would use the owner's object map.
+    /// Concurrent queries wait for one attempt.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
-    /// blocklisting.
-    pub(super) async fn acquire_for_status(
-        &self,
-        rq: &Request,
-        is_allowed: impl FnOnce() -> bool,
-    ) -> Result<(), Error> {
-        let (lock, mut last) = (&self.owner().lock, self.status_attempt.write(rq).await?);
-        if !is_allowed() {
-            return Ok(());
+    /// As [`ExclusiveLock::acquire_optional`].
+    pub(super) async fn acquire_for_status(&self, rq: &Request, has_map: bool) -> Result<(), Error> {
+        let (owner, _attempt) = (self.owner(), self.status_attempt.write(rq).await?);
+        let features = self.state.context().peek(|context| context.features);
+        if !features.is_some_and(|features| owner.policy().want_for_status(features, has_map)) {
+            Ok(())
+        } else if owner.lock.state() == State::Locked {
+            self.confirm(rq, Motive::BlockStatus).await.map(drop)
+        } else {
+            self.acquire_optional(rq).await
         }
-        if lock.state() == State::Locked && lock.for_reads.is_active() {
-            self.keep(rq).await?;
-        } else if last.is_none_or(|last| last.elapsed() >= STATUS_RETRY) && lock.want_to_keep() {
-            *last = Some(Instant::now());
-            self.acquire_free(rq).await?;
-        }
-        Ok(())
     }
 
     /// As [`ExclusiveLock::shared`], for work that another request may do meanwhile. `None` as soon as
@@ -198,7 +198,7 @@ impl ExclusiveLock {
             self.state.require_refresh();
         }
         self.make_ready(rq, &mut guard, purpose).await?;
-        while self.owner().lock.for_reads.is_active() && !self.keep(rq).await? {
+        while self.owner().policy().is_for_reads() && !self.confirm(rq, motive_of(purpose)).await? {
             self.make_ready(rq, &mut guard, purpose).await?;
         }
         // Dirty bytes are newer than all entries of the journal.
@@ -239,11 +239,11 @@ impl ExclusiveLock {
     /// # Errors
     /// Why nothing can be written.
     pub(super) async fn claim(&self, rq: &Request) -> Result<(), Error> {
-        let is_due = || self.owner().keeps_lock() && !self.owner().lock.state().allows_writes();
+        let is_due = || self.owner().policy().keeps_lock() && !self.owner().lock.state().allows_writes();
         if is_due() && self.state.needs_replay() {
             journal::check_primary(rq, self.state.header()).await?;
         }
-        if self.owner().keeps_lock() && !self.owner().call_roll(rq).await? {
+        if self.owner().policy().keeps_lock() && !self.owner().call_roll(rq).await? {
             self.owner().jobs.add_after(Job::Claim, RETRY);
             return Ok(());
         }
@@ -254,7 +254,7 @@ impl ExclusiveLock {
         self.refresh_for_write(rq, &mut guard).await?;
         if is_due() {
             // The first request replays the journal.
-            self.acquire(rq, &mut guard, Attempts::CLAIM).await?;
+            self.acquire(rq, &mut guard, Motive::Claim).await?;
         }
         Ok(())
     }
@@ -290,7 +290,7 @@ impl ExclusiveLock {
         owner.header.readiness.set(Reason::Blocklisted, false);
         *self.reported.lock() = None;
         self.cache.reset_report();
-        self.acquire(rq, &mut guard, Attempts::REQUEST).await.map(|()| true)
+        self.acquire(rq, &mut guard, Motive::Write).await.map(|()| true)
     }
 
     /// Refreshes, as far as that is needed.
@@ -320,24 +320,18 @@ impl ExclusiveLock {
         purpose: Purpose,
     ) -> Result<(), Error> {
         self.refresh_for_write(rq, context).await?;
-        let check_replayed = || match self.state.needs_replay() && purpose != Purpose::Replay {
-            true => Err(Restart::ReplayDue.into()),
-            false => Ok(()),
-        };
-        if purpose == Purpose::Rollback && !self.owner().lock.state().allows_writes() {
-            // Before a replay, which would request the lock.
-            self.acquire(rq, context, Attempts::ROLLBACK).await.inspect_err(|error| self.report(error))?;
-            self.owner().lock.set_wanted(true);
-        }
+        let motive = motive_of(purpose);
         // The replay acquires the lock itself, unless the journal says that the image is not primary.
-        check_replayed()?;
-        if self.owner().lock.state().allows_writes() {
-            return Ok(());
+        let may_acquire = !self.state.needs_replay() || motive.precedes_replay();
+        if may_acquire && !self.owner().lock.state().allows_writes() {
+            self.acquire(rq, context, motive).await.inspect_err(|error| self.report(error))?;
+            self.owner().policy().want(motive);
+            *self.reported.lock() = None;
         }
-        self.acquire(rq, context, Attempts::REQUEST).await.inspect_err(|error| self.report(error))?;
-        self.owner().lock.set_wanted(true);
-        *self.reported.lock() = None;
-        check_replayed()
+        if !may_acquire || self.state.needs_replay() && motive != Motive::Replay {
+            return Err(Restart::ReplayDue.into());
+        }
+        Ok(())
     }
 
     /// How often this client has acquired the lock. While the number stays, no other client has had the lock.
@@ -367,13 +361,9 @@ impl ExclusiveLock {
     ///
     /// # Errors
     /// As [`Owner::try_acquire`]; `EBUSY` if the main loop has waited for [`MAIN_LOOP_TIMEOUT`].
-    async fn acquire(
-        &self,
-        rq: &Request,
-        context: &mut WriteContext,
-        attempts: Attempts,
-    ) -> Result<(), Error> {
-        let acquired = self.repeat_attempts(rq, context, attempts).await;
+    async fn acquire(&self, rq: &Request, context: &mut WriteContext, motive: Motive) -> Result<(), Error> {
+        debug_assert!(!motive.is_optional(), "{motive:?} must not wait for the lock");
+        let acquired = self.repeat_attempts(rq, context, Attempts::new(motive)).await;
         if acquired.is_err() {
             self.give_up_acquiring(rq).await;
         }
@@ -453,7 +443,7 @@ impl ExclusiveLock {
         drop(cookie);
         // The watch was lost meanwhile, so other clients may have taken this one for dead. The next attempt
         // finds a lock that is kept.
-        if loaded.is_err() || !owner.keeps_lock() {
+        if loaded.is_err() || !owner.policy().keeps_lock() {
             self.unlock(rq, context).await;
         }
         loaded.map(|()| Next::Again)
@@ -478,24 +468,23 @@ impl ExclusiveLock {
     /// free. For the worker; blocks.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
-    /// blocklisting.
+    /// As [`ExclusiveLock::acquire_optional`].
     pub(super) async fn reacquire(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
         // Further clients may be waiting for the lock.
         owner.watcher.wait_for_lock_notification(rq, owner.watcher.lock_notifications(), GRACE).await?;
-        self.acquire_free(rq).await
+        self.acquire_optional(rq).await
     }
 
-    /// Acquires the lock if it is free, and this client wants it. Asks no owner, and breaks no lock. The
-    /// caller has no guard.
+    /// Makes one attempt to acquire the lock, if this client misses it. Requests it from no owner. The caller
+    /// has no guard.
     ///
     /// # Errors
     /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
     /// blocklisting.
-    pub(super) async fn acquire_free(&self, rq: &Request) -> Result<(), Error> {
+    pub(super) async fn acquire_optional(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
-        if !owner.lock.is_missed() {
+        if owner.policy().missed().is_none() {
             return Ok(());
         }
         let mut guard = self.state.context().block_writes(rq).await?;
@@ -503,13 +492,9 @@ impl ExclusiveLock {
         let Some(watch) = owner.watcher.working_handle() else { return Ok(()) };
         // A new lock would pass for the proof that no other client has had it.
         owner.header.check_not_blocklisted()?;
-        owner.check_not_refused()?;
-        if !owner.lock.is_missed() || !owner.header.lock_info(rq).await?.lockers.is_empty() {
-            return Ok(());
-        }
+        let Some(motive) = owner.policy().missed() else { return Ok(()) };
         guard.map = None;
-        owner.transition(Event::Acquire);
-        let taken = owner.acquire_if_free(rq, watch, &mut cookie, owner.keeps_lock()).await;
+        let taken = owner.try_acquire(rq, watch, &mut cookie, &mut Attempts::new(motive)).await;
         drop(cookie);
         let taken = match taken {
             Ok(Next::Acquired) => self.post_acquire(rq, &mut guard).await,
@@ -549,64 +534,34 @@ impl ExclusiveLock {
         self.owner().transition(if is_free { Event::Free } else { Event::Doubt });
     }
 
-    /// Releases the lock when the writes in flight have completed, and notifies the other clients. Then
-    /// writes stay blocked for `grace`, or until another client has acquired the lock. Blocks.
-    ///
-    /// # Errors
-    /// If dirty bytes can't be written; then the lock stays.
-    pub(super) async fn release(&self, rq: &Request, grace: Duration) -> Result<(), Error> {
-        self.release_if(rq, grace, |_| true).await
-    }
-
-    /// As [`ExclusiveLock::release`], for another client's request. This client may have begun to keep the
-    /// lock since its promise.
-    ///
-    /// # Errors
-    /// As [`ExclusiveLock::release`].
-    pub(super) async fn release_on_request(&self, rq: &Request) -> Result<(), Error> {
-        self.release_if(rq, GRACE, |_| self.owner().owes_lock()).await
-    }
-
-    /// Releases a lock that only reads have wanted, once it no longer pays. For the worker, about once a
-    /// second; blocks.
-    ///
-    /// # Errors
-    /// As [`ExclusiveLock::release`].
-    pub(super) async fn release_unused(&self, rq: &Request) -> Result<(), Error> {
-        let lock = &self.owner().lock;
-        if lock.state() != State::Locked || !lock.for_reads.has_stopped_paying(Instant::now()) {
-            return Ok(());
-        }
-        self.release_if(rq, Duration::ZERO, |_| lock.for_reads.is_active()).await
-    }
-
-    /// Releases a lock that the cluster may still have for this client, unless a write has confirmed the
-    /// ownership meanwhile. A lock that this client keeps must not be free for a moment, so it is confirmed
+    /// Releases a stale lock. A lock that this client keeps must not be free for a moment, so it is confirmed
     /// instead.
     ///
     /// # Errors
     /// As [`ExclusiveLock::release`].
     pub(super) async fn release_stale(&self, rq: &Request) -> Result<(), Error> {
-        if self.owner().keeps_lock() && self.state.header().check_not_blocklisted().is_ok() {
+        if self.owner().policy().keeps_lock() && self.state.header().check_not_blocklisted().is_ok() {
             // After a failure the lock is stale again, or another client's.
             let claimed = self.claim(rq).await;
             return claimed
                 .or_else(|error| if self.owner().lock.state().is_stale() { Err(error) } else { Ok(()) });
         }
-        self.release_if(rq, Duration::ZERO, State::is_stale).await
+        self.release(rq, Release::Stale).await
     }
 
-    async fn release_if(
-        &self,
-        rq: &Request,
-        grace: Duration,
-        is_due: impl Fn(State) -> bool,
-    ) -> Result<(), Error> {
+    /// Releases the lock when the writes in flight have completed, if the reason still holds, and notifies
+    /// the other clients. After a request writes stay blocked for [`GRACE`], or until another client has
+    /// acquired the lock. Blocks.
+    ///
+    /// # Errors
+    /// If dirty bytes can't be written; then the lock stays.
+    pub(super) async fn release(&self, rq: &Request, reason: Release) -> Result<(), Error> {
         let mut guard = self.state.context().block_writes(rq).await?;
         self.write_back(rq, &mut guard).await?;
         let owner = self.owner();
         let seen = owner.watcher.lock_notifications();
-        if is_due(owner.lock.state()) && self.unlock(rq, &mut guard).await {
+        if owner.policy().releases(reason) && self.unlock(rq, &mut guard).await {
+            let grace = if reason == Release::Requested { GRACE } else { Duration::ZERO };
             owner.notify_lock(rq, Message::ReleasedLock).await;
             owner.header.ignore(
                 "the wait for the next owner",

@@ -76,30 +76,10 @@ struct NodeState {
     reported_size: AtomicI64,
     /// QEMU has inactivated the node, and no other client has changed the image since.
     was_active: AtomicBool,
-    /// The node owned the lock when QEMU inactivated it.
-    had_lock: AtomicBool,
-    /// The node has begun to write, or has been inactive, as in a live migration. So the image is its disk.
-    is_established: AtomicBool,
-    claim: ClaimState,
     /// Only the node knows how to open another image.
     remove_orphan: OnceLock<RemoveOrphan>,
     /// The orphans that [`Job::RemoveOrphans`] has to remove.
     orphans: Mutex<Vec<ParentSpec>>,
-}
-
-/// What the image knows of its writer, beside
-/// [`ManagedLock::has_writer`](crate::driver::rbd::owner::lock::ManagedLock::has_writer).
-#[derive(Debug, Default)]
-struct ClaimState {
-    /// Whether the node has a writer by the permissions that QEMU has last committed.
-    is_committed: AtomicBool,
-    /// The lock has been claimed since that became due.
-    is_claimed: AtomicBool,
-    /// The node has had a writer. QEMU takes the permission from such a node and gives it back where a
-    /// failure aborts the process: at the end of a block job, and after a failed migration.
-    has_had_writer: AtomicBool,
-    /// The node has been inactive, so a VM is stopped while the node gets a writer.
-    has_migrated: AtomicBool,
 }
 
 impl Image {
@@ -131,9 +111,6 @@ impl Image {
             node: NodeState {
                 reported_size: AtomicI64::new(state.size()),
                 was_active: AtomicBool::new(false),
-                had_lock: AtomicBool::new(false),
-                is_established: AtomicBool::new(false),
-                claim: ClaimState::default(),
                 remove_orphan: OnceLock::new(),
                 orphans: Mutex::default(),
             },
@@ -196,20 +173,15 @@ impl Image {
 
     /// See [`Rbd::begin_inactive`](crate::driver::rbd::Rbd::begin_inactive).
     pub(crate) fn begin_inactive(&self) {
-        self.operations.replay().set_inactive(true);
-        self.state.owner().set_established();
-        self.node.is_established.store(true, Ordering::Relaxed);
-        self.node.claim.has_migrated.store(true, Ordering::Release);
-        self.node.claim.is_claimed.store(false, Ordering::Release);
+        self.state.owner().policy().inactivate();
+        self.operations.replay().set_waived(false);
     }
 
     /// Takes over what QEMU knows of the image `old`, which this one replaces.
     pub(crate) fn take_over(&self, old: &Self) {
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
-        let is_established = old.node.is_established.load(Ordering::Relaxed);
-        self.node.is_established.fetch_or(is_established, Ordering::Relaxed);
-        self.operations.replay().set_inactive(old.operations.replay().is_inactive());
+        self.state.owner().policy().take_over(&old.state.owner().policy());
     }
 
     /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
-use super::precedence::Refusal;
+use super::policy::{Holder, Motive, Refusal, Step};
 use super::Owner;
 use crate::backend::rados::{Canceller, ReadOp};
 use crate::driver::rbd::error::{is_full, Error};
@@ -46,17 +46,6 @@ pub(crate) enum Next {
     Wait(Duration),
 }
 
-/// Why the lock is acquired.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Motive {
-    /// A request waits for the lock.
-    Request,
-    /// No request waits for the lock: this client wants to keep it.
-    Claim,
-    /// A rollback, which would destroy the disk of a live owner.
-    Rollback,
-}
-
 /// What the attempts of one acquisition have in common.
 #[derive(Debug)]
 pub(crate) struct Attempts {
@@ -68,13 +57,10 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    /// For a request of the guest.
-    pub(crate) const REQUEST: Self =
-        Self { motive: Motive::Request, has_named_holder: false, is_promised: false };
-    /// For one writer. The first refusal is final.
-    pub(crate) const CLAIM: Self = Self { motive: Motive::Claim, ..Self::REQUEST };
-    /// For a rollback. A live owner is not asked for the lock.
-    pub(crate) const ROLLBACK: Self = Self { motive: Motive::Rollback, ..Self::REQUEST };
+    /// Before the first attempt.
+    pub(crate) fn new(motive: Motive) -> Self {
+        Self { motive, has_named_holder: false, is_promised: false }
+    }
 }
 
 impl Owner {
@@ -103,7 +89,7 @@ impl Owner {
     /// Records that another client owns the lock, or claims to. This client writes nothing until it has
     /// acquired the lock again.
     pub(crate) fn lose_lock(&self) {
-        if self.transition(Event::Claim) == State::Locked {
+        if self.transition(Event::Contest) == State::Locked {
             self.header.stats.warning(&format!(
                 "rbd image '{}' has lost its exclusive lock to another client, and takes it again before the \
                  next write",
@@ -112,14 +98,12 @@ impl Owner {
         }
     }
 
-    /// One attempt to acquire the lock: locks it if it is free, requests it from a live owner, or breaks the
-    /// lock of a dead owner.
+    /// One attempt to acquire the lock: locks it if it is free, and otherwise follows [`Motive::step`].
     ///
     /// # Errors
-    /// `EBUSY` for a lock that a user has set, unless a request waits, `EROFS` if the owner refuses for
-    /// longer than `attempts` allows, a newcomer is refused, or a rollback finds a live owner, `EACCES`
-    /// without the permission to blocklist a dead owner, `ECANCELED` if a claim has ended; the librados
-    /// error.
+    /// For [`Step::Fail`], `EBUSY` beside a user and `EROFS` beside a client; `EROFS` if the owner refuses,
+    /// or a newcomer is refused; `EACCES` without the permission to blocklist a dead owner; `ECANCELED` if a
+    /// claim has ended; the librados error.
     pub(crate) async fn try_acquire(
         &self,
         rq: &Request,
@@ -128,45 +112,48 @@ impl Owner {
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         self.check_not_refused()?;
-        if attempts.motive == Motive::Claim && !self.keeps_lock() {
+        let (motive, keeps_lock) = (attempts.motive, self.policy().keeps_lock());
+        if motive == Motive::Claim && !keeps_lock {
             return Err(Errno::ECANCELED.into());
         }
-        if self.is_newcomer() && !self.call_roll(rq).await? {
+        if self.policy().is_newcomer() && !self.call_roll(rq).await? {
             return Ok(Next::Wait(RETRY));
         }
+        let may_wait = !motive.is_optional() || keeps_lock;
         let info = self.header.lock_info(rq).await?;
         *self.other_owner.lock() = info.lockers.first().map(describe);
         if info.lockers.is_empty() {
             *cookie = None;
-            return self.acquire_if_free(rq, watch, cookie, true).await;
+            return self.acquire_if_free(rq, watch, cookie, may_wait).await;
         }
         let Some((owner, owners_watch)) = info.auto_owner() else {
             *cookie = None;
-            let error = self.held_by_user(&info);
-            if attempts.motive != Motive::Request {
-                return Err(error);
-            }
-            if !mem::replace(&mut attempts.has_named_holder, true) {
+            let (error, step) = (self.held_by_user(&info), motive.step(Holder::User));
+            if step == Step::Wait && !mem::replace(&mut attempts.has_named_holder, true) {
                 self.header.stats.warning(&format!("rbd: writes wait, as {error}"));
             }
             // Nobody notifies the removal of a user's lock.
-            return Ok(Next::Wait(RETRY));
+            return if step == Step::Fail { Err(error) } else { Ok(Next::Wait(RETRY)) };
         };
         let owner_id =
             ClientId { instance: u64::try_from(owner.entity.number).unwrap_or(0), handle: owners_watch };
-        if !self.header.is_own(owner_id.instance) {
+        let is_own = self.header.is_own(owner_id.instance);
+        if motive.step(Holder::Dead) == Step::Skip {
+            return Ok(Next::Wait(RETRY));
+        }
+        if !is_own {
             *cookie = None;
         } else if owners_watch == watch {
             *cookie = Some(watch);
             return Ok(Next::Acquired);
         }
-        let client = self.header.client(watch);
+        let (client, is_request) = (self.header.client(watch), motive.step(Holder::Live) == Step::Request);
         // The reply to any notification lists the live clients.
-        let message = if attempts.motive == Motive::Rollback {
-            Message::RollCall
-        } else {
+        let message = if is_request {
             self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
             Message::RequestLock(client)
+        } else {
+            Message::RollCall
         };
         let answers = self.header.notify(rq, &message, REQUEST_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
@@ -175,43 +162,49 @@ impl Owner {
             // nobody.
             return Ok(Next::Wait(RETRY));
         }
-        if attempts.motive == Motive::Rollback {
-            if reply.was_watching(owner_id) {
-                return Err(Error::RollbackInUse { image: self.header.text(), holder: describe(owner) });
-            }
-        } else if let Some(answer) = reply.owner_answer() {
-            let code = decode_response(answer)?.unwrap_or(0);
-            if code == 0 {
-                if !mem::replace(&mut attempts.is_promised, true) && self.turns.count(owner_id.instance) {
-                    self.warn_of_second_writer(owner);
-                }
-                return Ok(Next::Wait(RELEASE_TIMEOUT));
-            }
-            if code.saturating_neg() != libc::EROFS {
-                // The owner releases the lock later. `rbd group snap create` first makes the snapshots of all
-                // images of the group.
-                return Ok(Next::Wait(RETRY));
-            }
-            if attempts.motive == Motive::Request && self.refused_for(owner_id) < REFUSAL_TIMEOUT {
-                return Ok(Next::Wait(RETRY));
-            }
-            return Err(self.refuse(Refusal::Kept(describe(owner))));
+        if let Some(answer) = reply.owner_answer().filter(|_| is_request) {
+            return self.follow_answer(decode_response(answer)?.unwrap_or(0), owner, owner_id, attempts);
         }
-        if reply.was_watching(owner_id) {
-            // The owner is alive, or has died so recently that its watch has not expired yet.
-            return Ok(Next::Wait(RETRY));
-        }
-        if self.header.is_own(owner_id.instance) {
+        let holder = match reply.was_watching(owner_id) {
+            true if reply.timeouts.contains(&owner_id) => Holder::Silent,
+            true => Holder::Live,
+            false => Holder::Dead,
+        };
+        match motive.step(holder) {
+            Step::Skip | Step::Wait | Step::Request => Ok(Next::Wait(RETRY)),
+            Step::Fail => Err(Error::RollbackInUse { image: self.header.text(), holder: describe(owner) }),
             // The lock of an earlier watch must never be free in between: an OSD may still execute a write of
             // this client that has timed out.
-            *cookie = Some(watch);
-            return Ok(if self.set_cookie(rq, &owner.cookie, watch).await? {
-                Next::Acquired
-            } else {
-                Next::Again
-            });
+            Step::Break if is_own => {
+                *cookie = Some(watch);
+                let is_renewed = self.set_cookie(rq, &owner.cookie, watch).await?;
+                Ok(if is_renewed { Next::Acquired } else { Next::Again })
+            }
+            Step::Break => self.break_lock(rq, owner, &info).await,
         }
-        self.break_lock(rq, owner, &info).await
+    }
+
+    /// The next step after the owner has answered `RequestLock` with `code`.
+    fn follow_answer(
+        &self,
+        code: i32,
+        owner: &Locker,
+        id: ClientId,
+        attempts: &mut Attempts,
+    ) -> Result<Next, Error> {
+        if code == 0 {
+            if !mem::replace(&mut attempts.is_promised, true) && self.turns.count(id.instance) {
+                self.warn_of_second_writer(owner);
+            }
+            return Ok(Next::Wait(RELEASE_TIMEOUT));
+        }
+        // After any other error the owner releases the lock later. `rbd group snap create` first makes the
+        // snapshots of all images of the group.
+        let is_refused = code.saturating_neg() == libc::EROFS;
+        if is_refused && (attempts.motive == Motive::Claim || self.refused_for(id) >= REFUSAL_TIMEOUT) {
+            return Err(self.refuse(Refusal::Kept(describe(owner))));
+        }
+        Ok(Next::Wait(RETRY))
     }
 
     /// The error for a lock that a user has set.
@@ -245,13 +238,14 @@ impl Owner {
 
     /// Acquires the lock if it is free. The lock takes space, so in a full pool this fails unless it
     /// `may_wait`.
-    pub(crate) async fn acquire_if_free(
+    async fn acquire_if_free(
         &self,
         rq: &Request,
         watch: u64,
         cookie: &mut Cookie,
         may_wait: bool,
     ) -> Result<Next, Error> {
+        self.transition(Event::Acquire);
         let call = lock::lock(&lock::auto_cookie(watch), lock::AUTO_TAG);
         let locked = if may_wait {
             self.header.call(rq, &call).await

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The state machine of the exclusive lock. No I/O.
+//! The state machine of the exclusive lock. No I/O. [`policy`](super::policy) decides when to use it.
 //!
 //! If an image has an exclusive lock, only the lock's owner writes. The cluster knows the owner by its watch,
 //! whose handle is in the lock's cookie. This table has all transitions; any other event leaves the state as
@@ -11,18 +11,16 @@
 //! | --- | --- | --- |
 //! | any but `Disabled` | the header has no exclusive lock any more | `Disabled` |
 //! | `Disabled` | the header has an exclusive lock | `Unlocked` |
-//! | `Unlocked`, `Releasing`, `Unknown`, `Claimed` | this client begins to acquire the lock | `Acquiring` |
+//! | `Unlocked`, `Releasing`, `Unknown`, `Contested` | this client begins to acquire the lock | `Acquiring` |
 //! | `Acquiring` | this client owns the lock, and has read the header and object map | `Locked` |
 //! | `Acquiring` | another client owns the lock, or this client gives up its request | `Unlocked` |
-//! | `Locked`, `Acquiring`, `Unknown`, `Claimed` | this client begins to release the lock | `Releasing` |
+//! | `Locked`, `Acquiring`, `Unknown`, `Contested` | this client begins to release the lock | `Releasing` |
 //! | any but `Disabled` | the cluster does not list this client as the owner | `Unlocked` |
 //! | any but `Disabled`, `Unlocked` | it is unknown whether the cluster lists this client as the owner | `Unknown` |
-//! | `Locked` | another client says that it has the lock | `Claimed` |
+//! | `Locked` | another client says that it has the lock | `Contested` |
 
-use std::mem;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::read_lock::ReadLock;
 use crate::driver::rbd::cluster::readiness::{Readiness, Reason};
 use crate::host::Mutex;
 
@@ -50,7 +48,7 @@ pub(crate) enum State {
     Unknown,
     /// This client owned the lock, and another client claims to own it now. Writes wait until that is
     /// resolved.
-    Claimed,
+    Contested,
 }
 
 /// What happens to the lock.
@@ -72,7 +70,7 @@ pub(crate) enum Event {
     /// wrong.
     Doubt,
     /// Another client says that it has the lock.
-    Claim,
+    Contest,
 }
 
 impl State {
@@ -82,19 +80,19 @@ impl State {
             (_, Event::Disabled) => Self::Disabled,
             (Self::Disabled, Event::Enabled) => Self::Unlocked,
             (Self::Disabled, _) => Self::Disabled,
-            (Self::Unlocked | Self::Releasing | Self::Unknown | Self::Claimed, Event::Acquire) => {
+            (Self::Unlocked | Self::Releasing | Self::Unknown | Self::Contested, Event::Acquire) => {
                 Self::Acquiring
             }
             (Self::Acquiring, Event::Acquired) => Self::Locked,
-            (Self::Locked | Self::Acquiring | Self::Unknown | Self::Claimed, Event::Release) => {
+            (Self::Locked | Self::Acquiring | Self::Unknown | Self::Contested, Event::Release) => {
                 Self::Releasing
             }
             (_, Event::Free) => Self::Unlocked,
             (
-                Self::Acquiring | Self::Locked | Self::Releasing | Self::Unknown | Self::Claimed,
+                Self::Acquiring | Self::Locked | Self::Releasing | Self::Unknown | Self::Contested,
                 Event::Doubt,
             ) => Self::Unknown,
-            (Self::Locked, Event::Claim) => Self::Claimed,
+            (Self::Locked, Event::Contest) => Self::Contested,
             (state, _) => state,
         }
     }
@@ -108,7 +106,7 @@ impl State {
             Self::Locked => "owned",
             Self::Releasing => "being released",
             Self::Unknown => "in doubt",
-            Self::Claimed => "claimed by another client",
+            Self::Contested => "claimed by another client",
         }
     }
 
@@ -120,7 +118,7 @@ impl State {
     /// Whether the cluster lists, or may list, this client as the owner although this client does not use the
     /// lock.
     pub(crate) fn is_stale(self) -> bool {
-        matches!(self, Self::Unknown | Self::Claimed)
+        matches!(self, Self::Unknown | Self::Contested)
     }
 
     /// Whether this client answers a request for the lock. Only the owner may.
@@ -134,103 +132,30 @@ pub(crate) const GRACE: Duration = Duration::from_millis(200);
 
 /// The lock of an open image.
 #[derive(Debug, Default)]
-pub(crate) struct ManagedLock {
-    inner: Mutex<Inner>,
-    pub(crate) for_reads: ReadLock,
-}
-
-/// The state behind the mutex.
-#[derive(Debug, Default)]
-struct Inner {
-    state: State,
-    /// This client has acquired the lock, or tries to, and is not giving it up for a close or a migration.
-    is_wanted: bool,
-    /// QEMU has given a device, an export or a job the permission to write to the node.
-    has_writer: bool,
-}
+pub(crate) struct ManagedLock(Mutex<State>);
 
 impl ManagedLock {
     /// The current state.
     pub(crate) fn state(&self) -> State {
-        self.inner.lock().state
+        *self.0.lock()
     }
 
     /// Applies an event to the state, and updates `readiness` to match. Returns the states before and after.
     pub(crate) fn transition(&self, event: Event, readiness: &Readiness) -> (State, State) {
-        let mut inner = self.inner.lock();
-        let before = inner.state;
-        inner.state = before.after(event);
+        let mut state = self.0.lock();
+        let before = *state;
+        *state = before.after(event);
         // Under the mutex, so that `readiness` matches the latest state.
-        readiness.set(Reason::NotLocked, !inner.state.allows_writes());
-        (before, inner.state)
-    }
-
-    /// Sets whether this client wants the lock for changes of the image.
-    pub(crate) fn set_wanted(&self, is_wanted: bool) {
-        let mut inner = self.inner.lock();
-        inner.is_wanted = is_wanted;
-        if is_wanted {
-            self.for_reads.end();
-        }
-    }
-
-    /// Has reads want the lock, if it may be free and `is_worth_it`. True if the caller has to try it.
-    pub(crate) fn want_for_reads(&self, is_worth_it: impl FnOnce() -> bool) -> bool {
-        let mut inner = self.inner.lock();
-        let is_due = inner.state == State::Unlocked && self.for_reads.begin(Instant::now(), is_worth_it);
-        inner.is_wanted |= is_due;
-        is_due
-    }
-
-    /// Has block status or a flush want the lock, unless this client has it or is acquiring it. True if the
-    /// caller has to try it.
-    pub(crate) fn want_to_keep(&self) -> bool {
-        let mut inner = self.inner.lock();
-        let is_due = inner.state == State::Unlocked;
-        if is_due {
-            inner.is_wanted = true;
-            self.for_reads.keep();
-        }
-        is_due
-    }
-
-    /// Sets whether the node has a writer.
-    pub(crate) fn set_has_writer(&self, has_writer: bool) {
-        let mut inner = self.inner.lock();
-        if !mem::replace(&mut inner.has_writer, has_writer) {
-            self.for_reads.try_again_after(Duration::ZERO);
-        }
-    }
-
-    /// Whether the node has a writer.
-    pub(crate) fn has_writer(&self) -> bool {
-        self.inner.lock().has_writer
-    }
-
-    /// Whether the node has a writer, and is not giving the lock up for good.
-    pub(super) fn is_wanted_by_writer(&self) -> bool {
-        let inner = self.inner.lock();
-        inner.has_writer && inner.is_wanted
+        readiness.set(Reason::NotLocked, !state.allows_writes());
+        (before, *state)
     }
 
     /// Identifies a *tenure*: a time in which this client owns the lock without any doubt, and knows the
     /// header. No other client can change the image's data then, unless it breaks the lock. `None` outside of
     /// a tenure.
     pub(crate) fn tenure(&self, readiness: &Readiness) -> Option<u64> {
-        let inner = self.inner.lock();
-        readiness.period().filter(|_| inner.state == State::Locked)
-    }
-
-    /// Whether this client wants the lock, and does not have it.
-    pub(crate) fn is_missed(&self) -> bool {
-        let inner = self.inner.lock();
-        inner.is_wanted && inner.state == State::Unlocked
-    }
-
-    /// Whether this client owns the lock, and means to keep it until another client asks.
-    pub(crate) fn is_held_for_good(&self) -> bool {
-        let inner = self.inner.lock();
-        inner.is_wanted && inner.state == State::Locked && !self.for_reads.is_active()
+        let state = self.0.lock();
+        readiness.period().filter(|_| *state == State::Locked)
     }
 }
 
@@ -245,7 +170,7 @@ mod tests {
         State::Locked,
         State::Releasing,
         State::Unknown,
-        State::Claimed,
+        State::Contested,
     ];
 
     /// Checks where an event leads from each state, in the order of [`STATES`].
@@ -257,16 +182,16 @@ mod tests {
 
     #[test]
     fn image_gets_a_lock_and_loses_it() {
-        use State::{Acquiring, Claimed, Disabled, Locked, Releasing, Unknown, Unlocked};
-        check(Event::Enabled, [Unlocked, Unlocked, Acquiring, Locked, Releasing, Unknown, Claimed]);
+        use State::{Acquiring, Contested, Disabled, Locked, Releasing, Unknown, Unlocked};
+        check(Event::Enabled, [Unlocked, Unlocked, Acquiring, Locked, Releasing, Unknown, Contested]);
         check(Event::Disabled, [Disabled; 7]);
     }
 
     #[test]
     fn lock_is_taken_by_asking_for_it_and_reading_what_was_left() {
-        use State::{Acquiring, Claimed, Disabled, Locked, Releasing, Unknown, Unlocked};
+        use State::{Acquiring, Contested, Disabled, Locked, Releasing, Unknown, Unlocked};
         check(Event::Acquire, [Disabled, Acquiring, Acquiring, Locked, Acquiring, Acquiring, Acquiring]);
-        check(Event::Acquired, [Disabled, Unlocked, Locked, Locked, Releasing, Unknown, Claimed]);
+        check(Event::Acquired, [Disabled, Unlocked, Locked, Locked, Releasing, Unknown, Contested]);
     }
 
     #[test]
@@ -278,9 +203,9 @@ mod tests {
 
     #[test]
     fn lock_is_in_doubt_wherever_the_cluster_may_have_one() {
-        use State::{Acquiring, Claimed, Disabled, Releasing, Unknown, Unlocked};
+        use State::{Acquiring, Contested, Disabled, Releasing, Unknown, Unlocked};
         check(Event::Doubt, [Disabled, Unlocked, Unknown, Unknown, Unknown, Unknown, Unknown]);
-        check(Event::Claim, [Disabled, Unlocked, Acquiring, Claimed, Releasing, Unknown, Claimed]);
+        check(Event::Contest, [Disabled, Unlocked, Acquiring, Contested, Releasing, Unknown, Contested]);
     }
 
     #[test]
@@ -296,19 +221,11 @@ mod tests {
     }
 
     #[test]
-    fn lock_that_was_given_away_is_missed_until_it_is_not_wanted() {
+    fn readiness_follows_the_state() {
         let (lock, readiness) = (ManagedLock::default(), Readiness::default());
-        lock.transition(Event::Enabled, &readiness);
-        assert!(!readiness.is_ready() && !lock.is_missed());
-        lock.set_wanted(true);
-        assert!(lock.is_missed());
-        lock.transition(Event::Acquire, &readiness);
-        lock.transition(Event::Acquired, &readiness);
-        assert!(readiness.is_ready() && !lock.is_missed());
-        lock.transition(Event::Release, &readiness);
-        lock.transition(Event::Free, &readiness);
-        assert!(lock.is_missed());
-        lock.set_wanted(false);
-        assert!(!lock.is_missed());
+        for event in [Event::Enabled, Event::Acquire, Event::Acquired, Event::Release, Event::Free] {
+            lock.transition(event, &readiness);
+            assert_eq!(readiness.is_ready(), event == Event::Acquired);
+        }
     }
 }

@@ -8,7 +8,7 @@ pub(super) mod acquire;
 mod forward;
 pub(super) mod lock;
 pub(super) mod object_map;
-pub(super) mod precedence;
+pub(super) mod policy;
 mod quiesce;
 mod read_lock;
 pub(super) mod requests;
@@ -18,16 +18,18 @@ mod turns;
 pub(super) mod watch;
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
 use lock::{Cookie, ManagedLock};
-use precedence::Precedence;
+use policy::{Facts, Policy};
 use requests::Requests;
 use turns::Turns;
 use watch::ImageWatcher;
 
 use super::cluster::header::Header;
+use super::cluster::readiness::Reason;
 use super::config::Settings;
 use super::format::notify::{ClientId, RequestId};
 use super::jobs::JobQueue;
@@ -47,7 +49,9 @@ pub(super) struct Owner {
     other_owner: Mutex<Option<String>>,
     /// The owner that refuses to release the lock, and since when.
     refused: Mutex<Option<(ClientId, Instant)>>,
-    precedence: Mutex<Precedence>,
+    policy: Mutex<Policy>,
+    /// The round trips that the lock has saved reads.
+    saved: AtomicU64,
     turns: Turns,
     /// The requests that this client has forwarded, each with its result once the owner has notified it.
     forwarded: Mutex<HashMap<RequestId, Option<i32>>>,
@@ -66,15 +70,37 @@ impl Owner {
             jobs: JobQueue::default(),
             other_owner: Mutex::default(),
             refused: Mutex::default(),
-            precedence: Mutex::default(),
+            policy: Mutex::default(),
+            saved: AtomicU64::new(0),
             turns: Turns::default(),
             forwarded: Mutex::default(),
             requests: Arc::default(),
         }
     }
 
-    /// Whether this client withholds the lock from later clients, so that the image has one writer.
-    pub(super) fn keeps_lock(&self) -> bool {
-        self.lock.is_wanted_by_writer() && self.settings.config().is_exclusive
+    /// Locks the policy for one decision. Any thread; does not block.
+    pub(super) fn policy(&self) -> MutexGuard<'_, Policy> {
+        let (is_exclusive, readiness) = (self.settings.config().is_exclusive, &self.header.readiness);
+        let mut policy = self.policy.lock();
+        policy.facts = Facts {
+            // Under the mutex, so that a motive for a free lock can't replace that of a later acquisition.
+            state: self.lock.state(),
+            is_exclusive,
+            needs_replay: readiness.has(Reason::NeedsReplay),
+            is_current: readiness.is_ready_but_for_any([Reason::NotLocked, Reason::NeedsReplay].into_iter()),
+            saved: self.saved.load(Ordering::Relaxed),
+        };
+        policy.check();
+        policy
+    }
+
+    /// See [`Policy::begin_write`]. Cheap enough for each write.
+    pub(super) fn begin_write(&self) -> bool {
+        self.policy.lock().begin_write()
+    }
+
+    /// Records that the lock has saved a read a round trip.
+    pub(super) fn count_saved(&self) {
+        self.saved.fetch_add(1, Ordering::Relaxed);
     }
 }

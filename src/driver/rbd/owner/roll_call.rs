@@ -8,43 +8,40 @@
 //! refused if one of them is known to write. A watch alone may be that of an idle VM or of a reader. So its
 //! client refuses no newcomer, and gets the lock whenever it asks.
 
-use std::collections::HashSet;
-
 use super::acquire::describe;
 use super::lock::State;
-use super::precedence::{Precedence, Refusal, Role};
+use super::policy::{Refusal, Role};
 use super::Owner;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::notify::{Message, Reply};
+use crate::driver::rbd::format::notify::{decode_response, Message, Reply};
 use crate::errno::Errno;
 use crate::host::Request;
 
 /// How long the other clients have to answer a roll call, in milliseconds. librados counts whole seconds.
 const TIMEOUT: u64 = 1000;
 
+impl Role {
+    /// The result in the acknowledgement; `None` for an empty one.
+    pub(crate) fn answer(self) -> Option<Result<(), Errno>> {
+        match self {
+            Self::Reader => Some(Ok(())),
+            Self::Writer => Some(Err(Errno::EBUSY)),
+            Self::Keeper => Some(Err(Errno::EROFS)),
+            Self::Unknown => None,
+        }
+    }
+
+    fn decode(payload: &[u8]) -> Self {
+        match decode_response(payload).ok().flatten().map(i32::saturating_neg) {
+            Some(0) => Self::Reader,
+            Some(libc::EBUSY) => Self::Writer,
+            Some(libc::EROFS) => Self::Keeper,
+            _ => Self::Unknown,
+        }
+    }
+}
+
 impl Owner {
-    /// Forgets all roll calls and refusals. With `is_new` the node is a newcomer from here on.
-    pub(crate) fn arrive(&self, is_new: bool) {
-        *self.precedence.lock() = Precedence { is_new, ..Precedence::default() };
-    }
-
-    /// Records that the node belongs to a VM that runs.
-    pub(crate) fn set_established(&self) {
-        self.precedence.lock().is_new = false;
-    }
-
-    /// Forgets the earlier clients, as this client does not keep the lock now. Whoever comes meanwhile is
-    /// earlier, too.
-    pub(crate) fn forget_earlier(&self) {
-        self.precedence.lock().earlier = None;
-    }
-
-    /// Whether this client needs a roll call before it may ask for the lock.
-    pub(crate) fn is_newcomer(&self) -> bool {
-        let is_new = self.precedence.lock().is_new;
-        is_new && self.settings.config().is_exclusive
-    }
-
     /// Makes the roll call, unless that was done for the node's writer. False if it has to be repeated: the
     /// lock's owner has not answered a newcomer, and is either dead or slow; or this client has no watch.
     ///
@@ -52,11 +49,11 @@ impl Owner {
     /// `EROFS` if a newcomer is refused; the librados error.
     pub(crate) async fn call_roll(&self, rq: &Request) -> Result<bool, Error> {
         self.check_not_refused()?;
-        if self.precedence.lock().earlier.is_some() {
+        if self.policy().has_called_roll() {
             return Ok(true);
         }
         // A replay of the journal acquires the lock before the node has a writer.
-        let is_newcomer = self.is_newcomer() && self.lock.state() != State::Locked;
+        let is_newcomer = self.policy().is_newcomer() && self.lock.state() != State::Locked;
         let info = if is_newcomer { Some(self.header.lock_info(rq).await?) } else { None };
         let answers = self.header.notify(rq, &Message::RollCall, TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
@@ -90,12 +87,8 @@ impl Owner {
                 return Ok(false);
             }
         }
-        if self.keeps_lock() {
-            self.header.stats.event(format_args!("{} other clients were there first", others.len()));
-            let mut precedence = self.precedence.lock();
-            precedence.is_new = false;
-            precedence.earlier = Some(others.into_iter().map(|(instance, _)| instance).collect());
-        }
+        self.header.stats.event(format_args!("{} other clients were there first", others.len()));
+        self.policy().set_earlier(others.into_iter().map(|(instance, _)| instance).collect());
         Ok(true)
     }
 
@@ -125,32 +118,9 @@ impl Owner {
         }
     }
 
-    /// Decides on a request for the lock by the client with this instance id. Any thread; does not block.
-    pub(crate) fn promise_lock(&self, client: u64) -> bool {
-        let is_granted = !self.keeps_lock_from(Some(client));
-        if is_granted {
-            self.precedence.lock().promised_to = Some(client);
-        }
-        is_granted
-    }
-
-    /// Whether the last promise holds. This client may have begun to keep the lock since.
-    pub(crate) fn owes_lock(&self) -> bool {
-        let client = self.precedence.lock().promised_to;
-        !self.keeps_lock_from(client)
-    }
-
-    fn keeps_lock_from(&self, client: Option<u64>) -> bool {
-        let is_later = |earlier: &HashSet<u64>| client.is_none_or(|client| !earlier.contains(&client));
-        self.keeps_lock() && self.precedence.lock().earlier.as_ref().is_some_and(is_later)
-    }
-
-    /// The error for a refusal. For a writer a refusal is final: what its guest knows of the disk is
-    /// outdated, also when the other VM has ended.
+    /// Records a refusal, and returns its error.
     pub(super) fn refuse(&self, refusal: Refusal) -> Error {
-        if self.keeps_lock() {
-            self.precedence.lock().refusal = Some(refusal.clone());
-        }
+        self.policy().refuse(&refusal);
         self.error_of(refusal)
     }
 
@@ -167,8 +137,7 @@ impl Owner {
     /// # Errors
     /// That refusal, as long as the setting is on.
     pub(crate) fn check_not_refused(&self) -> Result<(), Error> {
-        let refusal = self.precedence.lock().refusal.clone();
-        let refusal = refusal.filter(|_| self.settings.config().is_exclusive);
+        let refusal = self.policy().refusal();
         refusal.map_or(Ok(()), |refusal| Err(self.error_of(refusal)))
     }
 }

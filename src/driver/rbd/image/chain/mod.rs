@@ -484,18 +484,19 @@ impl Chain {
     /// wait for the cluster.
     fn trusts_lock(&self) -> bool {
         let owner = self.state.owner();
-        let (for_reads, is_leased) =
-            (&owner.lock.for_reads, |tenure| self.read_ahead().is_leased(owner, tenure));
-        let is_trusted = !for_reads.is_active() || self.state.tenure().is_some_and(is_leased);
-        if is_trusted {
-            for_reads.count_saved();
+        if !owner.policy().is_for_reads() {
+            return true;
         }
-        is_trusted
+        let is_leased = self.state.tenure().is_some_and(|tenure| self.read_ahead().is_leased(owner, tenure));
+        if is_leased {
+            owner.count_saved();
+        }
+        is_leased
     }
 
-    /// Whether block status would use the object map of the lock's owner.
-    pub(super) fn has_map_for_status(&self) -> bool {
-        self.state.data().snapshot.is_none() && !unlocked_map::lacks_valid_map(&self.state)
+    /// False if the header shows that the image has no valid object map.
+    pub(super) fn may_have_valid_map(&self) -> bool {
+        !unlocked_map::lacks_valid_map(&self.state)
     }
 
     /// Cancels the operations that belong to no request, and blocks until they have ended. No request may be

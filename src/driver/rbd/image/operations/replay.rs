@@ -33,7 +33,6 @@ use crate::driver::rbd::image::refresh::Refresh;
 use crate::driver::rbd::image::state::{ImageState, Purpose};
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
-use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{spawn_blocking, Mutex, RangeLock, Request};
@@ -68,8 +67,6 @@ pub(crate) struct Replay {
     count: AtomicU64,
     /// Reads continue without a replay, as the last one has found that the image can't be written.
     is_waived: AtomicBool,
-    /// Reads continue without a replay, as the lock is for another process.
-    is_inactive: AtomicBool,
 }
 
 impl Replay {
@@ -81,21 +78,8 @@ impl Replay {
         refresh: Arc<Refresh>,
         lock: Arc<ExclusiveLock>,
     ) -> Self {
-        let (running, last, own, count, is_waived, is_inactive) = Default::default();
-        Self {
-            state,
-            chain,
-            objects,
-            cache,
-            refresh,
-            lock,
-            running,
-            last,
-            own,
-            count,
-            is_waived,
-            is_inactive,
-        }
+        let (running, last, own, count, is_waived) = Default::default();
+        Self { state, chain, objects, cache, refresh, lock, running, last, own, count, is_waived }
     }
 
     /// Runs one attempt of a read or of block status, which no replay may follow or overlap: it would change
@@ -123,23 +107,12 @@ impl Replay {
     /// Whether a read has to wait for a replay.
     fn is_due_for_read(&self) -> bool {
         self.state.needs_replay()
-            && self.state.access() == Access::Write
             && !self.is_waived.load(Ordering::Acquire)
-            && !self.is_inactive()
+            && self.state.owner().policy().replays_for_reads()
     }
 
-    /// Whether the node is inactive.
-    pub(crate) fn is_inactive(&self) -> bool {
-        self.is_inactive.load(Ordering::Acquire)
-    }
-
-    /// Sets whether the node is inactive. Its reads do not acquire the lock then.
-    pub(crate) fn set_inactive(&self, is_inactive: bool) {
-        self.is_inactive.store(is_inactive, Ordering::Release);
-        self.set_waived(false);
-    }
-
-    fn set_waived(&self, is_waived: bool) {
+    /// Sets whether reads continue without a replay.
+    pub(crate) fn set_waived(&self, is_waived: bool) {
         self.is_waived.store(is_waived, Ordering::Release);
     }
 
@@ -208,7 +181,7 @@ impl Replay {
                 *self.last.lock() = Some((Instant::now(), Err(error.errno())));
                 self.set_waived(true);
                 // The client that fixes the journal, or follows the new primary, needs the lock.
-                self.state.owner().lock.set_wanted(false);
+                self.state.owner().policy().give_up();
                 self.state.owner().jobs.add(Job::Release);
                 Err(error)
             }

@@ -65,6 +65,7 @@ impl ImageState {
         snapshots: Vec<Snapshot>,
         access: Access,
     ) -> Self {
+        owner.policy().set_access(access);
         Self {
             owner: Arc::new(owner),
             data,
@@ -220,6 +221,7 @@ impl ImageState {
 
     pub(crate) fn set_access(&self, access: Access) {
         self.is_writable.store(access == Access::Write, Ordering::Release);
+        self.owner.policy().set_access(access);
     }
 
     /// Has the header read again before the next write.
@@ -255,11 +257,9 @@ impl ImageState {
         !readiness.has(Reason::NotLocked) && !readiness.has(Reason::WatchLost)
     }
 
-    /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too,
-    /// unless it would have to replay the journal. A lock that only the read-ahead wants goes to the
-    /// requester instead.
+    /// See [`Policy::is_serving`](crate::driver::rbd::owner::policy::Policy::is_serving).
     pub(crate) fn is_serving(&self) -> bool {
-        self.owner.lock.is_held_for_good() && (self.access() == Access::Write || !self.needs_replay())
+        self.owner.policy().is_serving()
     }
 
     /// See [`ManagedLock::tenure`](crate::driver::rbd::owner::lock::ManagedLock::tenure).

@@ -69,7 +69,7 @@ fn stop_all() {
     let begun = Instant::now();
     let images = mem::take(&mut *RUNNING.lock()).unwrap_or_default();
     for owner in images.iter().filter_map(|image| image.open.as_ref()?.upgrade()) {
-        owner.lock.set_wanted(false);
+        owner.policy().give_up();
         owner.jobs.stop();
     }
     for Running { name, open, ended } in images {

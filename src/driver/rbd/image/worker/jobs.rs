@@ -9,13 +9,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::background::Background;
-use super::claim::Claim;
+use super::claim;
 use crate::backend::rados::Ack;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{encode_response, Message};
 use crate::driver::rbd::image::cache::WriteBack;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
+use crate::driver::rbd::owner::policy::Release;
 use crate::errno::ToErrno;
 use crate::host::{block_on, unwind, Request};
 
@@ -114,7 +115,7 @@ impl Worker {
             self.image
                 .state
                 .header()
-                .ignore("the release of the lock", self.image.lock.release(rq, Duration::ZERO).await);
+                .ignore("the release of the lock", self.image.lock.release(rq, Release::Leaving).await);
             return;
         }
         if !round.quiesce.is_empty() {
@@ -130,7 +131,7 @@ impl Worker {
                     queue.add_after(job, REPLAY_POLL);
                     continue;
                 }
-                Job::Release => image.lock.release_on_request(rq).await,
+                Job::Release => image.lock.release(rq, Release::Requested).await,
                 Job::ReleaseStale => image.lock.release_stale(rq).await,
                 Job::Claim => {
                     self.claim(rq, claimed.take()).await;
@@ -142,14 +143,17 @@ impl Worker {
                     let result = image.refresh.block_and_refresh(rq).await;
                     // The main loop may have stopped waiting.
                     drop(refreshed.take().map(|done| done.send(result)));
-                    Claim(image).poll();
+                    claim::poll(image);
                     continue;
                 }
                 Job::Reacquire => image.lock.reacquire(rq).await,
-                Job::AcquireFree => image.lock.acquire_free(rq).await,
+                Job::AcquireOptional => image.lock.acquire_optional(rq).await,
                 Job::Poll => {
                     self.poll();
-                    image.lock.release_unused(rq).await
+                    if !image.state.owner().policy().is_unused() {
+                        continue;
+                    }
+                    image.lock.release(rq, Release::Unused).await
                 }
                 Job::ReadPoolSettings
                 | Job::StoreTimestamps
@@ -190,7 +194,7 @@ impl Worker {
         let (state, queue) = (&self.image.state, &self.image.state.owner().jobs);
         queue.add_after(Job::Poll, POLL);
         self.image.chain.read_ahead().free_unused();
-        Claim(&self.image).poll();
+        claim::poll(&self.image);
         if state.settings().poll() {
             queue.add(Job::ReadPoolSettings);
         }
@@ -276,7 +280,7 @@ impl Worker {
         let Some(mut guard) = state.context().try_block_writes() else {
             // A request is in flight, and may need the main loop to complete.
             drop(done);
-            state.header().ignore("the release of the lock", lock.release(rq, Duration::ZERO).await);
+            state.header().ignore("the release of the lock", lock.release(rq, Release::Leaving).await);
             return;
         };
         let was_held = lock.write_back(rq, &mut guard).await.is_ok() && lock.unlock(rq, &mut guard).await;

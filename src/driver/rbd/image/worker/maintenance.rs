@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::claim::Claim;
+use super::claim;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::format::notify::{Message, Reply, RequestId};
 use crate::driver::rbd::format::operation::Operation;
@@ -31,11 +31,7 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 /// Begins to serve a request, and returns the result for its acknowledgement. Does not block.
 pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> Result<(), Errno> {
     let has_key = image.state.data().crypto.is_some();
-    let may_need_key =
-        matches!(operation, Operation::Flatten | Operation::Resize { .. } | Operation::Migrate);
-    // A client that has never written may be reading an encrypted image without the key, which the requester
-    // has.
-    if may_need_key && !has_key && image.state.owner().lock.for_reads.is_kept() {
+    if !image.state.owner().policy().serves(&operation, has_key) {
         return Err(Errno::ENOTSUP);
     }
     let needs_key = has_key
@@ -75,7 +71,7 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
         log(&format!("{subject} begins"));
         let outcome = run(async |rq| image.execute(rq, operation, Some(request)).await);
         // The operation may have changed the image's settings or features.
-        Claim(image).poll();
+        claim::poll(image);
         result = ticket.finish(outcome.as_ref().map(drop).map_err(ToErrno::errno));
         match outcome {
             Ok(orphan) => {

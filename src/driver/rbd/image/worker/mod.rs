@@ -46,7 +46,6 @@ use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::{spawn_thread, Request, Ticker};
-use claim::Claim;
 use jobs::Worker;
 use wait::{ACTIVATIONS, TIMEOUT};
 use watchdog::Watchdog;
@@ -127,23 +126,26 @@ impl Image {
         }
         self.state.stats().event(format_args!("the node is reopened, with the access {access:?}"));
         self.state.set_access(access);
-        Claim(self).forget();
         Ok(())
     }
 
     /// See [`Rbd::check_perm`](crate::driver::rbd::Rbd::check_perm).
     pub(crate) fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
-        Claim(self).prepare(has_writer)
+        if has_writer {
+            claim::prepare(self)
+        } else {
+            Ok(())
+        }
     }
 
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
     pub(crate) fn set_perm(&self, has_writer: bool) {
-        Claim(self).commit(has_writer);
+        self.state.owner().policy().commit_writer(has_writer);
     }
 
     /// See [`Rbd::abort_perm_update`](crate::driver::rbd::Rbd::abort_perm_update).
     pub(crate) fn abort_perm_update(&self) {
-        Claim(self).abort();
+        self.state.owner().policy().abort_writer();
     }
 
     /// Releases the lock before a migration ends: the next process must find it free, even if this one is
@@ -166,9 +168,7 @@ impl Image {
         let owner = self.state.owner();
         self.state.stats().event("the node is inactivated");
         self.node.was_active.store(true, Ordering::Release);
-        self.node.had_lock.store(owner.lock.is_held_for_good(), Ordering::Release);
         self.begin_inactive();
-        owner.lock.set_wanted(false);
         let (done, released) = channel();
         owner.jobs.inactivate(done);
         if self.cache.is_clean() && !self.state.timed_out().has_any() {
@@ -178,7 +178,15 @@ impl Image {
             released.recv_timeout(TIMEOUT).unwrap_or_default();
             switchover::wait_for_earlier_releases();
         }
-        self.check_settled().inspect_err(|_| self.operations.replay().set_inactive(false))
+        self.check_settled().inspect_err(|_| self.activate(false))
+    }
+
+    /// See [`Policy::activate`](crate::driver::rbd::owner::policy::Policy::activate).
+    fn activate(&self, is_unchanged: bool) {
+        self.operations.replay().set_waived(false);
+        if self.state.owner().policy().activate(is_unchanged) {
+            self.state.owner().jobs.add(Job::AcquireOptional);
+        }
     }
 
     /// Checks that no write of this client can reach the cluster after those of the next process.
@@ -215,13 +223,7 @@ impl Image {
     // DIVERGES: after an activation writes wait for the header. The previous process may have changed it.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
         self.state.stats().event("the node is activated");
-        self.operations.replay().set_inactive(false);
-        if self.node.had_lock.swap(false, Ordering::AcqRel) && self.node.was_active.load(Ordering::Acquire) {
-            // The migration has failed. With librbd the lock would have protected the disk from a rollback
-            // all along.
-            self.state.owner().lock.set_wanted(true);
-            self.state.owner().jobs.add(Job::AcquireFree);
-        }
+        self.activate(self.node.was_active.load(Ordering::Acquire));
         // A notification may arrive during the probe.
         if self.can_resume() && self.is_header_away() && self.can_resume() {
             return Ok(());
@@ -235,7 +237,7 @@ impl Image {
         let Err(error) = self.wait_for_length() else { return Ok(()) };
         let image = self.state.header().text();
         if !self.node.was_active.load(Ordering::Acquire) {
-            self.operations.replay().set_inactive(true);
+            self.begin_inactive();
             return Err(match error {
                 Error::Errno(errno) => Error::Open { image, what: "reading its header again", errno },
                 other => other,
@@ -349,8 +351,8 @@ impl Image {
         }
         let (name, stats, (done, closed)) =
             (self.state.header().text(), self.state.stats().clone(), channel());
-        Claim(&self).commit(false);
-        self.state.owner().lock.set_wanted(false);
+        self.set_perm(false);
+        self.state.owner().policy().give_up();
         self.state.owner().jobs.close(Closing { connection, done: Some(done) });
         // The worker has to drop the last reference: ending a connection blocks as long as the cluster is
         // unreachable.

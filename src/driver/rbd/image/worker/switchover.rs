@@ -33,7 +33,7 @@ impl Node {
     }
 
     fn is_active(&self) -> bool {
-        self.image.upgrade().is_some_and(|image| !image.operations.replay().is_inactive())
+        self.image.upgrade().is_some_and(|image| !image.state.owner().policy().is_inactive())
     }
 
     /// Has the worker read the header, if the activation will need no more than that.

@@ -7,13 +7,12 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use super::claim::Claim;
 use super::maintenance;
 use crate::backend::rados::{Ack, Watcher};
 use crate::driver::rbd::format::notify::{encode_response, Message, Notification};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::owner::lock::{Event, State as Lock, GRACE};
+use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
 use crate::host::block_on;
@@ -56,19 +55,18 @@ impl Watcher for Notifications {
         let (Image { state, refresh, .. }, was_active) = (&*image, &image.node.was_active);
         let owner = state.owner();
         // A message that can't be decoded may have been about a change.
-        let message = match Notification::decode(message)
-            .unwrap_or(Notification::Message(Message::HeaderUpdate))
-        {
-            Notification::Message(message) => message,
-            // Only the owner of the lock answers a request.
-            _ if owner.lock.state() != Lock::Locked => return,
-            Notification::Request(id, operation) if state.is_serving() && message.len() <= MAX_REQUEST => {
-                return answer(ack, maintenance::accept(Arc::clone(&image), id, operation));
-            }
-            Notification::Malformed => return answer(ack, Err(Errno::EINVAL)),
-            // The requester acquires the lock then, and does the work itself.
-            _ => return answer(ack, Err(Errno::ENOTSUP)),
-        };
+        let message =
+            match Notification::decode(message).unwrap_or(Notification::Message(Message::HeaderUpdate)) {
+                Notification::Message(message) => message,
+                // Only the owner of the lock answers a request.
+                _ if owner.lock.state() != Lock::Locked => return,
+                Notification::Request(id, operation) if message.len() <= MAX_REQUEST => {
+                    return answer(ack, maintenance::accept(Arc::clone(&image), id, operation));
+                }
+                Notification::Malformed => return answer(ack, Err(Errno::EINVAL)),
+                // The requester acquires the lock then, and does the work itself.
+                _ => return answer(ack, Err(Errno::ENOTSUP)),
+            };
         match message {
             Message::HeaderUpdate if refresh.is_own_update(client) => {}
             Message::HeaderUpdate => {
@@ -79,7 +77,7 @@ impl Watcher for Notifications {
                 if owner.client() == Some(from) || !owner.lock.state().answers_requests() {
                     return;
                 }
-                if !owner.promise_lock(client) {
+                if !owner.policy().promise(client) {
                     state.stats().event(format_args!("client.{client} requests the lock, and is refused"));
                     return answer(ack, Err(Errno::EROFS));
                 }
@@ -94,13 +92,12 @@ impl Watcher for Notifications {
                 refresh.lock_changed();
                 was_active.store(false, Ordering::Release);
                 // If this client owns the lock, one of the two is wrong, or the message is old.
-                owner.transition(Event::Claim);
+                owner.transition(Event::Contest);
             }
             Message::ReleasedLock(from) if owner.client() == Some(from) => {}
             Message::ReleasedLock(_) => {
                 refresh.lock_changed();
-                owner.lock.for_reads.try_again_after(GRACE);
-                if owner.keeps_lock() {
+                if owner.policy().other_has_released() {
                     owner.jobs.add(Job::Reacquire);
                 }
             }
@@ -114,7 +111,8 @@ impl Watcher for Notifications {
             }
             Message::Unquiesce(request) => owner.jobs.unquiesce(request),
             Message::RollCall => {
-                if let Some(result) = Claim(&image).role().answer() {
+                let role = owner.policy().role();
+                if let Some(result) = role.answer() {
                     answer(ack, result);
                 }
             }

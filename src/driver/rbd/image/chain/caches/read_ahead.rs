@@ -144,7 +144,7 @@ impl ReadAhead {
         source.state.requests().refund_read(&source.config.qos, range.length);
         source.state.stats().add(Count::ReadAheadHitBytes, range.length);
         if source.tenure.is_some() && pieces.iter().all(|piece| !piece.is_own_fetch) {
-            source.state.owner().lock.for_reads.count_saved();
+            source.state.owner().count_saved();
         }
         let (last, mut table) = (pieces.last()?.key, self.table.lock());
         for Piece { key, range, block, .. } in pieces {

@@ -1,0 +1,539 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The policy of the exclusive lock: when this client takes the lock, keeps it and gives it up, and who runs
+//! an operation. No I/O. `docs/rbd-lock.md` has the measured results.
+//!
+//! A client takes the lock only for a [`Motive`], and [`Motive::step`] says what it does about another
+//! holder. It keeps the lock until a [`Release`]. After a release, only a new motive takes the lock again.
+
+use std::collections::HashSet;
+use std::mem;
+use std::time::{Duration, Instant};
+
+use super::lock::{State, GRACE};
+use super::read_lock::ReadLock;
+use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::operation::Operation;
+use crate::driver::rbd::refusal::{self, Access};
+
+/// The time between two attempts of block status to acquire the lock, as in librbd.
+const STATUS_RETRY: Duration = Duration::from_secs(5);
+
+/// Why this client wants the lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Motive {
+    /// Quick small reads. This lock counts only under a lease, and is released when it no longer pays.
+    ReadAhead,
+    /// A flush. The lock protects the flushed writes from a rollback.
+    Flush,
+    /// The client has released the lock for a migration that has failed, or for an earlier client.
+    Return,
+    /// Block status. The lock saves a round trip for each hole, and protects a running copy from a rollback.
+    BlockStatus,
+    /// A rollback, which would destroy the disk of a live owner.
+    Rollback,
+    /// A write, a discard, or an operation that no other client runs for this one.
+    Write,
+    /// The replay of a journal, which precedes each read and write of a writable node.
+    Replay,
+    /// The map option `exclusive`: the node has a writer. No request waits.
+    Claim,
+}
+
+/// Who has a lock that is not free.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Holder {
+    /// A user, with `rbd lock add`.
+    User,
+    /// A client that answers.
+    Live,
+    /// A client that has a watch and doesn't answer: it is frozen, or was killed in the last 30 s.
+    Silent,
+    /// A client without a watch.
+    Dead,
+}
+
+/// What this client does about a [`Holder`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Continue without the lock.
+    Skip,
+    /// Fail the request.
+    Fail,
+    /// Look again later.
+    Wait,
+    /// Ask the holder to release the lock, and wait.
+    Request,
+    /// Blocklist the holder, and break its lock.
+    Break,
+}
+
+impl Motive {
+    /// The table of acquisitions. Each motive takes a free lock.
+    pub(super) fn step(self, holder: Holder) -> Step {
+        use Step::{Break, Fail, Request, Skip, Wait};
+        let [user, live, silent, dead] = match self {
+            Self::ReadAhead | Self::Flush | Self::Return | Self::BlockStatus => [Skip, Skip, Skip, Skip],
+            Self::Rollback => [Fail, Fail, Fail, Break],
+            Self::Write | Self::Replay => [Wait, Request, Request, Break],
+            Self::Claim => [Fail, Request, Request, Break],
+        };
+        match holder {
+            Holder::User => user,
+            Holder::Live => live,
+            Holder::Silent => silent,
+            Holder::Dead => dead,
+        }
+    }
+
+    /// Whether the client can do without the lock.
+    pub(crate) fn is_optional(self) -> bool {
+        self.step(Holder::Live) == Step::Skip
+    }
+
+    /// Whether the motive must not wait for a replay, which would request the lock from a live owner.
+    pub(crate) fn precedes_replay(self) -> bool {
+        self == Self::Replay || self.step(Holder::Live) == Step::Fail
+    }
+}
+
+/// Why this client gives the lock up. It writes its cache back first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Release {
+    /// Another client has requested the lock, or this client can't replay the journal.
+    Requested,
+    /// The lock is for the read-ahead, and no longer pays.
+    Unused,
+    /// The cluster may list this client as the owner, although the client doesn't use the lock.
+    Stale,
+    /// The node is inactivated or closed, or the process exits.
+    Leaving,
+}
+
+/// A client's answer to a roll call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// The client has no writer.
+    Reader,
+    /// It has a writer.
+    Writer,
+    /// It has a writer, and keeps the lock.
+    Keeper,
+    /// The client is not this driver, or does not know.
+    Unknown,
+}
+
+/// The client that was there first, by its name for messages.
+#[derive(Debug, Clone)]
+pub(super) enum Refusal {
+    /// It keeps the lock.
+    Kept(String),
+    /// It owns the lock, or has a writer.
+    InUse(String),
+}
+
+/// Whether a device, an export or a job has QEMU's permission to write to the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Writer {
+    #[default]
+    None,
+    /// QEMU has prepared the permission, and may still abort the change.
+    Prepared,
+    Committed,
+}
+
+/// Where the node is in a live migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Activity {
+    /// The node has been active since its open.
+    #[default]
+    Opened,
+    /// Another process may run the VM. With `had_lock` the node has released the lock for that process.
+    Inactive { had_lock: bool },
+    /// The node has been inactive.
+    Activated,
+}
+
+/// What the policy depends on, and doesn't decide. `Owner::policy` brings it up to date.
+#[derive(Debug, Default)]
+pub(super) struct Facts {
+    pub(super) state: State,
+    /// The map option `exclusive` is set.
+    pub(super) is_exclusive: bool,
+    /// The image has a journal that this client has not replayed since it acquired the lock.
+    pub(super) needs_replay: bool,
+    /// The client is not blocklisted, has a watch, and knows the header.
+    pub(super) is_current: bool,
+    /// The round trips that the lock has saved reads since the open.
+    pub(super) saved: u64,
+}
+
+/// The decisions about the lock of an open image, and all that they remember.
+#[derive(Debug, Default)]
+pub(crate) struct Policy {
+    pub(super) facts: Facts,
+    is_read_only: bool,
+    /// Why this client has last taken the lock, or tried to. `None` once it gives the lock up by itself.
+    motive: Option<Motive>,
+    /// The node has begun a write or a discard.
+    has_written: bool,
+    activity: Activity,
+    writer: Writer,
+    /// QEMU takes the permission from a node that has had a writer, and gives it back where a failure aborts
+    /// the process: at the end of a block job, and after a failed migration.
+    has_had_writer: bool,
+    /// The claim has begun since it became due.
+    is_claimed: bool,
+    /// No guest has run on the node, here or on the source of a migration.
+    is_new: bool,
+    /// The instance ids of the clients that were there before this one began to keep the lock, and may write.
+    /// `None` before the roll call.
+    earlier: Option<HashSet<u64>>,
+    /// The client that this one has last promised the lock to.
+    promised_to: Option<u64>,
+    /// Why the node's writer was refused.
+    refusal: Option<Refusal>,
+    for_reads: ReadLock,
+    /// When block status has last tried to acquire the lock.
+    status_attempt: Option<Instant>,
+}
+
+/// Taking the lock.
+impl Policy {
+    /// Records why this client has acquired the lock, or has confirmed a lock for reads.
+    pub(crate) fn want(&mut self, motive: Motive) {
+        self.motive = Some(motive);
+    }
+
+    /// Records a write or a discard. False if the cluster has to confirm a lock for reads first. Needs no
+    /// [`Facts`].
+    pub(super) fn begin_write(&mut self) -> bool {
+        if self.is_for_reads() {
+            return false;
+        }
+        (self.has_written, self.motive) = (true, self.motive.and(Some(Motive::Write)));
+        true
+    }
+
+    /// Whether a write past the end is that of a tool such as `qemu-img`. A running guest, the target of a
+    /// migration and a node that has written use the image as their disk.
+    pub(crate) fn is_tool(&self, is_vm_running: bool) -> bool {
+        !is_vm_running && !self.has_written && !self.has_been_inactive()
+    }
+
+    /// Whether a read has to replay the journal, and so to acquire the lock.
+    pub(crate) fn replays_for_reads(&self) -> bool {
+        !self.is_read_only && !self.is_inactive()
+    }
+
+    /// Whether a read that the read-ahead could have served tries the lock.
+    pub(crate) fn want_for_reads(&mut self, is_worth_it: impl FnOnce() -> bool) -> bool {
+        self.writes()
+            && self.may_take_unasked()
+            && self.facts.state == State::Unlocked
+            && self.for_reads.begin(Instant::now(), self.facts.saved, is_worth_it)
+            && self.try_for(Motive::ReadAhead)
+    }
+
+    /// Whether a flush tries the lock.
+    pub(crate) fn want_for_flush(&mut self) -> bool {
+        self.writes() && self.may_take_unasked() && self.try_for(Motive::Flush)
+    }
+
+    /// Whether block status tries the lock, or confirms a lock for reads. As in librbd a read-only node does
+    /// so too, if the lock comes with a valid object map.
+    pub(crate) fn want_for_status(&mut self, features: Features, has_map: bool) -> bool {
+        // Other clients may have a use for the lock of an image that this client could not write to.
+        let suits = has_map && features.contains(Features::FAST_DIFF) && refusal::allows_writes(features);
+        if !suits || !self.may_take_unasked() {
+            return false;
+        }
+        if self.facts.state == State::Locked {
+            return self.is_for_reads();
+        }
+        let is_due = self.status_attempt.is_none_or(|last| last.elapsed() >= STATUS_RETRY)
+            && self.try_for(Motive::BlockStatus);
+        self.status_attempt = is_due.then(Instant::now).or(self.status_attempt);
+        is_due
+    }
+
+    /// Whether a request that changes nothing may take the lock. With `exclusive` only the claim takes it.
+    fn may_take_unasked(&self) -> bool {
+        self.facts.is_current && !self.facts.needs_replay && !self.facts.is_exclusive && !self.is_inactive()
+    }
+
+    /// Records an optional motive, unless this client has the lock or is acquiring it.
+    fn try_for(&mut self, motive: Motive) -> bool {
+        let is_due = self.facts.state == State::Unlocked;
+        if is_due {
+            self.want(motive);
+        }
+        is_due
+    }
+
+    /// The optional motive for an attempt, if this client wants the lock and doesn't have it.
+    pub(crate) fn missed(&self) -> Option<Motive> {
+        let motive = self.motive.filter(|_| self.facts.state == State::Unlocked && !self.is_inactive())?;
+        Some(if motive.is_optional() { motive } else { Motive::Return })
+    }
+
+    /// Records that another client has released the lock. True if this client takes the lock back.
+    pub(crate) fn other_has_released(&mut self) -> bool {
+        self.for_reads.try_again_after(GRACE);
+        self.keeps_lock()
+    }
+}
+
+/// Keeping the lock, and giving it up.
+impl Policy {
+    /// Whether only the read-ahead wants the lock.
+    pub(crate) fn is_for_reads(&self) -> bool {
+        self.motive == Some(Motive::ReadAhead)
+    }
+
+    /// Whether this client wants the lock until another client asks for it.
+    fn wants_to_stay(&self) -> bool {
+        self.motive.is_some() && !self.is_for_reads()
+    }
+
+    /// Whether this client withholds the lock from later clients, so that the image has one writer.
+    pub(crate) fn keeps_lock(&self) -> bool {
+        self.facts.is_exclusive && self.has_writer() && self.wants_to_stay()
+    }
+
+    /// Decides on a request for the lock by the client with this instance id.
+    pub(crate) fn promise(&mut self, client: u64) -> bool {
+        let is_granted = !self.keeps_lock_from(Some(client));
+        if is_granted {
+            self.promised_to = Some(client);
+        }
+        is_granted
+    }
+
+    fn keeps_lock_from(&self, client: Option<u64>) -> bool {
+        let is_later = |earlier: &HashSet<u64>| client.is_none_or(|client| !earlier.contains(&client));
+        self.keeps_lock() && self.earlier.as_ref().is_some_and(is_later)
+    }
+
+    /// Whether a lock for reads has stopped paying. Call this about once a second.
+    pub(crate) fn is_unused(&mut self) -> bool {
+        self.facts.state == State::Locked
+            && self.is_for_reads()
+            && self.for_reads.has_stopped_paying(Instant::now(), self.facts.saved)
+    }
+
+    /// Whether a release is still due, now that writes are blocked.
+    pub(crate) fn releases(&self, reason: Release) -> bool {
+        match reason {
+            Release::Requested => !self.keeps_lock_from(self.promised_to),
+            Release::Unused => self.is_for_reads(),
+            Release::Stale => self.facts.state.is_stale(),
+            Release::Leaving => true,
+        }
+    }
+
+    /// Stops wanting the lock. A lock for reads still needs its lease until it is released.
+    pub(crate) fn give_up(&mut self) {
+        self.motive.take_if(|motive| *motive != Motive::ReadAhead);
+    }
+}
+
+/// Who runs an operation, such as a snapshot or a resize. A rollback is never forwarded.
+impl Policy {
+    /// Whether this client asks the lock's owner to run an operation, instead of requesting the lock. An
+    /// owner without the key would count the LUKS header as data, and cut the disk short.
+    pub(crate) fn forwards(&self, operation: &Operation, has_key: bool) -> bool {
+        let needs_key = has_key && matches!(operation, Operation::Resize { .. });
+        !self.is_read_only && !needs_key
+    }
+
+    /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too,
+    /// unless it would have to replay the journal.
+    pub(crate) fn is_serving(&self) -> bool {
+        let can_change = !self.is_read_only || !self.facts.needs_replay;
+        self.facts.state == State::Locked && self.wants_to_stay() && can_change
+    }
+
+    /// Whether this client runs that operation. Otherwise the requester requests the lock, and does the work.
+    pub(crate) fn serves(&self, operation: &Operation, has_key: bool) -> bool {
+        let may_need_key =
+            matches!(operation, Operation::Flatten | Operation::Resize { .. } | Operation::Migrate);
+        // A reader may have opened an encrypted image without the key, which the requester has.
+        let is_reader = matches!(self.motive, Some(Motive::Flush | Motive::BlockStatus));
+        self.is_serving() && (has_key || !may_need_key || !is_reader)
+    }
+}
+
+/// What QEMU does with the node.
+impl Policy {
+    /// Records the access of an open or a reopen. As with QEMU's driver, a reader keeps the lock.
+    pub(crate) fn set_access(&mut self, access: Access) {
+        (self.is_read_only, self.is_claimed) = (access == Access::Read, false);
+    }
+
+    /// Gives the lock up for another process.
+    pub(crate) fn inactivate(&mut self) {
+        let had_lock = self.facts.state == State::Locked && self.wants_to_stay();
+        (self.activity, self.is_new, self.is_claimed) = (Activity::Inactive { had_lock }, false, false);
+        self.give_up();
+    }
+
+    /// Records that the node is active. True if it takes its lock back, as the migration has failed and the
+    /// image `is_unchanged`. With librbd the lock would have protected the disk from a rollback all along.
+    pub(crate) fn activate(&mut self, is_unchanged: bool) -> bool {
+        let Activity::Inactive { had_lock } = self.activity else { return false };
+        self.activity = Activity::Activated;
+        if had_lock && is_unchanged {
+            self.want(Motive::Return);
+        }
+        had_lock && is_unchanged
+    }
+
+    /// Whether another process may run the VM now.
+    pub(crate) fn is_inactive(&self) -> bool {
+        matches!(self.activity, Activity::Inactive { .. })
+    }
+
+    /// Whether the node takes part in a migration, or has done so.
+    pub(crate) fn has_been_inactive(&self) -> bool {
+        self.activity != Activity::Opened
+    }
+
+    /// Takes over the history of the node, whose image was opened again on a new connection.
+    pub(crate) fn take_over(&mut self, old: &Self) {
+        (self.has_written, self.activity) = (old.has_written, old.activity);
+        self.commit_writer(old.has_writer());
+    }
+
+    /// Prepares the permission to write. True if the claim has to begin.
+    pub(crate) fn prepare_writer(&mut self) -> bool {
+        if self.writer == Writer::Committed {
+            return false;
+        }
+        self.set_writer(Writer::Prepared);
+        self.is_claimed = false;
+        self.is_new &= self.must_claim();
+        self.begin_claim()
+    }
+
+    /// Commits a change of the permissions.
+    pub(crate) fn commit_writer(&mut self, has_writer: bool) {
+        self.has_had_writer |= has_writer;
+        self.set_writer(if has_writer { Writer::Committed } else { Writer::None });
+    }
+
+    /// Takes a prepared permission back.
+    pub(crate) fn abort_writer(&mut self) {
+        if self.writer != Writer::Prepared {
+            return;
+        }
+        self.writer = Writer::None;
+        if self.facts.state != State::Locked {
+            // A node that was refused must not take the lock when it becomes free.
+            self.give_up();
+        }
+        if !self.has_had_writer {
+            self.arrive();
+        }
+    }
+
+    fn set_writer(&mut self, writer: Writer) {
+        if mem::replace(&mut self.writer, writer) == Writer::None {
+            self.for_reads.try_again_after(Duration::ZERO);
+        }
+    }
+
+    fn has_writer(&self) -> bool {
+        self.writer != Writer::None
+    }
+
+    /// Whether a refusal of the permission to write would abort QEMU.
+    pub(crate) fn has_had_writer(&self) -> bool {
+        self.has_had_writer
+    }
+
+    /// Whether a write may come at any time.
+    pub(crate) fn writes(&self) -> bool {
+        self.has_writer() && !self.is_read_only && !self.is_inactive()
+    }
+}
+
+/// One writer: the map option `exclusive`.
+impl Policy {
+    fn must_claim(&self) -> bool {
+        self.facts.is_exclusive && self.writes() && self.facts.state != State::Disabled
+    }
+
+    /// True if the claim has to begin. The setting and the feature may come and go at any time.
+    pub(crate) fn begin_claim(&mut self) -> bool {
+        if !self.must_claim() {
+            // A client that comes meanwhile is earlier, too.
+            (self.is_claimed, self.earlier) = (false, None);
+            self.is_new &= self.writer != Writer::Committed;
+            return false;
+        }
+        let is_due = !mem::replace(&mut self.is_claimed, true);
+        if is_due {
+            self.want(Motive::Claim);
+        }
+        is_due
+    }
+
+    /// Forgets all roll calls and refusals. The node is new, unless it takes part in a migration.
+    pub(crate) fn arrive(&mut self) {
+        (self.earlier, self.promised_to, self.refusal) = (None, None, None);
+        self.is_new = !self.has_been_inactive();
+    }
+
+    /// Whether this client needs a roll call before it may request the lock. Another writer refuses it.
+    pub(super) fn is_newcomer(&self) -> bool {
+        self.facts.is_exclusive && self.is_new
+    }
+
+    /// Whether the roll call for the node's writer is done.
+    pub(super) fn has_called_roll(&self) -> bool {
+        self.earlier.is_some()
+    }
+
+    /// Records the clients that a roll call has found. They get the lock whenever they ask.
+    pub(super) fn set_earlier(&mut self, earlier: HashSet<u64>) {
+        if self.keeps_lock() {
+            (self.earlier, self.is_new) = (Some(earlier), false);
+        }
+    }
+
+    /// Records a refusal. For a writer it is final: what its guest knows of the disk is outdated, also when
+    /// the other VM has ended.
+    pub(super) fn refuse(&mut self, refusal: &Refusal) {
+        if self.keeps_lock() {
+            self.refusal = Some(refusal.clone());
+        }
+    }
+
+    /// The refusal of the node's writer, as long as the setting is on.
+    pub(super) fn refusal(&self) -> Option<Refusal> {
+        self.refusal.clone().filter(|_| self.facts.is_exclusive)
+    }
+
+    /// The node's answer to a roll call.
+    pub(crate) fn role(&self) -> Role {
+        if self.is_inactive() && !self.facts.is_exclusive {
+            // Its VM may continue at any time, and must not notice another client's setting.
+            Role::Unknown
+        } else if !self.writes() || self.is_newcomer() || self.refusal().is_some() {
+            Role::Reader
+        } else if self.keeps_lock() {
+            Role::Keeper
+        } else {
+            Role::Writer
+        }
+    }
+
+    /// Checks the invariants, in a debug build.
+    pub(super) fn check(&self) {
+        debug_assert!(!self.is_claimed || !self.is_read_only && !self.is_inactive(), "{self:?}");
+        debug_assert!(!self.is_new || !self.has_been_inactive() && self.earlier.is_none(), "{self:?}");
+        debug_assert!(self.writer != Writer::Committed || self.has_had_writer, "{self:?}");
+    }
+}
