@@ -199,6 +199,48 @@ TEST(rbd_status_acquires_a_free_lock)
     rbd_close(&bs);
 }
 
+/* The other client owns the lock of an empty image, and a read-only node asks for block status. */
+static void ask_for_status_beside_an_owner(BlockDriverState *bs)
+{
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
+    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
+    check_status(bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, OBJECTS * OBJECT);
+}
+
+TEST(rbd_status_breaks_the_lock_of_a_dead_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ask_for_status_beside_an_owner(&bs);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_leaves_the_lock_to_a_silent_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_stranger(ceph_header(IMAGE), 1, NULL, 0);
+    ask_for_status_beside_an_owner(&bs);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_succeeds_beside_a_dead_owner_that_cannot_be_blocklisted)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_fail(CEPH_BLOCKLIST, EACCES);
+    ask_for_status_beside_an_owner(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    rbd_close(&bs);
+}
+
 TEST(rbd_status_reader_creates_a_snapshot_for_another_client_and_keeps_the_lock)
 {
     BlockDriverState bs = { 0 };
@@ -245,9 +287,8 @@ TEST(rbd_status_leaves_the_lock_of_a_mirrors_copy_free)
 static void reader_beside_an_owner(BlockDriverState *bs)
 {
     mapped_image();
-    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
-    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
-    check_status(bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, OBJECTS * OBJECT);
+    ceph_stranger(ceph_header(IMAGE), 1, "", 0);
+    ask_for_status_beside_an_owner(bs);
     ceph_log_clear();
 }
 

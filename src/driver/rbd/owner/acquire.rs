@@ -17,6 +17,7 @@ use super::policy::{Holder, Motive, Refusal, Step};
 use super::Owner;
 use crate::backend::rados::{Canceller, ReadOp};
 use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
 use crate::driver::rbd::jobs::{self, Job};
@@ -25,6 +26,8 @@ use crate::host::{spawn_blocking, Request};
 
 /// How long the other clients have to answer `RequestLock`, in milliseconds.
 const REQUEST_TIMEOUT: u64 = 5000;
+/// How long the other clients have to answer a roll call, in milliseconds. librados counts whole seconds.
+pub(super) const ROLL_CALL_TIMEOUT: u64 = 1000;
 /// How long the other clients have to acknowledge `AcquiredLock` or `ReleasedLock`, in milliseconds.
 const NOTIFY_TIMEOUT: u64 = 1000;
 /// How long to wait for an owner that has promised to release the lock, before the request is repeated.
@@ -138,7 +141,7 @@ impl Owner {
         let owner_id =
             ClientId { instance: u64::try_from(owner.entity.number).unwrap_or(0), handle: owners_watch };
         let is_own = self.header.is_own(owner_id.instance);
-        if motive.step(Holder::Dead) == Step::Skip {
+        if motive.step(Holder::Dead) == Step::Skip || is_own && motive.is_optional() {
             return Ok(Next::Wait(RETRY));
         }
         if !is_own {
@@ -149,13 +152,13 @@ impl Owner {
         }
         let (client, is_request) = (self.header.client(watch), motive.step(Holder::Live) == Step::Request);
         // The reply to any notification lists the live clients.
-        let message = if is_request {
+        let (message, timeout) = if is_request {
             self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
-            Message::RequestLock(client)
+            (Message::RequestLock(client), REQUEST_TIMEOUT)
         } else {
-            Message::RollCall
+            (Message::RollCall, ROLL_CALL_TIMEOUT)
         };
-        let answers = self.header.notify(rq, &message, REQUEST_TIMEOUT).await;
+        let answers = self.header.notify(rq, &message, timeout).await;
         let reply = Reply::decode(answers.bytes())?;
         if !reply.was_watching(client) {
             // The reply lists every watcher, and must list this client, too. So the notification has reached
@@ -180,7 +183,10 @@ impl Owner {
                 let is_renewed = self.set_cookie(rq, &owner.cookie, watch).await?;
                 Ok(if is_renewed { Next::Acquired } else { Next::Again })
             }
-            Step::Break => self.break_lock(rq, owner, &info).await,
+            Step::Break if self.break_lock(rq, owner, &info, may_wait).await? => {
+                self.acquire_if_free(rq, watch, cookie, may_wait).await
+            }
+            Step::Break => Ok(Next::Again),
         }
     }
 
@@ -236,8 +242,16 @@ impl Owner {
         self.other_owner.lock().clone()
     }
 
-    /// Acquires the lock if it is free. The lock takes space, so in a full pool this fails unless it
-    /// `may_wait`.
+    /// Changes the lock. In a full pool that may fail, unless it `may_wait`.
+    async fn call(&self, rq: &Request, call: &Call, may_wait: bool) -> Result<(), Errno> {
+        if may_wait {
+            self.header.call(rq, call).await
+        } else {
+            self.header.call_if_space(rq, call).await
+        }
+    }
+
+    /// Acquires the lock if it is free. `may_wait` is as in [`Owner::call`].
     async fn acquire_if_free(
         &self,
         rq: &Request,
@@ -247,12 +261,7 @@ impl Owner {
     ) -> Result<Next, Error> {
         self.transition(Event::Acquire);
         let call = lock::lock(&lock::auto_cookie(watch), lock::AUTO_TAG);
-        let locked = if may_wait {
-            self.header.call(rq, &call).await
-        } else {
-            self.header.call_if_space(rq, &call).await
-        };
-        match locked {
+        match self.call(rq, &call, may_wait).await {
             Err(errno) if errno.is_denied() || is_full(errno) && !may_wait => Err(errno.into()),
             Err(errno) if errno == Errno::EBUSY => Ok(Next::Again),
             // An existing lock is held by exactly this client and watch.
@@ -268,11 +277,17 @@ impl Owner {
         }
     }
 
-    /// Breaks the lock of a dead owner. `seen` is the lock info from before `RequestLock` was sent.
-    async fn break_lock(&self, rq: &Request, owner: &Locker, seen: &Info) -> Result<Next, Error> {
-        // Another client may have broken or acquired the lock meanwhile.
+    /// Breaks the lock of a dead owner. `seen` is the lock info from before the owner was notified. False if
+    /// another client has broken or acquired the lock meanwhile.
+    async fn break_lock(
+        &self,
+        rq: &Request,
+        owner: &Locker,
+        seen: &Info,
+        may_wait: bool,
+    ) -> Result<bool, Error> {
         if self.header.lock_info(rq).await? != *seen {
-            return Ok(Next::Again);
+            return Ok(false);
         }
         self.header
             .stats
@@ -287,9 +302,9 @@ impl Owner {
             holder: describe(owner),
             errno,
         })?;
-        match self.header.call(rq, &lock::break_lock(owner.entity, &owner.cookie)).await {
+        match self.call(rq, &lock::break_lock(owner.entity, &owner.cookie), may_wait).await {
             Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
-            _ => Ok(Next::Again),
+            _ => Ok(true),
         }
     }
 

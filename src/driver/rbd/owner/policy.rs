@@ -74,7 +74,8 @@ impl Motive {
     pub(super) fn step(self, holder: Holder) -> Step {
         use Step::{Break, Fail, Request, Skip, Wait};
         let [user, live, silent, dead] = match self {
-            Self::ReadAhead | Self::Flush | Self::Return | Self::BlockStatus => [Skip, Skip, Skip, Skip],
+            Self::ReadAhead | Self::Flush | Self::Return => [Skip, Skip, Skip, Skip],
+            Self::BlockStatus => [Skip, Skip, Skip, Break],
             Self::Rollback => [Fail, Fail, Fail, Break],
             Self::Write | Self::Replay => [Wait, Request, Request, Break],
             Self::Claim => [Fail, Request, Request, Break],

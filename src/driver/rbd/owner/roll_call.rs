@@ -8,7 +8,7 @@
 //! refused if one of them is known to write. A watch alone may be that of an idle VM or of a reader. So its
 //! client refuses no newcomer, and gets the lock whenever it asks.
 
-use super::acquire::describe;
+use super::acquire::{describe, ROLL_CALL_TIMEOUT};
 use super::lock::State;
 use super::policy::{Refusal, Role};
 use super::Owner;
@@ -16,9 +16,6 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{decode_response, Message, Reply};
 use crate::errno::Errno;
 use crate::host::Request;
-
-/// How long the other clients have to answer a roll call, in milliseconds. librados counts whole seconds.
-const TIMEOUT: u64 = 1000;
 
 impl Role {
     /// The result in the acknowledgement; `None` for an empty one.
@@ -55,7 +52,7 @@ impl Owner {
         // A replay of the journal acquires the lock before the node has a writer.
         let is_newcomer = self.policy().is_newcomer() && self.lock.state() != State::Locked;
         let info = if is_newcomer { Some(self.header.lock_info(rq).await?) } else { None };
-        let answers = self.header.notify(rq, &Message::RollCall, TIMEOUT).await;
+        let answers = self.header.notify(rq, &Message::RollCall, ROLL_CALL_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
         if !self.client().is_some_and(|client| reply.was_watching(client)) {
             return Ok(false);
@@ -105,7 +102,7 @@ impl Owner {
                 Ok(None) | Err(Error::LockHeld { .. }) => return Ok(()),
                 Err(error) => return Err(error),
             };
-            let answers = self.header.notify(rq, &Message::RollCall, TIMEOUT).await;
+            let answers = self.header.notify(rq, &Message::RollCall, ROLL_CALL_TIMEOUT).await;
             let reply = Reply::decode(answers.bytes())?;
             match reply.acks.iter().find(|(who, _)| *who == owner) {
                 Some((_, payload)) if Role::decode(payload) != Role::Reader => {
