@@ -247,13 +247,16 @@ TEST(rbd_first_write_does_not_grow_the_image_of_another_writer)
     rbd_close(&bs);
 }
 
-TEST(rbd_first_write_grows_the_image_of_a_reader)
+/* The owner may be the backing node of a VM, which writes again in a commit. */
+TEST(rbd_first_write_does_not_grow_the_image_of_an_owner_without_a_writer)
 {
     BlockDriverState bs = { 0 };
 
     locked_node(&bs);
     stranger_owns_the_lock(yes);
-    grow_after_a_release(&bs);
+    CHECK_INT(rbd_zero(&bs, OBJECTS * OBJECT, 512, 0), -EROFS);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    rbd_close(&bs);
 }
 
 TEST(rbd_first_write_grows_the_image_of_a_dead_owner)

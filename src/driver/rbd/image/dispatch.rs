@@ -281,20 +281,13 @@ impl Image {
     }
 
     async fn grow(&self, rq: &Request, size: i64) -> Result<(), Error> {
-        // Only a format such as qcow2 writes past the end, and its tables allow only one writer.
-        // DIVERGES: only a node's first write can't grow the image beside another writer, and never that of
+        // DIVERGES: only a node's first write can't grow the image beside another owner, and never that of
         // a running guest.
         let is_vm_running = qemu::is_vm_running();
-        if self.state.owner().policy().is_tool(is_vm_running) {
-            self.state
-                .owner()
-                .check_no_other_writer(rq)
-                .await
-                .inspect_err(|error| self.lock.report(error))?;
-        }
+        let is_tool = self.state.owner().policy().is_tool(is_vm_running);
         // Another client may have grown the image already.
         self.refresh.doubt_size();
-        drop(self.lock.shared(rq, Purpose::Write).await?);
+        drop(self.lock.shared(rq, if is_tool { Purpose::Growth } else { Purpose::Write }).await?);
         // Loaded before the size, as a request that grows the image meanwhile raises the size first.
         let reported_size = self.node.reported_size.load(Ordering::Acquire);
         if size <= self.state.size() {

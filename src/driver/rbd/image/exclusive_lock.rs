@@ -48,6 +48,7 @@ fn motive_of(purpose: Purpose) -> Motive {
         Purpose::Write | Purpose::Discard => Motive::Write,
         Purpose::Replay => Motive::Replay,
         Purpose::Rollback => Motive::Rollback,
+        Purpose::Growth => Motive::Growth,
     }
 }
 
@@ -160,7 +161,7 @@ impl ExclusiveLock {
             let guard = match purpose {
                 // A discard has compared the header already.
                 Purpose::Discard | Purpose::Replay => Some(self.state.context().block_writes(rq).await?),
-                Purpose::Write | Purpose::Rollback => self.refresh.block_unless_unchanged(rq).await?,
+                _ => self.refresh.block_unless_unchanged(rq).await?,
             };
             if let Some(mut guard) = guard {
                 if !is_needed() {

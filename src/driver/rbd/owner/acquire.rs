@@ -16,6 +16,7 @@ use super::lock::{Cookie, Event, State};
 use super::policy::{Holder, Motive, Refusal, Step};
 use super::Owner;
 use crate::backend::rados::{Canceller, ReadOp};
+use crate::driver::rbd::cluster::share;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::lock::{self, Info, Locker};
@@ -141,6 +142,8 @@ impl Owner {
         let owner_id =
             ClientId { instance: u64::try_from(owner.entity.number).unwrap_or(0), handle: owners_watch };
         let is_own = self.header.is_own(owner_id.instance);
+        let motive =
+            if share::is_of_this_process(owner_id.instance) { motive.within_process() } else { motive };
         if motive.step(Holder::Dead) == Step::Skip || is_own && motive.is_optional() {
             return Ok(Next::Wait(RETRY));
         }
@@ -175,7 +178,13 @@ impl Owner {
         };
         match motive.step(holder) {
             Step::Skip | Step::Wait | Step::Request => Ok(Next::Wait(RETRY)),
-            Step::Fail => Err(Error::RollbackInUse { image: self.header.text(), holder: describe(owner) }),
+            Step::Fail => {
+                let (image, holder) = (self.header.text(), describe(owner));
+                Err(match motive {
+                    Motive::Growth => Error::GrowthInUse { image, holder },
+                    _ => Error::RollbackInUse { image, holder },
+                })
+            }
             // The lock of an earlier watch must never be free in between: an OSD may still execute a write of
             // this client that has timed out.
             Step::Break if is_own => {

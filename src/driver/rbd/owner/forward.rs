@@ -82,7 +82,7 @@ impl Owner {
     }
 
     /// The owner of the lock, if it is another process, and this client can receive its result.
-    pub(super) async fn owner_to_ask(&self, rq: &Request) -> Result<Option<ClientId>, Error> {
+    async fn owner_to_ask(&self, rq: &Request) -> Result<Option<ClientId>, Error> {
         if self.lock.state() != State::Unlocked || self.watcher.working_handle().is_none() {
             return Ok(None);
         }

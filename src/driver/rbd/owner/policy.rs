@@ -33,6 +33,9 @@ pub(crate) enum Motive {
     BlockStatus,
     /// A rollback, which would destroy the disk of a live owner.
     Rollback,
+    /// A tool's first write, if it is past the end. Only a format such as qcow2 writes there, and its tables
+    /// allow one user: the owner has cached them, also as a backing node.
+    Growth,
     /// A write, a discard, or an operation that no other client runs for this one.
     Write,
     /// The replay of a journal, which precedes each read and write of a writable node.
@@ -77,6 +80,7 @@ impl Motive {
             Self::ReadAhead | Self::Flush | Self::Return => [Skip, Skip, Skip, Skip],
             Self::BlockStatus => [Skip, Skip, Skip, Break],
             Self::Rollback => [Fail, Fail, Fail, Break],
+            Self::Growth => [Wait, Fail, Wait, Break],
             Self::Write | Self::Replay => [Wait, Request, Request, Break],
             Self::Claim => [Fail, Request, Request, Break],
         };
@@ -85,6 +89,15 @@ impl Motive {
             Holder::Live => live,
             Holder::Silent => silent,
             Holder::Dead => dead,
+        }
+    }
+
+    /// The motive beside an owner that is another node of this process, and so is the same tool.
+    pub(super) fn within_process(self) -> Self {
+        if self == Self::Growth {
+            Self::Write
+        } else {
+            self
         }
     }
 
@@ -217,8 +230,8 @@ impl Policy {
         true
     }
 
-    /// Whether a write past the end is that of a tool such as `qemu-img`. A running guest, the target of a
-    /// migration and a node that has written use the image as their disk.
+    /// Whether a write past the end is that of a tool, and so has [`Motive::Growth`]. A running guest, the
+    /// target of a migration and a node that has written use the image as their disk.
     pub(crate) fn is_tool(&self, is_vm_running: bool) -> bool {
         !is_vm_running && !self.has_written && !self.has_been_inactive()
     }

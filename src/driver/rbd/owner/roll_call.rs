@@ -89,32 +89,6 @@ impl Owner {
         Ok(true)
     }
 
-    /// Checks that no other process owns the lock and may write, before this client grows the image. Waits
-    /// for a silent owner until its watch has expired.
-    ///
-    /// # Errors
-    /// `EROFS` if there is such an owner; the librados error.
-    pub(crate) async fn check_no_other_writer(&self, rq: &Request) -> Result<(), Error> {
-        loop {
-            let owner = match self.owner_to_ask(rq).await {
-                Ok(Some(owner)) => owner,
-                // The write waits for a user's lock.
-                Ok(None) | Err(Error::LockHeld { .. }) => return Ok(()),
-                Err(error) => return Err(error),
-            };
-            let answers = self.header.notify(rq, &Message::RollCall, ROLL_CALL_TIMEOUT).await;
-            let reply = Reply::decode(answers.bytes())?;
-            match reply.acks.iter().find(|(who, _)| *who == owner) {
-                Some((_, payload)) if Role::decode(payload) != Role::Reader => {
-                    let holder = format!("client.{}", owner.instance);
-                    return Err(Error::GrowthInUse { image: self.header.text(), holder });
-                }
-                None if reply.timeouts.contains(&owner) => {}
-                _ => return Ok(()),
-            }
-        }
-    }
-
     /// Records a refusal, and returns its error.
     pub(super) fn refuse(&self, refusal: Refusal) -> Error {
         self.policy().refuse(&refusal);

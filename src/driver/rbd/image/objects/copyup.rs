@@ -126,7 +126,7 @@ impl Copyup {
         // The copyup counts as in flight before the sender looks at the map.
         let _in_flight = context.map.as_ref().map(|map| map.begin_one(object));
         let _range_guard = match miss.purpose {
-            Purpose::Write | Purpose::Replay | Purpose::Rollback => {
+            Purpose::Write | Purpose::Replay | Purpose::Rollback | Purpose::Growth => {
                 Some(self.locks.lock(rq, one(object)).await?)
             }
             // The holder of the lock may be waiting for space. Then both requests copy the object, as two

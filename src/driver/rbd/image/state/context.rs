@@ -195,6 +195,8 @@ pub(crate) enum Purpose {
     Replay,
     /// The request rolls the image back, so it takes the lock from no live owner.
     Rollback,
+    /// As [`Purpose::Write`], for a tool that grows the image.
+    Growth,
 }
 
 /// The write context behind its two locks.
@@ -216,8 +218,8 @@ impl ContextLock {
     /// `ENOMEM`.
     pub(crate) async fn shared(&self, rq: &Request, purpose: Purpose) -> Result<SharedGuard<'_>, Errno> {
         let writes = match purpose {
-            Purpose::Write | Purpose::Replay | Purpose::Rollback => Some(self.writes.read(rq).await?),
             Purpose::Discard => None,
+            _ => Some(self.writes.read(rq).await?),
         };
         Ok(SharedGuard { context: self.context.read(rq).await?, writes })
     }
