@@ -1100,3 +1100,23 @@ TEST(rbd_journal_position_is_committed_while_the_node_is_idle)
     CHECK_INT(ceph_journal_uncommitted(), 0);
     close_and_compare(&bs);
 }
+
+TEST(rbd_status_of_a_read_only_node_takes_a_free_lock_and_leaves_the_replay_to_the_next_writer)
+{
+    BlockDriverState reader = { 0 }, writer = { 0 }, *file;
+    int64_t pnum, map;
+
+    journaled_image();
+    append_write(0, 7);
+    rbd_open_ok(&reader, IMAGE_OPTIONS, 0);
+    CHECK(rbd_run((struct rbd_request) {
+        .op = R_STATUS, .bs = &reader, .bytes = SIZE, .pnum = &pnum, .map = &map, .file = &file }) > 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    CHECK_INT(order_run(order_snap_create("s", 0, 0)), -EOPNOTSUPP);
+    CHECK_INT(ceph_journal_uncommitted(), 1);
+    rbd_open_ok(&writer, IMAGE_OPTIONS, WRITE_THROUGH);
+    check_image(&writer, 0, BLOCK, 7);
+    check_image(&reader, 0, BLOCK, 7);
+    rbd.close(&reader);
+    rbd_close(&writer);
+}

@@ -255,12 +255,12 @@ impl Policy {
         self.writes() && self.may_take_unasked() && self.try_for(Motive::Flush)
     }
 
-    /// Whether block status tries the lock, or confirms a lock for reads. As in librbd a read-only node does
-    /// so too, if the lock comes with a valid object map.
+    /// Whether block status tries the lock, or confirms a lock for reads. As in librbd it does so if the
+    /// image has a valid map for fast diffs, or a journal; also on a read-only node, which replays nothing.
     pub(crate) fn want_for_status(&mut self, features: Features, has_map: bool) -> bool {
+        let suits = has_map && features.contains(Features::FAST_DIFF) || self.facts.needs_replay;
         // Other clients may have a use for the lock of an image that this client could not write to.
-        let suits = has_map && features.contains(Features::FAST_DIFF) && refusal::allows_writes(features);
-        if !suits || !self.may_take_unasked() {
+        if !suits || !refusal::allows_writes(features) || !self.may_take_unasked() {
             return false;
         }
         if self.facts.state == State::Locked {
@@ -272,9 +272,11 @@ impl Policy {
         is_due
     }
 
-    /// Whether a request that changes nothing may take the lock. With `exclusive` only the claim takes it.
+    /// Whether a request that changes nothing may take the lock. With `exclusive` only the claim takes it,
+    /// and on a writable node with a journal only the replay.
     fn may_take_unasked(&self) -> bool {
-        self.facts.is_current && !self.facts.needs_replay && !self.facts.is_exclusive && !self.is_inactive()
+        let replays = self.facts.needs_replay && !self.is_read_only;
+        self.facts.is_current && !replays && !self.facts.is_exclusive && !self.is_inactive()
     }
 
     /// Records an optional motive, unless this client has the lock or is acquiring it.
