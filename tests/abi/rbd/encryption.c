@@ -606,7 +606,7 @@ TEST(rbd_clone_with_a_key_of_its_own_is_not_flattened_without_the_key)
     encrypted_clone(&bs, 1, CEPH_EXCLUSIVE_LOCK);
     close_encrypted(&bs);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(rbd_snapshot(&bs, "takes the lock"), 0);
+    rbd_become_writer(&bs);
     CHECK_INT(order_run(order_flatten()), -EPERM);
     CHECK_CONTAINS(info_wait(1), "with the passphrase");
     CHECK(ceph_image_overlap(IMAGE));

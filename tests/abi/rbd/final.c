@@ -292,7 +292,7 @@ TEST(rbd_open_succeeds_if_the_migration_is_executed_meanwhile)
 
     prepare(MAPPED, SIZE);
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(rbd_truncate(&bs, SIZE), 0);
+    rbd_become_writer(&bs);
     CHECK_INT(order_run(order_migrate()), 0);
     rbd_close(&bs);
     open_beside(&bs, NEW, (struct meanwhile) { "migration_get", end_execute });

@@ -7,6 +7,8 @@
 
 #include <sched.h>
 
+#include "../host/thread.h"
+
 /* --- Reads ---------------------------------------------------------------------------------------------- */
 
 TEST(rbd_reads_of_absent_objects_ask_nobody)
@@ -257,6 +259,19 @@ TEST(rbd_status_reader_without_a_key_leaves_a_resize_to_the_requester)
 
     reader_that_has_asked_for_status(&bs);
     CHECK_INT(order_run(order_resize(OBJECT, true)), -EOPNOTSUPP);
+    rbd_close(&bs);
+}
+
+TEST(rbd_reactivated_reader_without_a_key_leaves_a_resize_to_the_requester)
+{
+    BlockDriverState bs = { 0 };
+    int result;
+
+    reader_that_has_asked_for_status(&bs);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs }), 0);
+    WAIT_UNTIL((result = order_run(order_resize(OBJECT, true))) != NO_OWNER);
+    CHECK_INT(result, -EOPNOTSUPP);
     rbd_close(&bs);
 }
 

@@ -124,7 +124,7 @@ static int serve(struct order order)
 static void open_as_owner(BlockDriverState *bs)
 {
     rbd_open_ok(bs, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(rbd_truncate(bs, SIZE), 0);
+    rbd_become_writer(bs);
 }
 
 static void execute_and_commit(BlockDriverState *bs)

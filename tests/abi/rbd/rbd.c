@@ -122,6 +122,12 @@ int64_t rbd_discard(BlockDriverState *bs, int64_t offset, int64_t bytes)
     return rbd_run((struct rbd_request) { .op = R_DISCARD, .bs = bs, .offset = offset, .bytes = bytes });
 }
 
+void rbd_become_writer(BlockDriverState *bs)
+{
+    /* Less than the granularity of discards. */
+    CHECK_INT(rbd_discard(bs, 512, 512), 0);
+}
+
 int64_t rbd_truncate(BlockDriverState *bs, int64_t length)
 {
     return rbd_run((struct rbd_request) { .op = R_TRUNCATE, .bs = bs, .offset = length });

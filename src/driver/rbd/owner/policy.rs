@@ -376,8 +376,14 @@ impl Policy {
         let may_need_key =
             matches!(operation, Operation::Flatten | Operation::Resize { .. } | Operation::Migrate);
         // A reader may have opened an encrypted image without the key, which the requester has.
-        let is_reader = matches!(self.motive, Some(Motive::Flush | Motive::BlockStatus));
-        self.is_serving() && (has_key || !may_need_key || !is_reader)
+        let is_writer = match self.motive {
+            Some(Motive::Flush | Motive::BlockStatus) => false,
+            // librbd doesn't encrypt an image with a journal.
+            Some(Motive::Replay) => true,
+            _ => self.has_written,
+        };
+        // A lock that is kept goes to no requester.
+        self.is_serving() && (has_key || !may_need_key || is_writer || self.keeps_lock())
     }
 }
 
