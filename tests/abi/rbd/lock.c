@@ -1475,24 +1475,41 @@ TEST(rbd_lock_with_the_cookie_of_a_lost_watch_is_never_free_in_between)
 
 /* --- Operations beside another owner -------------------------------------------------------------------- */
 
+/* How the other client ends a snapshot. */
+struct ending {
+    int32_t result;
+    /* It releases the lock before it notifies the result. */
+    bool releases_lock;
+};
+
 /* A node has asked the other client, who has begun, to create a snapshot. Sends that client's result. */
-static void *complete_snapshot(void *result)
+static void *complete_snapshot(void *argument)
 {
+    const struct ending *ending = argument;
     static const unsigned char start[] = {
         8, 0, 0, 0, 3, 0, 0, 0, 'o', 'n', 'e', 1, 1, 4, 0, 0, 0, 0, 0, 0, 0
     };
     unsigned char message[38] = { 7, 1, 32, 0, 0, 0, 5, 0, 0, 0 };
 
     CHECK(ceph_sent(start, sizeof(start), message + 10, 24, 1, 60000));
-    if (!*(int32_t *)result) {
+    if (!ending->result) {
         ceph_snapshot(IMAGE, "one");
     }
-    memcpy(message + 34, result, 4);
+    if (ending->releases_lock) {
+        static const unsigned char acquired[] = { ACQUIRED, 0, 0, 0 };
+        unsigned char rest;
+
+        ceph_lock_as(IMAGE, 0, NULL, NULL);
+        tell(RELEASED);
+        /* The node must not acquire the lock meanwhile. */
+        CHECK_INT(ceph_sent(acquired, sizeof(acquired), &rest, 1, 1, 500), 0);
+    }
+    memcpy(message + 34, &ending->result, 4);
     ceph_tell(ceph_header(IMAGE), message, sizeof(message));
     return NULL;
 }
 
-static void check_snapshot_is_forwarded(int32_t result, const char *expected)
+static void check_snapshot_is_forwarded(struct ending ending, const char *expected)
 {
     BlockDriverState bs = { 0 };
     pthread_t owner;
@@ -1501,24 +1518,29 @@ static void check_snapshot_is_forwarded(int32_t result, const char *expected)
     locked_node(&bs);
     ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
     ceph_stranger(ceph_header(IMAGE), HANDLE, yes, sizeof(yes));
-    CHECK(!pthread_create(&owner, NULL, complete_snapshot, &result));
-    CHECK_INT(rbd_snapshot(&bs, "one"), result);
+    CHECK(!pthread_create(&owner, NULL, complete_snapshot, &ending));
+    CHECK_INT(rbd_snapshot(&bs, "one"), ending.result);
     pthread_join(owner, NULL);
     rbd_list(&bs, names, sizeof(names));
     CHECK_TEXT(names, expected);
-    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    CHECK_INT(ceph_lock_holder(IMAGE), ending.releases_lock ? 0 : CEPH_STRANGER);
     ceph_stranger(NULL, 0, NULL, 0);
     rbd_close(&bs);
 }
 
 TEST(rbd_snapshot_is_made_by_the_owner_who_keeps_the_lock)
 {
-    check_snapshot_is_forwarded(0, "one");
+    check_snapshot_is_forwarded((struct ending) { .result = 0 }, "one");
+}
+
+TEST(rbd_snapshot_succeeds_if_the_owner_releases_the_lock_before_it_notifies_the_result)
+{
+    check_snapshot_is_forwarded((struct ending) { .releases_lock = true }, "one");
 }
 
 TEST(rbd_snapshot_fails_with_the_error_of_the_owner)
 {
-    check_snapshot_is_forwarded(-EDQUOT, "");
+    check_snapshot_is_forwarded((struct ending) { .result = -EDQUOT }, "");
 }
 
 TEST(rbd_snapshot_breaks_the_lock_of_a_dead_owner)

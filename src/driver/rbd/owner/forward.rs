@@ -5,7 +5,7 @@
 //!
 //! A VM keeps its lock that way, and the lock is what protects its disk from a rollback.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::lock::State;
 use super::Owner;
@@ -55,28 +55,45 @@ impl Owner {
             let seen = self.watcher.lock_notifications();
             let owner = self.owner_to_ask(rq).await?;
             let result = self.forwarded.lock().get_mut(&request).and_then(Option::take);
-            let (result, pause) = match (result, owner) {
+            let result = match (result, owner) {
                 (Some(0), _) => return Ok(true),
-                (Some(result), _) => (Some(result), RETRY),
+                (Some(result), _) => Some(result),
                 (None, None) => return Ok(false),
                 (None, Some(owner)) => {
                     let answers =
                         self.header.pool.notify(rq, &self.header.object, message.to_vec(), TIMEOUT).await;
                     let reply = Reply::decode(answers.bytes())?;
                     match reply.owner_answer().map(decode_response).transpose()?.flatten() {
-                        // The operation has begun.
-                        Some(0) => (None, REPEAT),
                         None if !reply.was_watching(owner) => return Ok(false),
-                        answer => (answer, RETRY),
+                        answer => answer,
                     }
                 }
             };
-            match result.map(|result| Errno::from_code(result.saturating_neg())) {
-                Some(errno) if errno == Errno::ENOTSUP => return Ok(false),
-                Some(errno) if ![libc::ERESTART, libc::ETIMEDOUT].contains(&errno.code()) => {
+            match result.map(|result| (result, Errno::from_code(result.saturating_neg()))) {
+                // The operation has begun.
+                Some((0, _)) => self.wait_for_result(rq, request).await?,
+                Some((_, errno)) if errno == Errno::ENOTSUP => return Ok(false),
+                Some((_, errno)) if ![libc::ERESTART, libc::ETIMEDOUT].contains(&errno.code()) => {
                     return Err(errno.into())
                 }
-                _ => self.watcher.wait_for_lock_notification(rq, seen, pause).await?,
+                _ => self.watcher.wait_for_lock_notification(rq, seen, RETRY).await?,
+            }
+        }
+    }
+
+    /// Waits for the result of a request, at most for [`REPEAT`]. A release of the lock doesn't end the wait:
+    /// the operation may have succeeded, and a second run would fail.
+    async fn wait_for_result(&self, rq: &Request, request: RequestId) -> Result<(), Errno> {
+        let begun = Instant::now();
+        loop {
+            let seen = self.watcher.lock_notifications();
+            if self.forwarded.lock().get(&request).is_some_and(Option::is_none) {
+                self.watcher
+                    .wait_for_lock_notification(rq, seen, REPEAT.saturating_sub(begun.elapsed()))
+                    .await?;
+            }
+            if self.watcher.lock_notifications() == seen {
+                return Ok(());
             }
         }
     }
