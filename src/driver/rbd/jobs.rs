@@ -32,7 +32,8 @@ const MAX_QUIESCED: usize = 1024;
 /// Work without arguments. Several requests for the same job count as one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Job {
-    /// Notify the other clients that this client has acquired the exclusive lock.
+    /// In the background: notify the other clients that this client has acquired the exclusive lock. A
+    /// watcher that was killed delays that for a second.
     NotifyAcquired,
     /// Release the exclusive lock for a client that has requested it.
     Release,

@@ -65,6 +65,25 @@ TEST(rbd_cached_write_is_durable_after_the_next_flush)
     rbd_close(&bs);
 }
 
+/* A watcher that was killed delays each notification until its timeout. */
+TEST(rbd_cached_write_is_written_back_while_the_notification_of_the_lock_waits)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_flush(&bs), 0);
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    CHECK_INT(write_at(&bs, 0, 7, 0), 0);
+    ceph_wait_for_held(1);
+    CHECK_INT(write_at(&bs, OBJECT, 8, 0), 0);
+    ceph_wait_for_log(ceph_data(IMAGE, 1), 1);
+    ceph_mode(CEPH_NOTIFY, CEPH_ON_THREAD);
+    ceph_release_all();
+    rbd_close(&bs);
+    CHECK(object_has(1, 8));
+}
+
 TEST(rbd_write_is_durable_at_once_before_the_first_flush)
 {
     BlockDriverState bs = { 0 };

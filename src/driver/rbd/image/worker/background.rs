@@ -9,6 +9,7 @@ use std::mem;
 use std::sync::Arc;
 
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::image::objects::Unmark;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Job, RETRY};
@@ -64,6 +65,11 @@ impl Background {
         self.ended.notify_all();
     }
 
+    /// Blocks until a job doesn't run.
+    pub(super) fn wait_for(&self, job: Job) {
+        drop(self.ended.wait_while(self.running.lock(), |running| running.contains_key(&job)));
+    }
+
     /// Blocks until no job runs.
     pub(super) fn wait(&self) {
         drop(self.ended.wait_while(self.running.lock(), |running| !running.is_empty()));
@@ -78,6 +84,7 @@ async fn run(rq: &Request, image: &Image, job: Job) {
 async fn try_run(rq: &Request, image: &Image, job: Job) -> Result<(), Error> {
     let state = &image.state;
     match job {
+        Job::NotifyAcquired => state.owner().notify_lock(rq, Message::AcquiredLock).await,
         Job::ReadPoolSettings => state.settings().read_pool(rq).await?,
         Job::StoreTimestamps => {
             state.requests().timestamps().store(rq, state.header(), &state.config()).await

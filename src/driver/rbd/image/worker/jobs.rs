@@ -90,6 +90,7 @@ impl Worker {
         running: Option<Sender<()>>,
     ) -> Result<(), Error> {
         let Image { state, lock, .. } = &*self.image;
+        self.background.wait_for(Job::NotifyAcquired);
         state.owner().requests.wait_for_operations();
         let _gate = state.block_background(rq).await;
         let mut guard = state.context().block_writes(rq).await?;
@@ -105,7 +106,12 @@ impl Worker {
     /// A job that fails must not keep the others from running.
     async fn run_round(&self, rq: &Request, mut round: Round, is_closing: bool) {
         if round.has(Job::NotifyAcquired) {
-            self.image.state.owner().notify_lock(rq, Message::AcquiredLock).await;
+            self.background.start(rq, &self.image, Job::NotifyAcquired).await;
+        }
+        if is_closing || round.inactivate.is_some() || round.has(Job::Release) || round.has(Job::ReleaseStale)
+        {
+            // The next owner would doubt its lock after a late `AcquiredLock`.
+            self.background.wait_for(Job::NotifyAcquired);
         }
         if let Some(done) = round.inactivate.take() {
             self.inactivate(rq, done).await;
