@@ -47,8 +47,6 @@ pub(crate) enum Job {
     WriteBack,
     /// Read the header again.
     Refresh,
-    /// One writer: acquire the exclusive lock again after another client has released it.
-    Reacquire,
     /// Try to acquire the exclusive lock, if this client wants it and can do without.
     AcquireOptional,
     /// Follow changes of the client's settings, add the background jobs that are due, and release a lock that
@@ -73,7 +71,7 @@ pub(crate) enum Job {
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 16] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -81,7 +79,6 @@ impl Job {
         Self::MakeRoom,
         Self::WriteBack,
         Self::Refresh,
-        Self::Reacquire,
         Self::AcquireOptional,
         Self::Poll,
         Self::ReadPoolSettings,

@@ -465,18 +465,6 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// One writer: acquires the lock again that this client has released for an earlier client, if it is
-    /// free. For the worker; blocks.
-    ///
-    /// # Errors
-    /// As [`ExclusiveLock::acquire_optional`].
-    pub(super) async fn reacquire(&self, rq: &Request) -> Result<(), Error> {
-        let owner = self.owner();
-        // Further clients may be waiting for the lock.
-        owner.watcher.wait_for_lock_notification(rq, owner.watcher.lock_notifications(), GRACE).await?;
-        self.acquire_optional(rq).await
-    }
-
     /// Makes one attempt to acquire the lock, if this client misses it. Requests it from no owner. The caller
     /// has no guard.
     ///

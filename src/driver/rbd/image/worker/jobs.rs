@@ -152,7 +152,6 @@ impl Worker {
                     claim::poll(image);
                     continue;
                 }
-                Job::Reacquire => image.lock.reacquire(rq).await,
                 Job::AcquireOptional => image.lock.acquire_optional(rq).await,
                 Job::Poll => {
                     self.poll();

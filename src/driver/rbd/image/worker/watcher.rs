@@ -12,7 +12,7 @@ use crate::backend::rados::{Ack, Watcher};
 use crate::driver::rbd::format::notify::{encode_response, Message, Notification};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::owner::lock::{Event, State as Lock};
+use crate::driver::rbd::owner::lock::{Event, State as Lock, GRACE};
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
 use crate::host::block_on;
@@ -98,7 +98,8 @@ impl Watcher for Notifications {
             Message::ReleasedLock(_) => {
                 refresh.lock_changed();
                 if owner.policy().other_has_released() {
-                    owner.jobs.add(Job::Reacquire);
+                    // Further clients may be waiting for the lock.
+                    owner.jobs.add_after(Job::AcquireOptional, GRACE);
                 }
             }
             Message::Quiesce(request) => {
