@@ -27,7 +27,8 @@ pub(crate) enum Motive {
     ReadAhead,
     /// A flush. The lock protects the flushed writes from a rollback.
     Flush,
-    /// The client has released the lock for a migration that has failed, or for an earlier client.
+    /// The client has released the lock for a migration that has failed, for an earlier client, or for an
+    /// operation that it has declined.
     Return,
     /// Block status. The lock saves a round trip for each hole, and protects a running copy from a rollback.
     BlockStatus,
@@ -294,10 +295,16 @@ impl Policy {
         Some(if motive.is_optional() { motive } else { Motive::Return })
     }
 
-    /// Records that another client has released the lock. True if this client takes the lock back.
-    pub(crate) fn other_has_released(&mut self) -> bool {
+    /// Records that another client has released the lock. Returns when this client takes the lock back.
+    pub(crate) fn other_has_released(&mut self) -> Option<Duration> {
         self.for_reads.try_again_after(GRACE);
-        self.keeps_lock()
+        if self.is_read_only && self.motive == Some(Motive::Return) {
+            // At once: the next command of a script may be a rollback.
+            self.want(Motive::BlockStatus);
+            return Some(Duration::ZERO);
+        }
+        // Further clients may be waiting for the lock.
+        self.keeps_lock().then_some(GRACE)
     }
 }
 
@@ -384,6 +391,14 @@ impl Policy {
         };
         // A lock that is kept goes to no requester.
         self.is_serving() && (has_key || !may_need_key || is_writer || self.keeps_lock())
+    }
+
+    /// Records that this client doesn't serve an operation. A reader of a journaled image takes the lock back
+    /// afterwards: librbd would have kept it, and would protect a running copy from a rollback.
+    pub(crate) fn decline(&mut self) {
+        if self.is_read_only && self.facts.needs_replay && self.wants_to_stay() {
+            self.want(Motive::Return);
+        }
     }
 }
 

@@ -32,6 +32,7 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> Result<(), Errno> {
     let has_key = image.state.data().crypto.is_some();
     if !image.state.owner().policy().serves(&operation, has_key) {
+        image.state.owner().policy().decline();
         return Err(Errno::ENOTSUP);
     }
     let needs_key = has_key

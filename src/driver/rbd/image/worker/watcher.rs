@@ -12,7 +12,7 @@ use crate::backend::rados::{Ack, Watcher};
 use crate::driver::rbd::format::notify::{encode_response, Message, Notification};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::owner::lock::{Event, State as Lock, GRACE};
+use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
 use crate::host::block_on;
@@ -97,9 +97,9 @@ impl Watcher for Notifications {
             Message::ReleasedLock(from) if owner.client() == Some(from) => {}
             Message::ReleasedLock(_) => {
                 refresh.lock_changed();
-                if owner.policy().other_has_released() {
-                    // Further clients may be waiting for the lock.
-                    owner.jobs.add_after(Job::AcquireOptional, GRACE);
+                let delay = owner.policy().other_has_released();
+                if let Some(delay) = delay {
+                    owner.jobs.add_after(Job::AcquireOptional, delay);
                 }
             }
             Message::Quiesce(request) => {
