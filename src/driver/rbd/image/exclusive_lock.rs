@@ -240,11 +240,11 @@ impl ExclusiveLock {
     /// # Errors
     /// Why nothing can be written.
     pub(super) async fn claim(&self, rq: &Request) -> Result<(), Error> {
-        let is_due = || self.owner().policy().keeps_lock() && !self.owner().lock.state().allows_writes();
+        let is_due = || self.owner().policy().withholds_lock() && !self.owner().lock.state().allows_writes();
         if is_due() && self.state.needs_replay() {
             journal::check_primary(rq, self.state.header()).await?;
         }
-        if self.owner().policy().keeps_lock() && !self.owner().call_roll(rq).await? {
+        if self.owner().policy().withholds_lock() && !self.owner().call_roll(rq).await? {
             self.owner().jobs.add_after(Job::Claim, RETRY);
             return Ok(());
         }
@@ -444,7 +444,7 @@ impl ExclusiveLock {
         drop(cookie);
         // The watch was lost meanwhile, so other clients may have taken this one for dead. The next attempt
         // finds a lock that is kept.
-        if loaded.is_err() || !owner.policy().keeps_lock() {
+        if loaded.is_err() || !owner.policy().withholds_lock() {
             self.unlock(rq, context).await;
         }
         loaded.map(|()| Next::Again)
@@ -529,7 +529,7 @@ impl ExclusiveLock {
     /// # Errors
     /// As [`ExclusiveLock::release`].
     pub(super) async fn release_stale(&self, rq: &Request) -> Result<(), Error> {
-        if self.owner().policy().keeps_lock() && self.state.header().check_not_blocklisted().is_ok() {
+        if self.owner().policy().withholds_lock() && self.state.header().check_not_blocklisted().is_ok() {
             // After a failure the lock is stale again, or another client's.
             let claimed = self.claim(rq).await;
             return claimed

@@ -116,14 +116,14 @@ impl Owner {
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         self.check_not_refused()?;
-        let (motive, keeps_lock) = (attempts.motive, self.policy().keeps_lock());
-        if motive == Motive::Claim && !keeps_lock {
+        let (motive, withholds_lock) = (attempts.motive, self.policy().withholds_lock());
+        if motive == Motive::Claim && !withholds_lock {
             return Err(Errno::ECANCELED.into());
         }
         if self.policy().is_newcomer() && !self.call_roll(rq).await? {
             return Ok(Next::Wait(RETRY));
         }
-        let may_wait = !motive.is_optional() || keeps_lock;
+        let may_wait = !motive.is_optional() || withholds_lock;
         let info = self.header.lock_info(rq).await?;
         *self.other_owner.lock() = info.lockers.first().map(describe);
         if info.lockers.is_empty() {

@@ -6,6 +6,10 @@
 //!
 //! A client takes the lock only for a [`Motive`], and [`Motive::step`] says what it does about another
 //! holder. It keeps the lock until a [`Release`]. After a release, only a new motive takes the lock again.
+//!
+//! Each request has its own motive, so one command may have several. `qemu-img snapshot` first reads the
+//! image to probe its format: with a journal, it has the lock before its rollback. A tool whose growth was
+//! refused still writes its tables, and requests the lock for that write.
 
 use std::collections::HashSet;
 use std::mem;
@@ -107,7 +111,8 @@ impl Motive {
         self.step(Holder::Live) == Step::Skip
     }
 
-    /// Whether the motive must not wait for a replay, which would request the lock from a live owner.
+    /// Whether the motive acquires the lock before a replay: it is the replay's own, or must not request the
+    /// lock from a live owner, as the replay would.
     pub(crate) fn precedes_replay(self) -> bool {
         self == Self::Replay || self.step(Holder::Live) == Step::Fail
     }
@@ -176,7 +181,8 @@ pub(super) struct Facts {
     pub(super) state: State,
     /// The map option `exclusive` is set.
     pub(super) is_exclusive: bool,
-    /// The image has a journal that this client has not replayed since it acquired the lock.
+    /// The image has a journal that this client has not replayed since it acquired the lock. A read-only node
+    /// never replays; one that was reopened read-only has replayed, until it releases the lock.
     pub(super) needs_replay: bool,
     /// The client is not blocklisted, has a watch, and knows the header.
     pub(super) is_current: bool,
@@ -189,7 +195,8 @@ pub(super) struct Facts {
 pub(crate) struct Policy {
     pub(super) facts: Facts,
     is_read_only: bool,
-    /// Why this client has last taken the lock, or tried to. `None` once it gives the lock up by itself.
+    /// Why this client has last taken the lock, or tried to. `None` once it gives the lock up by itself. The
+    /// motive outlasts a release on request, but causes no attempt by itself.
     motive: Option<Motive>,
     /// The node has begun a write or a discard.
     has_written: bool,
@@ -227,7 +234,9 @@ impl Policy {
         if self.is_for_reads() {
             return false;
         }
-        (self.has_written, self.motive) = (true, self.motive.and(Some(Motive::Write)));
+        self.has_written = true;
+        // A write replaces any other motive.
+        self.motive = self.motive.and(Some(Motive::Write));
         true
     }
 
@@ -289,7 +298,8 @@ impl Policy {
         is_due
     }
 
-    /// The optional motive for an attempt, if this client wants the lock and doesn't have it.
+    /// The optional motive for an attempt that one of the other methods has asked for, if this client still
+    /// wants the lock and doesn't have it.
     pub(crate) fn missed(&self) -> Option<Motive> {
         let motive = self.motive.filter(|_| self.facts.state == State::Unlocked && !self.is_inactive())?;
         Some(if motive.is_optional() { motive } else { Motive::Return })
@@ -304,7 +314,7 @@ impl Policy {
             return Some(Duration::ZERO);
         }
         // Further clients may be waiting for the lock.
-        self.keeps_lock().then_some(GRACE)
+        self.withholds_lock().then_some(GRACE)
     }
 }
 
@@ -321,22 +331,22 @@ impl Policy {
     }
 
     /// Whether this client withholds the lock from later clients, so that the image has one writer.
-    pub(crate) fn keeps_lock(&self) -> bool {
+    pub(crate) fn withholds_lock(&self) -> bool {
         self.facts.is_exclusive && self.has_writer() && self.wants_to_stay()
     }
 
     /// Decides on a request for the lock by the client with this instance id.
     pub(crate) fn promise(&mut self, client: u64) -> bool {
-        let is_granted = !self.keeps_lock_from(Some(client));
+        let is_granted = !self.withholds_lock_from(Some(client));
         if is_granted {
             self.promised_to = Some(client);
         }
         is_granted
     }
 
-    fn keeps_lock_from(&self, client: Option<u64>) -> bool {
+    fn withholds_lock_from(&self, client: Option<u64>) -> bool {
         let is_later = |earlier: &HashSet<u64>| client.is_none_or(|client| !earlier.contains(&client));
-        self.keeps_lock() && self.earlier.as_ref().is_some_and(is_later)
+        self.withholds_lock() && self.earlier.as_ref().is_some_and(is_later)
     }
 
     /// Whether a lock for reads has stopped paying. Call this about once a second.
@@ -349,7 +359,7 @@ impl Policy {
     /// Whether a release is still due, now that writes are blocked.
     pub(crate) fn releases(&self, reason: Release) -> bool {
         match reason {
-            Release::Requested => !self.keeps_lock_from(self.promised_to),
+            Release::Requested => !self.withholds_lock_from(self.promised_to),
             Release::Unused => self.is_for_reads(),
             Release::Stale => self.facts.state.is_stale(),
             Release::Leaving => true,
@@ -372,7 +382,7 @@ impl Policy {
     }
 
     /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too,
-    /// unless it would have to replay the journal.
+    /// unless it would have to replay the journal. A lock for reads serves nothing: librbd would not have it.
     pub(crate) fn is_serving(&self) -> bool {
         let can_change = !self.is_read_only || !self.facts.needs_replay;
         self.facts.state == State::Locked && self.wants_to_stay() && can_change
@@ -382,7 +392,8 @@ impl Policy {
     pub(crate) fn serves(&self, operation: &Operation, has_key: bool) -> bool {
         let may_need_key =
             matches!(operation, Operation::Flatten | Operation::Resize { .. } | Operation::Migrate);
-        // A reader may have opened an encrypted image without the key, which the requester has.
+        // A reader may have opened an encrypted image without the key, which the requester has. A client that
+        // has not written since it took the lock counts as a reader.
         let is_writer = match self.motive {
             Some(Motive::Flush | Motive::BlockStatus) => false,
             // librbd doesn't encrypt an image with a journal.
@@ -390,7 +401,7 @@ impl Policy {
             _ => self.has_written,
         };
         // A lock that is kept goes to no requester.
-        self.is_serving() && (has_key || !may_need_key || is_writer || self.keeps_lock())
+        self.is_serving() && (has_key || !may_need_key || is_writer || self.withholds_lock())
     }
 
     /// Records that this client doesn't serve an operation. A reader of a journaled image takes the lock back
@@ -535,7 +546,7 @@ impl Policy {
 
     /// Records the clients that a roll call has found. They get the lock whenever they ask.
     pub(super) fn set_earlier(&mut self, earlier: HashSet<u64>) {
-        if self.keeps_lock() {
+        if self.withholds_lock() {
             (self.earlier, self.is_new) = (Some(earlier), false);
         }
     }
@@ -543,7 +554,7 @@ impl Policy {
     /// Records a refusal. For a writer it is final: what its guest knows of the disk is outdated, also when
     /// the other VM has ended.
     pub(super) fn refuse(&mut self, refusal: &Refusal) {
-        if self.keeps_lock() {
+        if self.withholds_lock() {
             self.refusal = Some(refusal.clone());
         }
     }
@@ -560,7 +571,7 @@ impl Policy {
             Role::Unknown
         } else if !self.writes() || self.is_newcomer() || self.refusal().is_some() {
             Role::Reader
-        } else if self.keeps_lock() {
+        } else if self.withholds_lock() {
             Role::Keeper
         } else {
             Role::Writer
