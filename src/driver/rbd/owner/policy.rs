@@ -31,8 +31,7 @@ pub(crate) enum Motive {
     ReadAhead,
     /// A flush. The lock protects the flushed writes from a rollback.
     Flush,
-    /// The client has released the lock for a migration that has failed, for an earlier client, or for an
-    /// operation that it has declined.
+    /// The client has released the lock for a migration that has failed, or for an earlier client.
     Return,
     /// Block status. The lock saves a round trip for each hole, and protects a running copy from a rollback.
     BlockStatus,
@@ -200,6 +199,8 @@ pub(crate) struct Policy {
     motive: Option<Motive>,
     /// The node has begun a write or a discard.
     has_written: bool,
+    /// The node takes the lock back after the next release by another client: see [`Policy::decline`].
+    has_declined: bool,
     activity: Activity,
     writer: Writer,
     /// QEMU takes the permission from a node that has had a writer, and gives it back where a failure aborts
@@ -308,9 +309,8 @@ impl Policy {
     /// Records that another client has released the lock. Returns when this client takes the lock back.
     pub(crate) fn other_has_released(&mut self) -> Option<Duration> {
         self.for_reads.try_again_after(GRACE);
-        if self.is_read_only && self.motive == Some(Motive::Return) {
+        if mem::take(&mut self.has_declined) && self.wants_to_stay() {
             // At once: the next command of a script may be a rollback.
-            self.want(Motive::BlockStatus);
             return Some(Duration::ZERO);
         }
         // Further clients may be waiting for the lock.
@@ -407,9 +407,7 @@ impl Policy {
     /// Records that this client doesn't serve an operation. A reader of a journaled image takes the lock back
     /// afterwards: librbd would have kept it, and would protect a running copy from a rollback.
     pub(crate) fn decline(&mut self) {
-        if self.is_read_only && self.facts.needs_replay && self.wants_to_stay() {
-            self.want(Motive::Return);
-        }
+        self.has_declined |= self.is_read_only && self.facts.needs_replay;
     }
 }
 
@@ -583,5 +581,24 @@ impl Policy {
         debug_assert!(!self.is_claimed || !self.is_read_only && !self.is_inactive(), "{self:?}");
         debug_assert!(!self.is_new || !self.has_been_inactive() && self.earlier.is_none(), "{self:?}");
         debug_assert!(self.writer != Writer::Committed || self.has_had_writer, "{self:?}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn block_status_after_a_declined_operation_keeps_the_return_due() {
+        let facts = Facts { state: State::Locked, needs_replay: true, is_current: true, ..Facts::default() };
+        let mut policy = Policy { facts, ..Policy::default() };
+        policy.set_access(Access::Read);
+        policy.want(Motive::BlockStatus);
+        policy.decline();
+        policy.facts.state = State::Unlocked;
+        assert!(policy.want_for_status(Features::DEFAULT, true));
+        assert_eq!(policy.other_has_released(), Some(Duration::ZERO));
+        assert_eq!(policy.missed(), Some(Motive::BlockStatus));
+        assert_eq!(policy.other_has_released(), None);
     }
 }
