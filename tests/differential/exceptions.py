@@ -162,10 +162,12 @@ def error_instead_of_old_data(e):
     )
 
 
-def concurrent_flush(e):
-    """QEMU's driver flushes one child after the other, so a later child's server may have returned."""
-    is_outage = has_fault(e.now, *FAILURES) and len(e.now.step.fault.servers.split()) > 1
-    return e.rule == "retried" and is_outage and "flush fails" in e.now.message
+def all_children_at_once(e):
+    """QEMU's driver asks one child after the other, and has succeeded after the servers' return."""
+    fault = e.now.step.fault
+    is_outage = has_fault(e.now, *FAILURES) and len(fault.servers.split()) > 1
+    # An early fault begins before the step's clock.
+    return e.rule in ERRORS and is_outage and e.theirs.seconds > fault.seconds / 2
 
 
 def members(e):
@@ -200,7 +202,7 @@ ROWS = {
     "9. gluster: extra work": (("gluster",), extra_work_of_gluster),
     "11. quorum: the resync": (("quorum",), resync),
     "12. quorum and replication: errors instead of old data": (QUORUM, error_instead_of_old_data),
-    "13. quorum: concurrent flushes": (("quorum",), concurrent_flush),
+    "13. quorum: all children at once": (("quorum",), all_children_at_once),
     "members of a quorum": (("quorum",), members),
 }
 
