@@ -204,8 +204,10 @@ class Encrypted:
             (part.offset + part.length for part in parts if part.kind in ("write", "zeroes") and part.length),
             default=0,
         )
-        may_ask_owner = side.worker.has_librbd and self.locked and self.kind == "turns" and self.together
-        if end > self.model.size and (self._extra_of(side) or may_ask_owner):
+        # Beside another owner librbd fails any write past the end, and our driver a node's first write.
+        may_fail = side.worker.has_librbd or not side.has_written
+        may_have_owner = self.locked and self.kind == "turns" and self.together
+        if end > self.model.size and (self._extra_of(side) or may_fail and may_have_owner):
             self._expect(side, f"truncate to {end}", self._set_size(side, end)[0], 0)
             side.worker.call(protocol.LENGTH)
 

@@ -394,7 +394,7 @@ class Locked:
     def _open_unknown(self, side):
         ret, text = side.worker.open(self.address(side.name), protocol.WRITABLE | self.flags)
         self._expect(side, "open after the other one was killed", min(ret, 0), 0, text.encode())
-        side.is_open = True
+        side.is_open, side.has_written = True, False
 
     def _discards_lost_in_replay(self, killed):
         """The ranges that librbd has discarded in a striped image since the kill before this one. A replay

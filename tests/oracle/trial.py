@@ -24,6 +24,7 @@ class Side:
 
     def __init__(self, worker, name):
         self.worker, self.name, self.reader, self.is_open = worker, name, None, False
+        self.has_written = False
 
 
 class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
@@ -230,7 +231,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         ret, text = side.worker.open(self.address(side.name), protocol.WRITABLE | self.flags)
         if ret < 0:
             raise Difference(f"{side.worker.name} can't open {side.name}: {text}")
-        side.is_open = True
+        side.is_open, side.has_written = True, False
         self._length(side)
 
     def _close(self, side):
@@ -261,6 +262,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
                 if part.kind == "read":
                     self._same(side, part.offset, data, self.model, "read")
                 self.bytes += len(part.data)
+                side.has_written |= part.kind == "write" and part.length > 0
         torn = self._torn(parts)
         for part in parts:
             if part.kind == "write" and part.length:
