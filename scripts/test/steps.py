@@ -37,11 +37,11 @@ CORE = {
 }
 # The versions of QEMU, with the tiers in which the adapters are compiled against them.
 VERSIONS = {"10.0": CHECK, "7.2": ALL, "11.1": ALL, "10.2": ALL}
-# Seeds of the differential test. Most have found a defect of version 0.4.0.
+# Seeds of the differential test. 886039606 and 363282091 have found defects of version 0.5.0.
 SEEDS = {
-    "gluster": "42308124 42308134 440755713",
-    "quorum": "944627991 944628002 944628036",
-    "rbd": "317101297 317101302 432228144",
+    "gluster": "886039606 160936841 160936842",
+    "quorum": "26712530 26712531 26712532",
+    "rbd": "363282091 363282138 363282163",
     "replication": "1 2",
 }
 
