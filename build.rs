@@ -53,8 +53,9 @@ fn main() {
 /// The part of librados that the rbd driver calls. It has no .pc file; its header and library are in the
 /// default places.
 fn rbd(out: &std::path::Path) {
-    let mut builder =
-        builder().header("src/backend/rados/cxx.h").allowlist_function("qbr_(sparse_read|payload)_.*");
+    let mut builder = builder()
+        .header("src/backend/rados/cxx.h")
+        .allowlist_function("qbr_(sparse_read|payload|watchers)_.*");
     for function in [
         "create",
         "shutdown",

@@ -148,6 +148,24 @@ def queries_come_at_once(t, cell, name):
         check(cost <= 20, f"{cost} operations")
 
 
+def status_comes_beside_a_frozen_owner(t, cell, name):
+    """A notification would wait for 1 s."""
+    make(t, name, SIZE, wanted=DEFAULT)
+    with Served(t, name, cell=cell, **DIRECT) as writer:
+        writer.write(0, b"w" * BLOCK)
+        owner = lockers(t, name)
+        with (
+            Served(t, name, cell=cell, writable=False, **DIRECT) as reader,
+            status_client(t, reader) as client,
+        ):
+            with frozen(writer.daemon.pid):
+                begin = time.monotonic()
+                client.status(0, SIZE)
+                took = time.monotonic() - begin
+        check_equal(lockers(t, name), owner)
+        check_latency(took < 0.9, f"block status took {took:.1f} s")
+
+
 def user_holds_a_lock(t, cell, name):
     make(t, name, SIZE, wanted=DEFAULT)
     with Served(t, name, cell=cell, **DIRECT) as guest:
@@ -251,6 +269,7 @@ cases(
             with_both,
             queries_come_at_once,
         ),
+        ("block status does not wait for a frozen owner", with_both, status_comes_beside_a_frozen_owner),
         ("an external snapshot needs no OSD", with_both, overlay_is_added_while_the_osd_hangs),
         ("SIGTERM ends a process whose close hangs", with_both, signal_comes_while_the_close_hangs),
     ],

@@ -21,6 +21,7 @@ mod queue;
 mod read;
 mod space;
 mod watch;
+mod watchers;
 
 pub use cancel::Canceller;
 pub use cluster::Cluster;
@@ -33,3 +34,4 @@ pub use probe::{probe_object, probe_space};
 pub use read::ReadMode;
 pub use space::{Probe, Space};
 pub use watch::{Ack, Watch, Watcher};
+pub use watchers::Watchers;

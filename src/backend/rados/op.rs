@@ -496,7 +496,7 @@ impl Drop for WriteOp {
 
 /// An operation in flight, with the buffers that the library writes to. They must outlive the operation, even
 /// if the future is dropped.
-struct Pending<T> {
+pub(super) struct Pending<T> {
     operation: Operation,
     /// Dropped only after the operation has completed; leaked if the future is dropped earlier.
     buffers: ManuallyDrop<T>,
@@ -504,7 +504,7 @@ struct Pending<T> {
 
 impl<T> Pending<T> {
     /// Waits for completion. Returns the buffers, the operation, and the library's result.
-    async fn complete(mut self) -> (T, Operation, Result<i64, Errno>) {
+    pub(super) async fn complete(mut self) -> (T, Operation, Result<i64, Errno>) {
         let completed = (&mut self.operation).await;
         // Nothing is in flight any more.
         let buffers = ManuallyDrop::into_inner(self.buffers);
@@ -514,7 +514,13 @@ impl<T> Pending<T> {
 
 impl PoolHandle {
     /// Submits an operation that writes to `buffers`, whose memory is on the heap.
-    fn submit_with<T>(&self, rq: &Request, object: &CStr, buffers: T, call: impl Submit) -> Pending<T> {
+    pub(super) fn submit_with<T>(
+        &self,
+        rq: &Request,
+        object: &CStr,
+        buffers: T,
+        call: impl Submit,
+    ) -> Pending<T> {
         Pending {
             operation: self.submit(rq, object, Effect::Read, call),
             buffers: ManuallyDrop::new(buffers),

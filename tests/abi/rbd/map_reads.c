@@ -232,6 +232,31 @@ TEST(rbd_status_leaves_the_lock_to_a_silent_owner)
     rbd_close(&bs);
 }
 
+/* A notification would wait for the silent client. */
+TEST(rbd_status_sends_no_notification_beside_an_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_stranger(ceph_header(IMAGE), 1, NULL, 0);
+    ask_for_status_beside_an_owner(&bs);
+    CHECK_INT(ceph_log_count("list_watchers"), 1);
+    CHECK_INT(ceph_log_count("notify"), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_breaks_no_lock_without_the_list_of_watchers)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_without_sparse_reads();
+    ask_for_status_beside_an_owner(&bs);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    rbd_close(&bs);
+}
+
 TEST(rbd_status_succeeds_beside_a_dead_owner_that_cannot_be_blocklisted)
 {
     BlockDriverState bs = { 0 };

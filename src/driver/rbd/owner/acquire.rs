@@ -153,28 +153,37 @@ impl Owner {
             *cookie = Some(watch);
             return Ok(Next::Acquired);
         }
-        let (client, is_request) = (self.header.client(watch), motive.step(Holder::Live) == Step::Request);
-        // The reply to any notification lists the live clients.
-        let (message, timeout) = if is_request {
-            self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
-            (Message::RequestLock(client), REQUEST_TIMEOUT)
+        let client = self.header.client(watch);
+        // Each list of watchers must have this client, too. Otherwise it proves nothing.
+        let holder = if motive.is_optional() {
+            // A notification would wait for each silent watcher.
+            match self.header.watchers(rq).await? {
+                Some(all) if !all.contain(client.instance, client.handle) => return Ok(Next::Wait(RETRY)),
+                Some(all) if !all.contain(owner_id.instance, owner_id.handle) => Holder::Dead,
+                _ => Holder::Live,
+            }
         } else {
-            (Message::RollCall, ROLL_CALL_TIMEOUT)
-        };
-        let answers = self.header.notify(rq, &message, timeout).await;
-        let reply = Reply::decode(answers.bytes())?;
-        if !reply.was_watching(client) {
-            // The reply lists every watcher, and must list this client, too. So the notification has reached
-            // nobody.
-            return Ok(Next::Wait(RETRY));
-        }
-        if let Some(answer) = reply.owner_answer().filter(|_| is_request) {
-            return self.follow_answer(decode_response(answer)?.unwrap_or(0), owner, owner_id, attempts);
-        }
-        let holder = match reply.was_watching(owner_id) {
-            true if reply.timeouts.contains(&owner_id) => Holder::Silent,
-            true => Holder::Live,
-            false => Holder::Dead,
+            let is_request = motive.step(Holder::Live) == Step::Request;
+            // The reply to any notification lists the watchers, and says which are silent.
+            let (message, timeout) = if is_request {
+                self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
+                (Message::RequestLock(client), REQUEST_TIMEOUT)
+            } else {
+                (Message::RollCall, ROLL_CALL_TIMEOUT)
+            };
+            let answers = self.header.notify(rq, &message, timeout).await;
+            let reply = Reply::decode(answers.bytes())?;
+            if !reply.was_watching(client) {
+                return Ok(Next::Wait(RETRY));
+            }
+            if let Some(answer) = reply.owner_answer().filter(|_| is_request) {
+                return self.follow_answer(decode_response(answer)?.unwrap_or(0), owner, owner_id, attempts);
+            }
+            match reply.was_watching(owner_id) {
+                true if reply.timeouts.contains(&owner_id) => Holder::Silent,
+                true => Holder::Live,
+                false => Holder::Dead,
+            }
         };
         match motive.step(holder) {
             Step::Skip | Step::Wait | Step::Request => Ok(Next::Wait(RETRY)),
