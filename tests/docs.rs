@@ -13,6 +13,9 @@ mod tests {
 
     use super::common::{files, is_source, read, root};
 
+    /// The page that has a row for each `DIVERGES:` mark.
+    const INDEX: &str = "docs/divergence-index.md";
+
     /// What is between pairs of backticks.
     fn ticked(text: &str) -> Vec<&str> {
         text.split('`').skip(1).step_by(2).collect()
@@ -47,22 +50,18 @@ mod tests {
 
     #[test]
     fn every_divergence_has_its_row() {
-        let document = read("docs/divergences.md");
+        let document = read(INDEX);
         let mut rows: Vec<(&str, &str)> = Vec::new();
-        let (_, sources) = document.split_once("\n## Source files and tests\n").unwrap();
-        for row in rows_of(sources, 4) {
+        for row in rows_of(&document, 4) {
             let (path, words) = row[0].split_once(": ").unwrap_or_else(|| panic!("no words in {:?}", row[0]));
             rows.push((path.trim_matches('`'), words));
         }
         for (path, words) in marks() {
             let index = rows.iter().position(|(at, key)| *at == path && words.starts_with(key));
-            let Some(index) = index else { panic!("docs/divergences.md has no row for {path}: {words}") };
+            let Some(index) = index else { panic!("{INDEX} has no row for {path}: {words}") };
             rows.remove(index);
         }
-        assert!(
-            rows.is_empty(),
-            "rows of docs/divergences.md without a DIVERGES: mark that begins so: {rows:#?}"
-        );
+        assert!(rows.is_empty(), "rows of {INDEX} without a DIVERGES: mark that begins so: {rows:#?}");
     }
 
     /// The rows of a document whose tables all have that many columns.
@@ -78,7 +77,7 @@ mod tests {
     fn every_test_that_a_document_names_exists() {
         let mut sources: Vec<(String, String)> = files("src");
         sources.extend(files("tests").into_iter().filter(|(path, _)| path != "tests/docs.rs"));
-        for name in ["docs/divergences.md", "docs/error-map.md"] {
+        for name in [INDEX, "docs/error-map.md"] {
             let document = read(name);
             let rows = rows(&document);
             for row in rows.iter().filter(|row| row.len() >= 4) {

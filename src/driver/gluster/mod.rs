@@ -4,7 +4,7 @@
 //! Images on Gluster volumes, through libgfapi.
 //!
 //! The counterpart of `block/gluster.c`; what differs on purpose is marked `DIVERGES:` and listed in
-//! `docs/divergences.md`.
+//! `docs/divergence-index.md`.
 
 pub mod options;
 pub mod uri;

@@ -23,7 +23,7 @@
 //! | `ledger` | decides which child has the newest data; no I/O |
 //!
 //! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:` and listed in
-//! `docs/divergences.md`.
+//! `docs/divergence-index.md`.
 
 pub mod options;
 pub mod superblock;

@@ -4,7 +4,7 @@
 //! Images on Ceph, as a client of the RBD format on librados.
 //!
 //! The counterpart of `block/rbd.c` in its options and messages only: the format is written from its
-//! description. What differs on purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.
+//! description. What differs on purpose is marked `DIVERGES:` and listed in `docs/divergence-index.md`.
 
 pub mod create_options;
 pub mod filename;

@@ -6,7 +6,7 @@
 //! has written since.
 //!
 //! The counterpart of `block/replication.c`; what differs on purpose is marked `DIVERGES:` and listed in
-//! `docs/divergences.md`. [`machine`] decides which operations are allowed, and `stages` performs them.
+//! `docs/divergence-index.md`. [`machine`] decides which operations are allowed, and `stages` performs them.
 
 pub mod machine;
 pub mod options;
