@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The findings that "Where we are worse, and why" in docs/divergences.md admits, by the name of the row.
+"""The findings that "Where we are worse, and why" in docs/divergences.md admits, by the name of the trade.
 
 Each function gets the Evidence of a cost. Crashes, hangs, wrong data and stale copies never get here.
 """
@@ -13,6 +13,7 @@ from verdict import FACTOR, SECONDS, SPACE, excess_operations
 
 # The VM continues after these errors.
 ERRORS = ("retried", "failed")
+YANKED = "its NBD connection was ended"
 
 
 class Evidence:
@@ -32,6 +33,9 @@ class Evidence:
     def has_logged(self, text):
         return any(text in line for line in self.ours.commands)
 
+    def has_members(self):
+        return self.has_logged("quorum create")
+
     def has_more_by_at_most(self, count, *names):
         return self.rule in names and self.now.left[self.rule] - self.theirs.left[self.rule] <= count
 
@@ -47,31 +51,39 @@ def has_fault(outcome, *kinds, seconds=0):
     return bool(fault) and fault.kind in kinds and fault.seconds >= seconds
 
 
-def is_price_of_lock(e, holders):
-    """A lock refuses a rollback, outlives a kill, and gets a frozen VM blocklisted.
+def is_refused_by_lock(e, holders):
+    """`holders` are the Outcomes of the steps at whose start only our VM may have had the lock."""
+    is_refused = e.rule == "failed" and e.now.step.arguments.get("action") == "apply"
+    return e.layout != "layering" and e.now in holders and (is_refused or e.has_more_by_at_most(1, "locks"))
 
-    `holders` are the Outcomes of the steps at whose start only our VM may have had the lock.
-    """
-    if e.layout == "layering":
+
+def is_lock_of_lost_vm(e, holders):
+    lost = sum(has_fault(one, "frozen") + (one.step.arguments.get("how") == "SIGKILL") for one in holders)
+    if e.layout == "layering" or not lost:
         return False
-    frozen = [one for one in holders if has_fault(one, "frozen")]
-    if e.rule in (*ERRORS, "fatal"):
-        return (
-            e.rule == "failed" and e.now in holders and e.now.step.arguments.get("action") == "apply"
-        ) or (
-            e.has_logged("blocklisted")
-            and any(has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in frozen)
-        )
-    lost = frozen + [one for one in holders if one.step.arguments.get("how") == "SIGKILL"]
     return (
-        (bool(lost) and e.is_later_by_at_most(30))
-        or e.has_more_by_at_most(len(lost), "dead locks", "blocklist entries")
-        or e.has_more_by_at_most(len(lost) + (e.now in holders), "locks")
+        e.is_later_by_at_most(30)
+        or e.has_more_by_at_most(lost, "dead locks", "blocklist entries")
+        or e.has_more_by_at_most(lost + (e.now in holders), "locks")
     )
 
 
-def lock_for_reads(e):
-    return is_price_of_lock(e, [one for one in e.past if one.has_fresh_reader])
+def is_blocklisted_for_lock(e, holders):
+    return (
+        e.layout != "layering"
+        and e.rule in (*ERRORS, "fatal")
+        and e.has_logged("blocklisted")
+        and any(has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in holders)
+    )
+
+
+def is_price_of_lock(e, holders):
+    """A lock refuses a rollback, outlives a kill, and gets a frozen VM blocklisted."""
+    return any(one(e, holders) for one in (is_refused_by_lock, is_lock_of_lost_vm, is_blocklisted_for_lock))
+
+
+def readers(e):
+    return [one for one in e.past if one.has_fresh_reader]
 
 
 def uncached_zeroes(e):
@@ -86,83 +98,99 @@ def uncached_zeroes(e):
     )
 
 
-def handover(e):
-    """A VM keeps its lock after `qemu-img resize`. A snapshot command waits only 30 s for the lock. An exit
-    gives up after 60 s, and leaves the lock."""
+def snapshot_timeout(e):
+    return (
+        e.rule == "failed"
+        and e.now.step.kind in ("img_snapshot", "internal_snapshot")
+        and has_fault(e.now, "locked", "frozen", seconds=30)
+        and e.now.seconds >= 30
+    )
+
+
+def has_left_lock(e):
+    return e.has_logged("is not closed after 60 s")
+
+
+def exit_leaves_lock(e):
+    return has_left_lock(e) and (e.is_later_by_at_most(30) or is_price_of_lock(e, [e.now]))
+
+
+def lock_after_resize(e):
     holders, resized_vm = [], None
     for one in e.past:
         holders += [one] * bool(one.vm and one.vm == resized_vm)
         if one.step.kind == "img_resize" or one.step.arguments.get("kind") == "write":
             resized_vm = one.vm if one.step.kind == "img_resize" else None
-    if e.rule == "failed" and e.now.step.kind in ("img_snapshot", "internal_snapshot"):
-        if has_fault(e.now, "locked", "frozen", seconds=30) and e.now.seconds >= 30:
-            return True
-    if e.has_logged("is not closed after 60 s"):
-        return e.is_later_by_at_most(30) or is_price_of_lock(e, [e.now])
-    return is_price_of_lock(e, holders)
+    return not has_left_lock(e) and is_price_of_lock(e, holders)
 
 
-def other_clients(e):
-    """A blocklisted VM asks once for each request. A tool doesn't grow the qcow2 image of a VM."""
-    if e.rule == "operations":
-        return e.has_logged("blocklisted") and excess_operations(e.c, e.ours) <= sum(
-            one.failed_requests for one in e.past
-        )
+def tool_growth(e):
     is_growth = e.format == "qcow2" and "can't be grown by a write" in e.now.message
     return e.rule == "failed" and bool(e.now.vm) and is_growth
 
 
-def extra_work_of_gluster(e):
-    """Two more searches for a hole, a lock and a changelog update around each serialised zerofill, an fstat a
-    second in a stall, and reads of the backing image of a node that has lost writes. A tool reports that its
-    last fsync has failed. On an overloaded host, an exit waits for a close in the background."""
-    if e.now.step.kind == "quit" and e.is_later_by_at_most(60):
-        return os.getloadavg()[1] > os.cpu_count()
-    if e.rule == "failed":
-        return has_fault(e.now, *FAILURES) and bool(re.match("status 1: .*fsync of .* failed", e.now.message))
-    if e.rule != "operations":
-        return False
-    ours, theirs = e.ours.cost.operations, e.c.cost.operations
-    extra = ours - theirs
-    return excess_operations(e.c, e.ours) <= (
-        min(extra["seek"], 2 * theirs["seek"])
-        + min(extra["finodelk"] + extra["fxattrop"], 4 * ours["zerofill"])
-        + extra["read"] * e.has_logged("takes no more requests")
-        + min(extra["fstat"], 3 * e.fault_seconds)
-    )
+def blocklist_checks(e):
+    return e.has_logged("blocklisted") * sum(one.failed_requests for one in e.past)
+
+
+def slow_exit(e):
+    """On an overloaded host, an exit waits for a close in the background."""
+    return e.now.step.kind == "quit" and e.is_later_by_at_most(60) and os.getloadavg()[1] > os.cpu_count()
+
+
+def tool_status(e):
+    has_failed_fsync = bool(re.match("status 1: .*fsync of .* failed", e.now.message))
+    return e.rule == "failed" and has_fault(e.now, *FAILURES) and has_failed_fsync
+
+
+def extra(e, *kinds):
+    """How many more operations of these kinds our run has."""
+    more = e.ours.cost.operations - e.c.cost.operations
+    return sum(more[kind] for kind in kinds)
+
+
+def serial_zeroes(e):
+    """Each zerofill has its own lock, and its own update of the changelog."""
+    return min(extra(e, "finodelk", "fxattrop"), 4 * e.ours.cost.operations["zerofill"])
 
 
 def has_failed_child(e, *stalls):
     return any(has_fault(one, *FAILURES, *stalls) or one.step.kind == "replace_child" for one in e.past)
 
 
+def has_resync(e):
+    """Only a member can time out."""
+    return has_failed_child(e, *["silent"] * e.has_members())
+
+
 def operations_of_resync(e):
     """Each copy asks for the block status, reads, and writes. So does each probe."""
     changes = e.c.cost.operations["write"] + e.c.cost.operations["write zeroes"]
-    return 3 * changes + 3 * e.layout[2] * e.fault_seconds
+    return has_resync(e) * (3 * changes + 3 * e.layout[2] * e.fault_seconds)
 
 
-def resync(e):
-    """A child that has failed is probed, and gets the writes that QEMU's driver leaves out."""
-    if not has_failed_child(e):
-        return False
-    if e.rule == "operations":
-        return excess_operations(e.c, e.ours) <= operations_of_resync(e)
+def space_of_resync(e):
+    """A child that has failed gets the writes that QEMU's driver leaves out."""
     stale = max(sum(map(len, one.wrong.values())) for one in e.c.outcomes.values())
-    return e.is_larger_by_at_most(stale * SECTOR)
+    return has_failed_child(e) and e.is_larger_by_at_most(stale * SECTOR)
 
 
-def error_instead_of_old_data(e):
-    """QEMU's driver returns wrong data. Or it acknowledges a write that only a broken secondary has got."""
-    failed = {
+def failed_servers(e):
+    return {
         server for one in e.past if has_fault(one, *FAILURES) for server in one.step.fault.servers.split()
     }
-    return e.rule in ERRORS and bool(
-        (failed and e.theirs.wrong) or (e.layout[0] == "primary" and failed == {"nbd0", "nbd1"})
-    )
 
 
-def all_children_at_once(e):
+def no_old_data(e):
+    return e.rule in ERRORS and bool(failed_servers(e) and e.theirs.wrong)
+
+
+def primary_errors(e):
+    """QEMU's driver acknowledges a write that only a broken secondary has got."""
+    return e.rule in ERRORS and e.layout[0] == "primary" and failed_servers(e) == {"nbd0", "nbd1"}
+
+
+def all_at_once(e):
     """QEMU's driver asks one child after the other, and has succeeded after the servers' return."""
     fault = e.now.step.fault
     is_outage = has_fault(e.now, *FAILURES) and len(fault.servers.split()) > 1
@@ -170,47 +198,73 @@ def all_children_at_once(e):
     return e.rule in ERRORS and is_outage and e.theirs.seconds > fault.seconds / 2
 
 
-def members(e):
-    """Superblocks, a read of each member every second, the comparison after a crash, the resync, and the loss
-    of a member that times out in a drain."""
-    if not e.has_logged("quorum create"):
-        return False
-    count = e.layout[2]
-    # A member that returns after a close or a removal gets whole chunks.
-    absences = sum(one.step.kind == "replace_child" or bool(one.step.fault) for one in e.past)
-    if e.rule == "operations":
-        kills = sum(one.step.is_kill() for one in e.past)
-        # Each connection has an open and a close. The comparison reads 1 MiB at a time, and precedes reads.
-        return excess_operations(e.c, e.ours) <= (
-            count * e.ours.cost.seconds
-            + 10 * e.ours.cost.operations["disconnect"]
-            + count * kills * (e.size // MIB + e.c.cost.operations["read"])
-            + (operations_of_resync(e) + 3 * absences * e.size // MIB) * has_failed_child(e, "silent")
-        )
-    if e.has_logged("its NBD connection was ended"):
-        return e.rule in ERRORS or e.has_more_by_at_most(count - 1, "pending heals")
-    return e.is_larger_by_at_most(count * MIB + min(absences, count - 1) * e.size * (e.discard == "ignore"))
+def absences(e):
+    return sum(one.step.kind == "replace_child" or bool(one.step.fault) for one in e.past)
 
 
-RBD, QUORUM = ("rbd",), ("quorum", "replication")
-# The drivers that a row concerns, and its function.
-ROWS = {
-    "1. rbd: read-ahead": (RBD, lock_for_reads),
-    "2. rbd: the write cache of `cache=writeback`": (RBD, uncached_zeroes),
-    "4. rbd: handing the lock over": (RBD, handover),
-    "5. rbd: blocklisting and other writers": (RBD, other_clients),
-    "9. gluster: extra work": (("gluster",), extra_work_of_gluster),
-    "11. quorum: the resync": (("quorum",), resync),
-    "12. quorum and replication: errors instead of old data": (QUORUM, error_instead_of_old_data),
-    "13. quorum: all children at once": (("quorum",), all_children_at_once),
-    "members of a quorum": (("quorum",), members),
+def member_crash(e):
+    """The comparison reads 1 MiB at a time, and precedes reads."""
+    kills = sum(one.step.is_kill() for one in e.past)
+    return e.has_members() * e.layout[2] * kills * (e.size // MIB + e.c.cost.operations["read"])
+
+
+def has_space_of_members(e, more=0):
+    return e.has_members() and not e.has_logged(YANKED) and e.is_larger_by_at_most(e.layout[2] * MIB + more)
+
+
+def space_of_chunks(e):
+    """A member that returns after a close or a removal gets whole chunks."""
+    return e.discard == "ignore" and has_space_of_members(e, min(absences(e), e.layout[2] - 1) * e.size)
+
+
+def member_yank(e):
+    is_cost = e.rule in ERRORS or e.has_more_by_at_most(e.layout[2] - 1, "pending heals")
+    return e.has_members() and e.has_logged(YANKED) and is_cost
+
+
+RBD, GLUSTER, QUORUM, COLO = ("rbd",), ("gluster",), ("quorum",), ("quorum", "replication")
+# For each trade: its drivers, and whether it admits a cost other than operations.
+COSTS = {
+    "read-lock": (RBD, lambda e: is_refused_by_lock(e, readers(e))),
+    "lost-reader": (RBD, lambda e: is_lock_of_lost_vm(e, readers(e))),
+    "frozen-reader": (RBD, lambda e: is_blocklisted_for_lock(e, readers(e))),
+    "uncached-zeroes": (RBD, uncached_zeroes),
+    "snapshot-timeout": (RBD, snapshot_timeout),
+    "exit-leaves-lock": (RBD, exit_leaves_lock),
+    "lock-after-resize": (RBD, lock_after_resize),
+    "tool-growth": (RBD, tool_growth),
+    "slow-exit": (GLUSTER, slow_exit),
+    "tool-status": (GLUSTER, tool_status),
+    "resync": (QUORUM, space_of_resync),
+    "no-old-data": (COLO, no_old_data),
+    "primary-errors": (COLO, primary_errors),
+    "all-at-once": (QUORUM, all_at_once),
+    "member-superblocks": (QUORUM, has_space_of_members),
+    "member-chunks": (QUORUM, space_of_chunks),
+    "member-yank": (QUORUM, member_yank),
+}
+# For each trade: its drivers, and how many more operations it admits in a run. These numbers add up.
+OPERATIONS = {
+    "blocklist-checks": (RBD, blocklist_checks),
+    "hole-searches": (GLUSTER, lambda e: min(extra(e, "seek"), 2 * e.c.cost.operations["seek"])),
+    "serial-zeroes": (GLUSTER, serial_zeroes),
+    "backing-reads": (GLUSTER, lambda e: e.has_logged("takes no more requests") * extra(e, "read")),
+    "stall-fstat": (GLUSTER, lambda e: min(extra(e, "fstat"), 3 * e.fault_seconds)),
+    "resync": (QUORUM, operations_of_resync),
+    "member-probes": (QUORUM, lambda e: e.has_members() * e.layout[2] * e.ours.cost.seconds),
+    # Each connection has an open and a close.
+    "member-superblocks": (QUORUM, lambda e: e.has_members() * 10 * e.ours.cost.operations["disconnect"]),
+    "member-crash": (QUORUM, member_crash),
+    "member-chunks": (QUORUM, lambda e: e.has_members() * has_resync(e) * (3 * absences(e) * e.size // MIB)),
 }
 
 
-def row_of(scenario, c, ours, finding):
-    """The name of the row that admits a cost of the Run `ours`, or None."""
-    evidence = Evidence(scenario, c, ours, finding)
-    return next(
-        (name for name, (drivers, admits) in ROWS.items() if scenario.driver in drivers and admits(evidence)),
-        None,
-    )
+def trades_of(scenario, c, ours, finding):
+    """The names of the trades that admit a cost of the Run `ours`. Only operations can need several."""
+    e = Evidence(scenario, c, ours, finding)
+    table = OPERATIONS if finding.rule == "operations" else COSTS
+    results = {name: admits(e) for name, (drivers, admits) in table.items() if scenario.driver in drivers}
+    names = [name for name, result in results.items() if result]
+    if table is COSTS:
+        return names[:1]
+    return names if excess_operations(c, ours) <= sum(results.values()) else []

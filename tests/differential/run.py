@@ -26,7 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "qemu"))
 sys.dont_write_bytecode = True
 
-from exceptions import row_of  # noqa: E402
+from exceptions import trades_of  # noqa: E402
 from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all  # noqa: E402
 from lib.harness import Environment  # noqa: E402
 from play import play  # noqa: E402
@@ -161,8 +161,8 @@ def check_faults(lab, scenario, sides, run, judges):
 
 
 def findings(scenario, judges, run):
-    """The faults of a Run, and the costs that it has against each of the judges and that no row admits."""
-    each = [[one for one in costs(c, run) if not row_of(scenario, c, run, one)] for c in judges]
+    """The faults of a Run, and the costs that it has against each of the judges and that no trade admits."""
+    each = [[one for one in costs(c, run) if not trades_of(scenario, c, run, one)] for c in judges]
     keys = set.intersection(*({one.key() for one in some} for some in each))
     return [*faults(judges, run), *(one for one in each[0] if one.key() in keys)]
 
@@ -214,8 +214,8 @@ def search(lab, scenario, args):
         run = lab.run(scenario, sides, c)
         check_faults(lab, scenario, sides, run, [c])
         for finding in costs(c, run):
-            if row := row_of(scenario, c, run, finding):
-                say(f'# {name}: admitted by "{row}": {describe(sides, finding)}')
+            if trades := trades_of(scenario, c, run, finding):
+                say(f"# {name}: admitted by {', '.join(trades)}: {describe(sides, finding)}")
                 continue
             case = Case(until(scenario, run, finding), sides, run, finding)
             if args.effort == "once" or (

@@ -16,7 +16,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(TOP, "tests", "differential"))
 import run  # noqa: E402
 from content import MIB, SECTOR, Content, data_of  # noqa: E402
-from exceptions import ROWS, row_of  # noqa: E402
+from exceptions import COSTS, OPERATIONS, trades_of  # noqa: E402
 from scenario import Fault, Step, generate  # noqa: E402
 from steps import KINDS  # noqa: E402
 from storage import FAULTS, STORAGES  # noqa: E402
@@ -33,6 +33,7 @@ SCENARIO = generate("rbd", 1)._replace(
 FAILED, FATAL, BLOCKED = ({"status": status} for status in (Status.FAILED, Status.FATAL, Status.BLOCKED))
 CRASHED, VOID = {"status": Status.CRASHED}, {"status": Status.VOID}
 WRONG, OTHER_SECTOR = {"wrong": {"disk": {0}}}, {"wrong": {"disk": {1}}}
+MEMBERS = "quorum create"
 
 
 def result(operations=1000, space=100 * MIB, step=LAST, log="", **outcome):
@@ -76,20 +77,22 @@ def shrunk(fails):
     return run.shrink(lab, case).scenario.parts()
 
 
-def is_admitted(driver, fault, c, ours):
-    """Whether a row admits the only cost of a step with a fault."""
+def admitted(driver, fault, c, ours, **step):
+    """The trades that admit the only cost of a step with a fault."""
     layout = "default" if driver == "rbd" else ("fifo", 1, 2)
     scenario = SCENARIO._replace(driver=driver, disk=SCENARIO.disk | {"layout": layout})
-    step = LAST._replace(fault=Fault(*fault, "before"))
+    step = LAST._replace(fault=Fault(*fault, "before"), **step)
     c, ours = result(step=step, **c), result(step=step, **ours)
     (finding,) = costs(c, ours)
-    return bool(row_of(scenario, c, ours, finding))
+    return trades_of(scenario, c, ours, finding)
 
 
-def documented_rows():
+def documented_trades():
+    """The names of all trades, and the names that the tables of "Before you switch" refer to."""
     with open(os.path.join(TOP, "docs", "divergences.md"), encoding="utf-8") as file:
-        names = re.findall(r"\n\| (.*?) \|", file.read())
-    return {re.sub(r"\[(.*)\]\(.*\)", r"\1", name) for name in names}
+        text = file.read()
+    references = " ".join(re.findall(r" \((`.*?`)\) \|", text))
+    return re.findall(r"^\| `([\w-]+)` \|", text, re.M), re.findall(r"`(.*?)`", references)
 
 
 def verdicts():
@@ -138,15 +141,31 @@ def repeats():
 
 def exceptions():
     down, frozen, reader = ("down", "nbd0", 8), ("frozen", "vm", 38), {**FAILED, "has_fresh_reader": True}
-    yield "an error instead of C's wrong data is admitted", is_admitted("quorum", down, WRONG, FAILED), True
-    yield "a dead VM instead of C's wrong data is not", is_admitted("quorum", down, WRONG, FATAL), False
+    yield (
+        "an error instead of wrong data is admitted",
+        admitted("quorum", down, WRONG, FAILED),
+        ["no-old-data"],
+    )
+    yield "a dead VM instead of wrong data is not", admitted("quorum", down, WRONG, FATAL), []
     blocklisted = {**reader, "log": "blocklisted"}
-    yield "an error of a blocklisted reader is admitted", is_admitted("rbd", frozen, {}, blocklisted), True
-    yield "another error after a freeze is not", is_admitted("rbd", frozen, {}, reader), False
+    yield "a blocklisted reader is admitted", admitted("rbd", frozen, {}, blocklisted), ["frozen-reader"]
+    yield "another error after a freeze is not", admitted("rbd", frozen, {}, reader), []
     stale = {"wrong": {"disk": set(range(MIB // SECTOR))}}
-    yield "the space of a resync is admitted", is_admitted("quorum", down, stale, {"space": 135 * MIB}), True
-    yield "more space is not", is_admitted("quorum", down, stale, {"space": 136 * MIB}), False
-    yield "every exception is a documented row", set(ROWS) - documented_rows(), set()
+    yield (
+        "the space of a resync is admitted",
+        admitted("quorum", down, stale, {"space": 135 * MIB}),
+        ["resync"],
+    )
+    yield "more space is not", admitted("quorum", down, stale, {"space": 136 * MIB}), []
+    yield (
+        "the operations of several trades add up",
+        [admitted("quorum", down, {}, {"operations": count, "log": MEMBERS}) for count in (1471, 1472)],
+        [["resync", "member-probes", "member-chunks"], []],
+    )
+    trades, references = documented_trades()
+    yield "every exception is a documented trade", {*COSTS, *OPERATIONS} - set(trades), set()
+    yield "the first tables name documented trades", bool(references) and set(references) - set(trades), set()
+    yield "the names of the trades are unique", len(set(trades)), len(trades)
 
 
 def contents():
