@@ -4,7 +4,7 @@
 Each function gets the Evidence of a cost. Crashes, hangs, wrong data and stale copies never get here.
 """
 
-import os
+import itertools
 import re
 
 from content import MIB, SECTOR
@@ -32,6 +32,12 @@ class Evidence:
 
     def has_logged(self, text):
         return any(text in line for line in self.ours.commands)
+
+    def has_logged_so_far(self, text):
+        """Ignores the log of the steps after the finding."""
+        later = tuple(f"# {number}. " for number in self.ours.outcomes if number > self.now.step.number)
+        lines = itertools.takewhile(lambda line: not line.startswith(later), self.ours.commands)
+        return any(text in line for line in lines)
 
     def has_members(self):
         return self.has_logged("quorum create")
@@ -135,7 +141,7 @@ def blocklist_checks(e):
 
 def slow_exit(e):
     """On an overloaded host, an exit waits for a close in the background."""
-    return e.now.step.kind == "quit" and e.is_later_by_at_most(60) and os.getloadavg()[1] > os.cpu_count()
+    return e.now.step.kind == "quit" and e.is_later_by_at_most(60) and e.now.is_overloaded
 
 
 def tool_status(e):
@@ -190,12 +196,26 @@ def primary_errors(e):
     return e.rule in ERRORS and e.layout[0] == "primary" and failed_servers(e) == {"nbd0", "nbd1"}
 
 
+def is_failed_read_or_write(e):
+    """A request of the guest has failed that involves neither a flush nor a block status query. A qcow2
+    image or a job may send both for a write."""
+    overlays = ("external_snapshot", "shorten_chain", "img_chain", "mirror")
+    return (
+        e.format == "raw"
+        and not any(one.step.kind in overlays for one in e.past)
+        and e.now.step.kind in ("requests", "wipe", "read_back")
+        and bool(re.match("the guest's (read|write|discard) ", e.now.message))
+    )
+
+
 def all_at_once(e):
     """QEMU's driver asks one child after the other, and has succeeded after the servers' return."""
     fault = e.now.step.fault
     is_outage = has_fault(e.now, *FAILURES) and len(fault.servers.split()) > 1
+    if e.rule not in ERRORS or not is_outage or is_failed_read_or_write(e):
+        return False
     # An early fault begins before the step's clock.
-    return e.rule in ERRORS and is_outage and e.theirs.seconds > fault.seconds / 2
+    return e.theirs.seconds > fault.seconds / 2
 
 
 def absences(e):
@@ -219,7 +239,7 @@ def space_of_chunks(e):
 
 def member_yank(e):
     is_cost = e.rule in ERRORS or e.has_more_by_at_most(e.layout[2] - 1, "pending heals")
-    return e.has_members() and e.has_logged(YANKED) and is_cost
+    return e.has_members() and e.has_logged_so_far(YANKED) and is_cost
 
 
 RBD, GLUSTER, QUORUM, COLO = ("rbd",), ("gluster",), ("quorum",), ("quorum", "replication")

@@ -3,6 +3,7 @@
 
 import collections
 import contextlib
+import os
 import re
 import time
 
@@ -88,6 +89,7 @@ def play_step(w, step):
         outcome.worsen(Status.FAILED, str(error))
     except TimeoutError:
         outcome.worsen(Status.BLOCKED)
+    outcome.is_overloaded = min(os.getloadavg()[:2]) > os.cpu_count()
     outcome.leaves_watch = w.driver == "rbd" and step.is_kill()
     if steps.KINDS[step.kind].feature == "guest":
         outcome.changes_data |= not w.content.keeps(content)

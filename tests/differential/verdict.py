@@ -49,6 +49,8 @@ class Outcome:
     has_fresh_reader: bool = False
     # The step has killed a client of Ceph. The first step that needs its lock waits up to WATCH seconds.
     leaves_watch: bool = False
+    # At the end of the step, the host's load averages of one and five minutes exceed its number of CPUs.
+    is_overloaded: bool = False
     # How often a guest request has failed, retries included.
     failed_requests: int = 0
     # For each image or replica with wrong data, the set of the wrong sectors.

@@ -16,7 +16,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(TOP, "tests", "differential"))
 import run  # noqa: E402
 from content import MIB, SECTOR, Content, data_of  # noqa: E402
-from exceptions import COSTS, OPERATIONS, trades_of  # noqa: E402
+from exceptions import COSTS, OPERATIONS, YANKED, trades_of  # noqa: E402
 from scenario import Fault, Step, generate  # noqa: E402
 from steps import KINDS  # noqa: E402
 from storage import FAULTS, STORAGES  # noqa: E402
@@ -85,6 +85,16 @@ def admitted(driver, fault, c, ours, **step):
     c, ours = result(step=step, **c), result(step=step, **ours)
     (finding,) = costs(c, ours)
     return trades_of(scenario, c, ours, finding)
+
+
+def admitted_after_yank(number):
+    """The trades that admit an error in step 9 of 10, if a member is yanked in the step `number`."""
+    scenario = SCENARIO._replace(driver="quorum", disk=SCENARIO.disk | {"layout": ("fifo", 1, 2)})
+    c, ours, later = result(), result(**FAILED, log=MEMBERS), Step(10, "flush")
+    ours.outcomes[later.number] = Outcome(later)
+    for step in (LAST, later):
+        ours.commands.extend([f"# {step}", *[YANKED] * (step.number == number)])
+    return trades_of(scenario, c, ours, next(costs(c, ours)))
 
 
 def documented_trades():
@@ -162,6 +172,22 @@ def exceptions():
         [admitted("quorum", down, {}, {"operations": count, "log": MEMBERS}) for count in (1471, 1472)],
         [["resync", "member-probes", "member-chunks"], []],
     )
+    yield "an error after a yank is admitted", admitted_after_yank(9), ["member-yank"]
+    yield "an error before a yank is not", admitted_after_yank(10), []
+
+    def in_outage(request):
+        ours = {**FAILED, "message": f"the guest's {request} fails"}
+        return admitted("quorum", ("down", "nbd0 nbd1", 8), {"seconds": 8}, ours, kind="requests")
+
+    yield "a failed flush of all children is admitted", in_outage("flush"), ["all-at-once"]
+    yield "a failed write is not", in_outage("write -q -P 1 0 512"), []
+
+    def slow_exit(is_overloaded):
+        ours = {"seconds": 50, "is_overloaded": is_overloaded}
+        return admitted("gluster", ("slow", "brick0", 1), {}, ours, kind="quit")
+
+    yield "a slow exit on an overloaded host is admitted", slow_exit(True), ["slow-exit"]
+    yield "a slow exit on an idle host is not", slow_exit(False), []
     trades, references = documented_trades()
     yield "every exception is a documented trade", {*COSTS, *OPERATIONS} - set(trades), set()
     yield "the first tables name documented trades", bool(references) and set(references) - set(trades), set()
