@@ -338,6 +338,7 @@ def convert_to(trial):
         trial.img("convert", "-n", "-f", "raw", "-O", "raw", source, trial.url(image))
 
 
+FIRST_WRITES = [(WRITE, number * OBJECT, 4 * KIB) for number in range(1, 41)]
 CONVERT, MEASURE = ("convert", "-n"), ("measure", "-O", "qcow2")
 VM = {False: "without a VM", True: "beside its VM"}
 ROWS = [
@@ -376,12 +377,7 @@ ROWS = [
     ("reads: holes after a write", reads_of_holes, True),
     ("reads: a scattered snapshot", reads_of_a_snapshot),
     *(
-        (
-            f"writes: first ones to {name} disk",
-            changes,
-            content,
-            [(WRITE, number * OBJECT, 4 * KIB) for number in range(1, 41)],
-        )
+        (f"writes: first ones to {name} disk", changes, content, FIRST_WRITES)
         for name, content in CONTENTS.items()
     ),
     ("writes: random 4 KiB", overwrites, small_writes(200, 32)),
@@ -442,7 +438,8 @@ ROWS = [
 # For each row of the manual's table: the cells that it excuses, and the operations and round trips that they
 # may cost in addition.
 EXCEPTIONS = {
-    "the first change of an object in a clone with snapshots": [
+    "the first change of an object in a clone": [
+        (r"writes: first .* \[plain clone", 3 * 40, 0),
         (r"(writes: first|discards|allocated zeroes) .* (full|scattered) disk \[clone", 4 * 40, 4 * 40),
         (r"(discard|zeroes|resize) of a (full|scattered) disk.* \[clone", 2 * 128, 64),
     ],
@@ -501,6 +498,7 @@ CELLS = [
     for column in COLUMNS
     if not (row.startswith("convert of a thin disk") and column == "layering")
 ]
+CELLS.append(("writes: first ones to a full disk [plain clone]", "plain clone", changes, FULL, FIRST_WRITES))
 CELLS.append(("an idle minute [all]", None, idle_minute))
 cases(
     "rbd_costs",

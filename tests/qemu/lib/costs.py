@@ -24,7 +24,7 @@ DEFAULT = sum(
     BITS[name] for name in ("layering", "exclusive-lock", "object-map", "fast-diff", "deep-flatten")
 )
 Column = collections.namedtuple(
-    "Column", "features stripe_unit stripe_count is_clone", defaults=(OBJECT, 1, False)
+    "Column", "features stripe_unit stripe_count is_clone is_plain", defaults=(OBJECT, 1, False, False)
 )
 COLUMNS = {
     "default": Column(DEFAULT),
@@ -32,6 +32,8 @@ COLUMNS = {
     "clone": Column(DEFAULT, is_clone=True),
     "striped": Column(DEFAULT | BITS["striping"], 64 * KIB, 4),
 }
+# Only single cells use the other kinds of images.
+KINDS = COLUMNS | {"plain clone": Column(DEFAULT, is_clone=True, is_plain=True)}
 
 # The size of a disk, the objects that exist, and how many bytes each has. Short objects cost as many
 # operations as full ones.
@@ -40,10 +42,10 @@ EMPTY, FULL, SCATTERED = Content(GIB, ()), Content(GIB, range(256)), Content(GIB
 THIN, DENSE = Content(16 * GIB, range(0, 4096, 256)), Content(256 * MIB, range(64), OBJECT)
 
 # Creates an image, or a clone of a clone of it. Only the last clone is new for each call; it has three
-# snapshots.
+# snapshots. A plain clone has one parent, and no snapshots.
 CREATE = """
 import rbd
-name, base, (features, unit, count, is_clone), size, objects, length = json.loads(sys.argv[2])
+name, base, (features, unit, count, is_clone, is_plain), size, objects, length = json.loads(sys.argv[2])
 def clone(parent, child):
     with rbd.Image(pool, parent) as image:
         if not list(image.list_snaps()):
@@ -61,7 +63,9 @@ if not is_clone or base not in rbd.RBD().list(pool):
                 image.write(b"d" * min(unit, length), start + at * count)
     if is_clone:
         clone(base, base + "-child")
-if is_clone:
+if is_plain:
+    clone(base, name)
+elif is_clone:
     clone(base + "-child", name)
     with rbd.Image(pool, name) as image:
         for number in range(3):
@@ -106,7 +110,7 @@ class Trial:
                 [
                     name,
                     base,
-                    COLUMNS[column or self.column],
+                    KINDS[column or self.column],
                     content.size,
                     list(content.objects),
                     content.length,
