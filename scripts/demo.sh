@@ -221,21 +221,18 @@ reason=$(why_not_installed)
 if [[ -n $reason ]]; then
     tree=$suite
     step "Debian $release's QEMU from a private tree, as $reason"
-    if [[ $QBR_BUILD/roots/$suite -ef / ]]; then
-        # This script runs in that tree, so make check can use the same archive.
-        "${ONLINE[@]}" "$QBR_TOP/scripts/test/cell.sh" --prepare-only "debian$release"
-    else
-        debian "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" \
-            "${ONLINE[@]}" "$QBR_TOP/scripts/modules.sh" > /dev/null
-    fi
-    modules=$QBR_BUILD/in-$suite/modules
+    # If this script runs in that tree, make check can use the same archive.
+    [[ ! $QBR_BUILD/roots/$suite -ef / ]] || "${ONLINE[@]}" "$QBR_TOP/scripts/build/archive.sh" --dev
+    "${ONLINE[@]}" "$QBR_TOP/scripts/test/cell.sh" --prepare-only "debian$release-dev"
+    modules=$QBR_BUILD/in-$suite/modules-dev
 else
     tree=''
     need_packages strace
     step "Debian $release's QEMU, as installed"
-    "${ONLINE[@]}" "$QBR_TOP/scripts/modules.sh" > /dev/null
-    modules=$QBR_BUILD/modules
+    "${ONLINE[@]}" "$QBR_TOP/scripts/modules.sh" --dev > /dev/null
+    modules=$QBR_BUILD/modules-dev
 fi
+say "(these modules are not optimised, and are for the demo only; make modules builds the real ones)"
 QBR_GLUSTER_SUITE=$suite gluster start > /dev/null
 gluster volume vol plain > /dev/null
 url=gluster://$(gluster host-port)/vol

@@ -2,6 +2,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # make modules: build the drop-in modules for the QEMU that this distribution has installed.
 #
+# Usage: modules.sh [--dev]
+# --dev: with the unoptimised archive, into $QBR_BUILD/modules-dev. For make demo and make check only.
 # Variables: QBR_MODULES_DIR (where block-*.so go; default $QBR_BUILD/modules), QEMU_SOURCE (source folder of
 # the installed QEMU, where Debian's archive does not have it any more), QBR_PACKAGE_VERSION (see
 # meson_options.txt), QBR_BUILD, QBR_SRC.
@@ -14,8 +16,10 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 source "$(dirname "${BASH_SOURCE[0]}")/build/qemu-common.sh"
 
 DRIVERS=(gluster rbd quorum replication)
-MODULES=${QBR_MODULES_DIR:-$QBR_BUILD/modules}
-WORK=$QBR_BUILD/modules-work
+dev=''
+[[ ${1:-} != --dev ]] || dev=dev
+MODULES=${QBR_MODULES_DIR:-$QBR_BUILD/modules${dev:+-dev}}
+WORK=$QBR_BUILD/modules-work${dev:+/dev}
 
 # The programs of the installed QEMU that load block modules.
 programs() {
@@ -68,13 +72,13 @@ src=$("$QBR_TOP/scripts/build/qemu-source.sh" "${QEMU_SOURCE:-installed}")
 # meson checks this too, but a warning would stay in its log.
 python3 "$QBR_TOP/scripts/build/review-qemu.py" --check "$src" "${DRIVERS[@]}" ||
     die "the drivers don't fit this QEMU"
-headers=$WORK/qemu
+headers=$QBR_BUILD/modules-work/qemu
 "$QBR_TOP/scripts/build/qemu-headers.sh" --release-config --pkgversion "$pkgversion" --to "$headers" "$src" \
     > /dev/null
 
 if [[ -z ${QBR_ARCHIVE:-} ]]; then
-    "$QBR_TOP/scripts/build/archive.sh" > /dev/null
-    QBR_ARCHIVE=$QBR_BUILD/lib/libqemu_block_rs.a
+    "$QBR_TOP/scripts/build/archive.sh" ${dev:+--dev} > /dev/null
+    QBR_ARCHIVE=$QBR_BUILD/lib${dev:+/dev}/libqemu_block_rs.a
 fi
 
 drivers=$(IFS=, && echo "${DRIVERS[*]}")
@@ -82,6 +86,7 @@ key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIV
     "${QBR_PACKAGE_VERSION:-}")
 if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$key" ]]; then
     rm -rf "$WORK/build"
+    mkdir -p "$WORK"
     [[ -z $CROSS ]] || run_logged modules meson env2mfile --cross --debarch "$DEB_HOST_ARCH" -o "$WORK/cross"
     run_logged modules meson setup ${CROSS:+"--cross-file=$WORK/cross"} "$WORK/build" "$QBR_TOP" \
         -Dqemu_source="$src" -Dqemu_build="$headers" \

@@ -3,8 +3,8 @@
 # Builds the Rust archive: build/lib/libqemu_block_rs.a, one object in which nothing but qbr_* is visible.
 #
 # Usage: archive.sh [--dev] [OUTPUT]     a copy of the archive goes to OUTPUT
-# --dev: build/lib/dev/libqemu_block_rs.a, for tests only: not optimised, with debug assertions, rebuilt in
-# seconds.
+# --dev: build/lib/dev/libqemu_block_rs.a, for tests and the demo only: not optimised, with debug assertions,
+# rebuilt in seconds.
 # Variables: QBR_BUILD (folder for everything that is built), QBR_FEATURES (drivers, default: all).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -37,7 +37,7 @@ step "Rust archive ($profile)"
 if [[ $profile == debug ]]; then
     # With a test among the targets, dependencies get the features that they have in `cargo test`, so both
     # share one build.
-    run_logged cargo-archive-dev dev_cargo build --test structure "${options[@]}"
+    run_long cargo-archive-dev dev_cargo build --test structure "${options[@]}"
 else
     say "after a change of the source, this takes 5 to 13 minutes on one core"
     # Messages of panics name source files. Wherever the archive is built, it has the same bytes.

@@ -5,9 +5,10 @@
 #
 # Usage: cell.sh [--prepare-only] CELL [ARGUMENT-OF-RUN.PY...]
 # CELL: debian12, debian13, debian13-backports, debian13-forky (the distribution's own programs with the
-# drop-in modules, in a private tree), debian13-arm64 (the same under qemu-user, with the modules of the
-# Debian package), qemu-VERSION (programs with our driver as a module), qemu-VERSION-builtin (with the driver
-# in them), qemu-local-VERSION (from the source directory in the variable QEMU).
+# drop-in modules, in a private tree), debian12-dev, debian13-dev (the same with the unoptimised archive),
+# debian13-arm64 (the same under qemu-user, with the modules of the Debian package), qemu-VERSION (programs
+# with our driver as a module), qemu-VERSION-builtin (with the driver in them), qemu-local-VERSION (from the
+# source directory in the variable QEMU).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -22,26 +23,43 @@ fi
 cell=$1
 shift
 
+is_host_release() { [[ $1 == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; }
+
+# in_tree TREE [VARIABLE=VALUE...] SCRIPT...
+in_tree() {
+    "$QBR_TOP/scripts/servers/in-root" "$1" "QBR_BUILD=$QBR_BUILD/in-$1" \
+        "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "${@:2}" > /dev/null
+}
+
+# The unoptimised modules for the programs of a tree. They share the archive with the tests at the C ABI, if
+# the host has built it. Otherwise the tree builds the archive, and the host needs no compiler.
+dev_tree() {
+    local archive=$QBR_BUILD/lib/dev/libqemu_block_rs.a
+    "$QBR_TOP/scripts/servers/root.sh" create "$1"
+    if is_host_release "$1" && [[ -f $archive ]]; then
+        "$QBR_TOP/scripts/build/archive.sh" --dev > /dev/null
+    else
+        archive=''
+    fi
+    in_tree "$1" "QBR_ARCHIVE=$archive" "$QBR_TOP/scripts/modules.sh" --dev
+}
+
 # The drop-in module for the programs of a tree, built in that tree.
 tree() {
     local archive=() release=${1%%-*} tested=$QBR_BUILD/in-${1%%-*}/lib/libqemu_block_rs.a
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
     # A release has one archive, as its packages have, also where the libraries or QEMU are newer.
     # The packages are built with Debian's Rust, so the archive of a host with another Rust won't do.
-    if [[ $release == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" &&
-        $(realpath "$(command -v rustc)") == /usr/bin/rustc ]]; then
+    if is_host_release "$release" && [[ $(realpath "$(command -v rustc)") == /usr/bin/rustc ]]; then
         "$QBR_TOP/scripts/build/archive.sh" > /dev/null
         tested=$QBR_BUILD/lib/libqemu_block_rs.a
         archive=("QBR_ARCHIVE=$tested")
     elif [[ $release != "$1" ]]; then
         "$QBR_TOP/scripts/servers/root.sh" create "$release"
-        "$QBR_TOP/scripts/servers/in-root" "$release" "QBR_BUILD=$QBR_BUILD/in-$release" \
-            "$QBR_TOP/scripts/build/archive.sh" > /dev/null
+        in_tree "$release" "$QBR_TOP/scripts/build/archive.sh"
         archive=("QBR_ARCHIVE=$tested")
     fi
-    "$QBR_TOP/scripts/servers/in-root" "$1" "QBR_BUILD=$QBR_BUILD/in-$1" \
-        "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "${archive[@]}" \
-        "$QBR_TOP/scripts/modules.sh" > /dev/null
+    in_tree "$1" "${archive[@]}" "$QBR_TOP/scripts/modules.sh"
     ln -sfn "$tested" "$QBR_BUILD/in-$1/tested.a"
 }
 
@@ -58,6 +76,8 @@ packaged() {
 
 case $cell in
 debian12) tree bookworm ;;
+debian12-dev) dev_tree bookworm ;;
+debian13-dev) dev_tree trixie ;;
 debian13 | debian13-backports | debian13-forky) tree "trixie${cell#debian13}" ;;
 debian13-arm64) packaged trixie-arm64 ;;
 qemu-*)
@@ -77,7 +97,7 @@ qemu-*)
     [[ -n $builtin ]] || "$QBR_TOP/scripts/build/c-modules.sh" "$version" > /dev/null
     ;;
 *) die "there is no cell '$cell': debian12, debian13, debian13-backports, debian13-forky, debian13-arm64," \
-    "qemu-VERSION or qemu-VERSION-builtin" ;;
+    "debian12-dev, debian13-dev, qemu-VERSION or qemu-VERSION-builtin" ;;
 esac
 [[ -z $only ]] || exit 0
 

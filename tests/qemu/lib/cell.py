@@ -20,6 +20,8 @@ BUILD = os.path.abspath(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"
 CELLS = {
     "debian12": ("bookworm", (7, 2), "in-bookworm/modules"),
     "debian13": ("trixie", (10, 0), "in-trixie/modules"),
+    "debian12-dev": ("bookworm", (7, 2), "in-bookworm/modules-dev"),
+    "debian13-dev": ("trixie", (10, 0), "in-trixie/modules-dev"),
     "debian13-backports": ("trixie-backports", (11, 1), "in-trixie-backports/modules"),
     "debian13-forky": ("trixie-forky", (10, 0), "in-trixie-forky/modules"),
     "debian13-arm64": ("trixie-arm64", (10, 0), "in-trixie-arm64/modules"),
