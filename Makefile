@@ -6,17 +6,19 @@ top := $(patsubst %/,%,$(dir $(abspath $(lastword $(MAKEFILE_LIST)))))
 # Variables given on make's command line or in the environment reach the scripts.
 $(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS VERSION $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
 
-commands := demo quick check check-all differential modules qemu servers servers-stop bench deb audit release
+commands := demo check lint check-extra quick check-all differential modules qemu servers servers-stop bench deb audit release
 
 .PHONY: help $(commands)
 
 help:
 	@echo 'make demo          set up everything, start private servers, show real disk images going through our drivers'
-	@echo 'make quick         the tests without root and servers: format, lints, unit tests, the C ABI, some random trials'
-	@echo 'make check         those, and each driver once with real servers and real QEMU programs'
+	@echo 'make check         the unit tests, the C ABI, and each driver with real servers in the QEMU of Debian'
 	@echo '                   QEMU=FOLDER: only build that source of QEMU with our drivers, and test it'
+	@echo 'make lint          the formatters, the linters and rustdoc'
+	@echo 'make check-extra   sanitizers, model checks, the tests of the scripts, the release archive, and a QEMU from source'
+	@echo 'make quick         the parts of those three that need no root, no servers and no release archive'
 	@echo 'make check-all     every test, spread over the supported QEMUs and servers; 3.5 hours of CPU time'
-	@echo '                   For all three, DRIVER=rbd: one driver; STEPS="NAME ...": these steps (STEPS=list names them, STEPS=failed'
+	@echo '                   For all five, DRIVER=rbd: one driver; STEPS="NAME ...": these steps (STEPS=list names them, STEPS=failed'
 	@echo '                   repeats). The last line is "N passed, N failed" (and ", N skipped")'
 	@echo 'make differential  an hour of random scenarios, with the C drivers as the judge; DRIVER=rbd, QBR_MINUTES=10'
 	@echo 'make modules       build the drop-in modules and their loader for the installed distribution QEMU into build/modules/'
@@ -36,7 +38,7 @@ help:
 	@echo 'stays is in build/ (or the folder that QBR_BUILD names). Other variables: docs/testing.md.'
 	@echo
 	@echo 'Rights: demo, differential, servers, bench and deb need root, or sudo, and may mount file systems; a container has that with'
-	@echo '--privileged. quick, modules and qemu need root only to install packages. check and check-all take what they get: they'
+	@echo '--privileged. quick, lint, modules and qemu need root only to install packages. The three checks take what they get: they'
 	@echo 'skip what cannot run, say why, and succeed if all that ran has passed.'
 	@echo
 	@echo 'On other distributions, demo and all tests run in a private Debian tree, so they need root and mounts. With'

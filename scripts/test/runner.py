@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Run the steps of one tier of steps.py, several at a time. tier.sh starts it.
 
-usage: runner.py quick|check|check-all SUITE     (SUITE: the private tree of this machine's release)
+usage: runner.py TIER SUITE     (TIER: one of steps.py; SUITE: the private tree of this machine's release)
 
 Variables: DRIVER (only the steps that test this driver), STEPS (only these: names or shell patterns; "failed"
 stands for those that failed or did not finish last time; "list" prints the names and runs nothing;
@@ -384,7 +384,7 @@ def main():
     else:
         records.clear()
     interrupted = run.run()
-    if tier != "quick":
+    if tier not in ("quick", "lint"):
         destroy_servers()
     if interrupted:
         run.say(f"interrupted; make {tier} STEPS=failed runs the rest")

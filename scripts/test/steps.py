@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The steps of make quick, make check and make check-all, as a table for runner.py."""
+"""The steps of the commands in TIERS, as a table for runner.py."""
 
 import collections
 import glob
@@ -7,11 +7,14 @@ import os
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
-TIERS = ("quick", "check", "check-all")
+TIERS = ("quick", "check", "lint", "check-extra", "check-all")
 # A step with this tier runs only when STEPS names it to make check-all.
 ON_REQUEST = "on request"
 # A step without a tier is setup: it runs only if another step needs it, and counts only if it fails.
-SETUP, QUICK, CHECK, ALL, EXTRA = (), TIERS, TIERS[1:], ("check-all",), (ON_REQUEST,)
+SETUP, NAMED = (), (ON_REQUEST,)
+# The command that has a step. make check-all has the steps of the others, and make quick has some of them.
+CHECK, LINT, EXTRA = (("check-all", tier) for tier in ("check", "lint", "check-extra"))
+QUICK, ALL = ("quick",), ("check-all",)
 
 # The distribution's cells with their tree and their version of QEMU, and the cells that are built here.
 DEBIAN_CELLS = {
@@ -36,7 +39,7 @@ CORE = {
     **dict.fromkeys(("quorum", "replication"), ("debian13", "qemu-11.1", "qemu-10.0-builtin")),
 }
 # The versions of QEMU, with the tiers in which the adapters are compiled against them.
-VERSIONS = {"10.0": CHECK, "7.2": ALL, "11.1": ALL, "10.2": ALL}
+VERSIONS = {"10.0": EXTRA, "7.2": ALL, "11.1": ALL, "10.2": ALL}
 # Seeds of the differential test. 886039606 and 363282091 have found defects of version 0.5.0.
 SEEDS = {
     "gluster": "886039606 160936841 160936842",
@@ -66,6 +69,8 @@ def steps(driver, host):
     """
     return [
         *downloads(),
+        *shared_builds(driver, host),
+        *linters(),
         *quick(driver),
         *builds(host),
         *core(host),
@@ -91,19 +96,7 @@ def local_steps(source, host):
             f"scripts/test/cell.sh --prepare-only {cell}",
             ("adapters-local", "archive"),
         ),
-        *(
-            qemu_tests(
-                f"{driver}-core",
-                CHECK,
-                1,
-                cell,
-                driver,
-                host,
-                "--core --jobs 3",
-                "QBR_QUORUM_TABLE=quick",
-            )
-            for driver in DRIVERS
-        ),
+        *(core_tests(CHECK, cell, driver, host) for driver in DRIVERS),
     ]
 
 
@@ -119,25 +112,38 @@ def abi(name, tiers, options, driver, archive):
     return Step(name, tiers, 1.3, f"{ABI} {options} {f'-d {driver}' if driver else ''}", (archive,))
 
 
-def quick(driver):
-    yield Step("format", QUICK, 0.5, "scripts/test/rust.sh format")
-    yield Step("width", QUICK, 0.5, "scripts/test/width.py", drivers=())
+def shared_builds(driver, host):
+    """make check. Its steps share one unoptimised build of the crate, and use the host's Debian release."""
+    cell = {"bookworm": "debian12-dev", "trixie": "debian13-dev"}[host]
     yield Step("archive-dev", SETUP, 1.5, "scripts/build/archive.sh --dev")
-    yield abi("abi-dev", QUICK, "--dev -v plain", driver, "archive-dev")
-    # Cargo locks its target folder, so these take turns.
+    yield abi("abi-dev", QUICK + CHECK, "--dev -v plain", driver, "archive-dev")
+    # Cargo locks its target folder, so its steps take turns.
     skipped = " ".join(f"--skip driver::{other}::" for other in DRIVERS if driver not in (None, other))
-    yield Step("unit", QUICK, 1.5, f"scripts/test/rust.sh test {skipped}", wants=("archive-dev",))
-    yield Step("clippy", QUICK, 1.5, "scripts/test/rust.sh clippy", wants=("archive-dev",))
-    yield Step("chaos-dev", QUICK, 1, f"{ABI} --dev --chaos 10 {driver or ''}", ("archive-dev",))
-    yield Step("search", QUICK, 1, "scripts/test/rust.sh search", drivers=("quorum",))
-    yield Step("shellcheck", QUICK, 1, "scripts/test/shellcheck.sh", drivers=())
-    yield Step("stats-layout", QUICK, 0.5, "scripts/build/stats-layout.py --check")
-    yield Step("python", QUICK, 1, "scripts/test/python.sh", drivers=())
+    yield Step("unit", QUICK + CHECK, 1.5, f"scripts/test/rust.sh test {skipped}", wants=("archive-dev",))
+    needs = (f"tree-{host}", "archive-dev")
+    yield Step(f"build@{cell}", SETUP, 1, f"scripts/test/cell.sh --prepare-only {cell}", needs)
+    for name in DRIVERS:
+        yield core_tests(("check",), cell, name, host)
+
+
+def linters():
+    yield Step("format", QUICK + LINT, 0.5, "scripts/test/rust.sh format")
+    yield Step("width", QUICK + LINT, 0.5, "scripts/test/width.py", drivers=())
+    yield Step("clippy", QUICK + LINT, 1.5, "scripts/test/rust.sh clippy")
+    yield Step("shellcheck", QUICK + LINT, 1, "scripts/test/shellcheck.sh", drivers=())
+    yield Step("stats-layout", QUICK + LINT, 0.5, "scripts/build/stats-layout.py --check")
+    yield Step("python", QUICK + LINT, 1, "scripts/test/python.sh", drivers=())
+    yield Step("rustdoc", LINT, 1, "scripts/test/rust.sh doc")
+
+
+def quick(driver):
+    yield Step("chaos-dev", QUICK + EXTRA, 1, f"{ABI} --dev --chaos 10 {driver or ''}", ("archive-dev",))
+    yield Step("search", QUICK + EXTRA, 1, "scripts/test/rust.sh search", drivers=("quorum",))
     for path in sorted(glob.glob("tests/scripts/test-*.py", root_dir=TOP)):
         name = os.path.basename(path).removeprefix("test-").removesuffix(".py")
         # It needs a source of QEMU, so adapters.sh runs it.
         if name != "integrate":
-            yield Step(f"scripts-{name}", QUICK, 0.5, f"python3 -B {path}", drivers=())
+            yield Step(f"scripts-{name}", QUICK + EXTRA, 0.5, f"python3 -B {path}", drivers=())
 
 
 def builds(host):
@@ -170,32 +176,31 @@ def qemu_tests(name, tiers, processors, cell, driver, suite, options, variables=
     return Step(f"{name}@{cell}", tiers, processors, command, needs, wants, (driver,))
 
 
+def core_tests(tiers, cell, driver, suite):
+    return qemu_tests(
+        f"{driver}-core", tiers, 1, cell, driver, suite, "--core --jobs 3", "QBR_QUORUM_TABLE=quick"
+    )
+
+
 def servers(host):
     """Each cell, with the tree of its servers."""
     return {cell: suite for cell, (suite, _) in DEBIAN_CELLS.items()} | dict.fromkeys(BUILT_CELLS, host)
 
 
 def core(host):
-    """make check has each driver once, all with Debian 13's tree. Debian's emulator has no clock that tests
-    of quorum's events can set."""
-    in_check = {"rbd": "debian13", "gluster": "debian13", "quorum": "qemu-10.0", "replication": "qemu-10.0"}
+    """make check-extra has each driver once with the release archive, all with Debian 13's tree. Debian's
+    emulator has no clock that tests of quorum's events can set."""
+    extra = {"rbd": "debian13", "gluster": "debian13", "quorum": "qemu-10.0", "replication": "qemu-10.0"}
     for cell, suite in servers(host).items():
         for driver in DRIVERS:
-            tiers = ("check",) if cell == in_check[driver] else ALL if cell in CORE[driver] else EXTRA
-            yield qemu_tests(
-                f"{driver}-core",
-                tiers,
-                1,
-                cell,
-                driver,
-                "trixie" if "check" in tiers else suite,
-                "--core --jobs 3",
-                "QBR_QUORUM_TABLE=quick",
-            )
+            if cell == extra[driver]:
+                yield core_tests(("check-extra",), cell, driver, "trixie")
+            else:
+                yield core_tests(ALL if cell in CORE[driver] else NAMED, cell, driver, suite)
     # The loader, which puts these two drivers into Debian's programs.
     yield qemu_tests(
         "quorum-loader",
-        CHECK,
+        EXTRA,
         0.5,
         "debian13",
         "quorum",
@@ -204,7 +209,7 @@ def core(host):
     )
     yield qemu_tests(
         "replication-loader",
-        ("check",),
+        ("check-extra",),
         0.5,
         "debian13",
         "replication",
@@ -239,22 +244,21 @@ def others(driver, host):
         qemu,
         drivers=("replication",),
     )
-    yield abi("abi-asan", CHECK, "-v asan", driver, "archive")
+    yield abi("abi-asan", EXTRA, "-v asan", driver, "archive")
     yield abi("abi", ALL, "-v plain", driver, "archive")
     yield Step("chaos", ALL, 2, f"{ABI} --chaos 60 {driver or ''}", ("archive",))
     yield Step("prometheus", ALL, 0.5, "scripts/test/prometheus.sh", drivers=())
-    yield Step("local-users", CHECK, 1, "tests/scripts/local-users.py", ("tree-trixie",), drivers=())
-    yield Step("loom", CHECK, 1, "scripts/test/rust.sh loom")
-    yield Step("rustdoc", CHECK, 1, "scripts/test/rust.sh doc")
+    yield Step("local-users", EXTRA, 1, "tests/scripts/local-users.py", ("tree-trixie",), drivers=())
+    yield Step("loom", EXTRA, 1, "scripts/test/rust.sh loom")
     yield Step("fuzz", ALL, 1, "scripts/test/fuzz.sh")
     # For a host with a newer Rust than Debian's.
-    yield Step("unit-oldest-rust", EXTRA, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
-    yield Step("rustdoc-oldest-rust", EXTRA, 1, f"scripts/test/rust.sh --in {host} doc", tree)
+    yield Step("unit-oldest-rust", NAMED, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
+    yield Step("rustdoc-oldest-rust", NAMED, 1, f"scripts/test/rust.sh --in {host} doc", tree)
     for version, tiers in VERSIONS.items():
         yield Step(
             f"adapters-{version}", tiers, 1, f"scripts/test/adapters.sh {version}", (f"source-{version}",)
         )
-    for suite, tiers in (("trixie", CHECK), ("bookworm", ALL), ("trixie-forky", ALL)):
+    for suite, tiers in (("trixie", EXTRA), ("bookworm", ALL), ("trixie-forky", ALL)):
         yield Step(
             f"fake-rados-{suite}",
             tiers,
@@ -278,7 +282,7 @@ def packages():
     for driver in ("rbd", "quorum"):
         yield qemu_tests(
             f"{driver}-core",
-            EXTRA,
+            NAMED,
             1.5,
             "debian13-arm64",
             driver,
@@ -293,7 +297,7 @@ def cells(host):
     busy ones."""
     for cell, suite in servers(host).items():
         for driver in DRIVERS:
-            tiers = ALL if cell in FULL[driver] else EXTRA
+            tiers = ALL if cell in FULL[driver] else NAMED
             if driver in ("rbd", "gluster"):
                 yield qemu_tests(f"{driver}-alone", tiers, 0.5, cell, driver, suite, "--part alone")
                 yield qemu_tests(driver, tiers, 1.3, cell, driver, suite, "--part together --jobs 3")

@@ -3,7 +3,7 @@
 # Get the rights and the packages for a tier of tests, and start runner.py, which describes the variables and
 # the output.
 #
-# Usage: tier.sh quick|check|check-all
+# Usage: tier.sh quick|check|lint|check-extra|check-all
 # Without root, or in a container that may not mount file systems, the steps that need it are skipped, and the
 # end says why.
 set -euo pipefail
@@ -21,22 +21,28 @@ fi
 runner=(python3 "$QBR_TOP/scripts/test/runner.py" "$tier" "$(host_suite)")
 [[ ${STEPS:-} != list && ${STEPS:-} != list-unproven ]] || exec "${runner[@]}"
 
-# With QBR_NO_INSTALL=1 the user vouches for this machine's own tools, which are enough for make quick.
-[[ $tier == quick && -n ${QBR_NO_INSTALL:-} ]] || need_debian "$@"
+has_servers() { [[ $tier == check* ]]; }
+has_linters() { [[ $tier != check && $tier != check-extra ]]; }
+
+# With QBR_NO_INSTALL=1 the user vouches for this machine's own tools, which are enough without servers.
+! has_servers && [[ -n ${QBR_NO_INSTALL:-} ]] || need_debian "$@"
 
 # What the steps need on this machine. It is installed beforehand, as two apt-get can't run at the same time.
 packages() {
     archive_packages
-    echo flake8 g++ git make mypy python3 shellcheck tmux valgrind
-    [[ $tier != quick ]] || return 0
+    echo git libxxhash-dev make python3
+    ! has_linters || echo flake8 mypy shellcheck
+    ! has_servers || echo debootstrap e2fsprogs iproute2 strace
+    [[ $tier != lint && ($tier != check || -n ${QEMU:-}) ]] || return 0
+    echo tmux valgrind
+    has_servers || return 0
     source_packages
     qemu_packages 7.2
     blkio_packages 10.0
-    echo clang-19 librbd-dev python3-rados glusterfs-common libgnutls28-dev libfdt-dev libslirp-dev flex \
-        bison debootstrap e2fsprogs iproute2 strace
+    echo clang-19 librbd-dev python3-rados glusterfs-common libgnutls28-dev libfdt-dev libslirp-dev flex bison
 }
 
-if ((EUID)) && [[ $tier != quick ]]; then
+if ((EUID)) && has_servers; then
     if may_be_root && { sudo -n true 2> /dev/null || { [[ -t 0 ]] && sudo -v; }; }; then need_root "$@"; fi
     export QBR_NO_ROOT=1
     say "going on without root: tests that need it, and packages that aren't installed, are skipped"
@@ -49,7 +55,7 @@ if may_be_root; then
     need_packages $(packages | tr ' ' '\n' | sort -u)
     need_rust
     # shellcheck disable=SC2046
-    need_packages $(rust_lint_package fmt) $(rust_lint_package clippy)
+    ! has_linters || need_packages $(rust_lint_package fmt) $(rust_lint_package clippy)
 fi
 command -v python3 > /dev/null || need_packages python3
 # Steps have no terminal at which sudo could ask for a password.

@@ -30,7 +30,8 @@ while [[ ${1:-} == -* ]]; do
 done
 failed=0
 
-need_packages gcc libc6-dev binutils pkg-config libglusterfs-dev librados-dev libxxhash-dev make valgrind
+need_packages gcc libc6-dev binutils pkg-config libglusterfs-dev librados-dev libxxhash-dev make
+[[ ${variants[*]} != valgrind ]] || need_packages valgrind
 # Outside of a tree of its own this builds what is not up to date; with QBR_ABI_NO_ARCHIVE=1 the archive is
 # taken as it is.
 [[ -n ${QBR_ABI_NO_ARCHIVE:-} ]] || "$QBR_TOP/scripts/build/archive.sh" "${dev[@]}"

@@ -138,12 +138,13 @@ def write_stubs(bench):
 def check_runs_what_can_run_and_says_why_the_rest_is_skipped(bench):
     write_stubs(bench)
     for rights, reason in ((CONTAINER, "needs to mount file systems"), (USER, "needs root")):
-        status, said = bench.run(rights, "scripts/check.sh")
-        assert status == 0, said
-        *_, reasons, result = said.strip().splitlines()
-        assert reasons.startswith("skipped: ") and "tree-trixie" in reasons and reason in reasons, said
-        assert " passed, 0 failed, " in result, said
-        shutil.rmtree(os.path.join(bench.folder, "build"))
+        for script in ("check.sh", "check-extra.sh"):
+            status, said = bench.run(rights, f"scripts/{script}")
+            assert status == 0, said
+            *_, reasons, result = said.strip().splitlines()
+            assert reasons.startswith("skipped: tree-") and reason in reasons, said
+            assert " passed, 0 failed, " in result, said
+            shutil.rmtree(os.path.join(bench.folder, "build"))
 
 
 def quick_skips_nothing_for_an_ordinary_user(bench):

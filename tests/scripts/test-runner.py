@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -140,10 +141,35 @@ def quick_sets_up_nothing_but_the_unoptimised_archive(_):
     assert setup == ["archive-dev"], setup
 
 
-def check_needs_one_tree_and_one_source(_):
-    for host in ("bookworm", "trixie"):
-        names = [name for name in chosen("check", host=host) if name.startswith(("tree-", "source-"))]
-        assert names == ["tree-trixie", "source-10.0"], names
+def check_builds_one_archive_and_one_tree(_):
+    for host, cell in (("bookworm", "debian12-dev"), ("trixie", "debian13-dev")):
+        names = chosen("check", host=host)
+        setup = [step.name for step in steps(None, host) if step.name in names and not step.tiers]
+        assert setup == [f"tree-{host}", "archive-dev", f"build@{cell}"], setup
+
+
+def ci_runs_each_step_of_quick_once(_):
+    for step in steps(None, "bookworm"):
+        commands = {"check", "lint", "check-extra"} & set(step.tiers)
+        assert len(commands) == 1 if "quick" in step.tiers else len(commands) <= 1, step
+
+
+def run_ci(folder, lint):
+    """.ci/run, with `lint` as the recipe of make lint; its exit status and its last line."""
+    shutil.copytree(f"{TOP}/.ci", f"{folder}/.ci", dirs_exist_ok=True)
+    with open(f"{folder}/Makefile", "w", encoding="utf-8") as file:
+        file.write(f"check check-extra:\n\t@echo '2 passed, 0 failed, 1 skipped'\nlint:\n\t@{lint}\n")
+    done = subprocess.run([f"{folder}/.ci/run"], capture_output=True, text=True, check=False)
+    return done.returncode, done.stdout.splitlines()[-1]
+
+
+def ci_prints_one_total(folder):
+    assert run_ci(folder, "echo '3 passed, 0 failed'") == (0, "7 passed, 0 failed, 2 skipped")
+
+
+def ci_fails_if_one_command_fails(folder):
+    assert run_ci(folder, "echo '3 passed, 1 failed'; false") == (1, "7 passed, 1 failed, 2 skipped")
+    assert run_ci(folder, "false") == (1, "4 passed, 1 failed, 2 skipped")
 
 
 def check_all_runs_every_test_in_some_cell(_):
@@ -194,7 +220,7 @@ def failed_names_the_steps_that_failed_or_did_not_finish(_):
         "loom": runner.Result("unfinished"),
         "rustdoc": runner.Result("ok"),
     }
-    assert chosen("check", ["failed"], earlier=earlier) == ["format", "loom"]
+    assert chosen("check-all", ["failed"], earlier=earlier) == ["format", "loom"]
 
 
 TESTS = [
@@ -209,7 +235,10 @@ TESTS = [
     interrupted_run_lets_its_steps_clean_up,
     every_step_stands_behind_those_that_it_needs,
     quick_sets_up_nothing_but_the_unoptimised_archive,
-    check_needs_one_tree_and_one_source,
+    check_builds_one_archive_and_one_tree,
+    ci_runs_each_step_of_quick_once,
+    ci_prints_one_total,
+    ci_fails_if_one_command_fails,
     check_all_runs_every_test_in_some_cell,
     test_that_every_cell_skips_is_named,
     named_steps_bring_only_what_they_need,
