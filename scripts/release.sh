@@ -41,6 +41,7 @@ unproven=$(STEPS=list-unproven scripts/check-all.sh | xargs)
 [[ -z $unproven ]] || die "these steps have not passed: $unproven"
 [[ -z $(git status --porcelain) && $(git rev-parse HEAD) == "$head" ]] ||
     die "the checkout has changed meanwhile; run the command again"
+doubts=$(STEPS=list-doubts scripts/check-all.sh)
 
 sed -i "s/^version = \"$old\"/version = \"$new\"/" Cargo.toml
 sed -i "s/^\( *version: \)'$old'/\1'$new'/" meson.build
@@ -50,5 +51,11 @@ sed -i "s/^## \[Unreleased\]\$/&\n\n## [$new] - $(date -u +%F)\n\nABI $abi, host
 sums=$(awk 'NR > 1 { passed += $3; skipped += $5; cpu += $7 }
     END { printf "%d passed, %d skipped, in %d minutes of CPU time", passed, skipped, cpu / 60 }' "$results")
 git commit --quiet --all --signoff -m "release: $new" \
-    -m "ABI $abi, host services $host."$'\n'"make check-all: $sums."
+    -m "ABI $abi, host services $host."$'\n'"make check-all: $sums." -m "$doubts"
+# The next release names only its own failures.
+failed=$QBR_BUILD/log/check-all-failed
+if [[ -d $failed ]]; then
+    mv -T --backup=numbered "$failed" "$failed-$new"
+    say "the logs of the failed steps are in $failed-$new"
+fi
 step "$new is committed. Packages of this commit have that version: make deb"

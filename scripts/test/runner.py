@@ -6,13 +6,14 @@ usage: runner.py TIER SUITE     (TIER: one of steps.py; SUITE: the private tree 
 
 Variables: DRIVER (only the steps that test this driver), STEPS (only these: names or shell patterns; "failed"
 stands for those that failed or did not finish last time; "list" prints the names and runs nothing;
-"list-unproven" prints those that have not passed with the current files), QEMU (a source directory: only
-the steps that test this QEMU, with their logs in build/log/check-local/).
+"list-unproven" prints those that have not passed with the current files; "list-doubts" prints what the
+totals don't show), QEMU (a source directory: only the steps that test this QEMU, with their logs in
+build/log/check-local/).
 
 build/log/TIER/ gets STEP.log, steps.txt (each step's result, wall time and processor time) and slowest.txt
-(the 20 slowest tests). A run with DRIVER or STEPS replaces only the results of its own steps. The last line
-of the output is "N passed, N failed" (and ", N skipped"); the exit status is 0 if something passed and
-nothing failed.
+(the 20 slowest tests). A run with DRIVER or STEPS replaces only the results of its own steps. It first moves
+the logs with a failure to build/log/TIER-failed/, as STEP.NUMBER.INPUTS.log. The last line of the output is
+"N passed, N failed" (and ", N skipped"); the exit status is 0 if something passed and nothing failed.
 """
 
 import collections
@@ -55,7 +56,7 @@ class Records:
     ROW = "{:<36} {:<10} {:>6} {:>6} {:>7} {:>6} {:>11} {}\n"
 
     def __init__(self, folder):
-        self.folder, self.results = folder, {}
+        self.folder, self.failed_folder, self.results = folder, f"{folder}-failed", {}
         for row in self._read("steps.txt").splitlines()[1:]:
             name, state, *numbers = row.split()
             self.results[name] = Result(state, *map(int, numbers[:5]), *numbers[5:])
@@ -79,17 +80,33 @@ class Records:
     def log(self, name):
         return self._read(f"{name}.log")
 
-    def clear(self):
-        shutil.rmtree(self.folder, ignore_errors=True)
-        self.results = {}
+    def _failures(self):
+        """The step and the digest of its inputs, for each log that was kept."""
+        names = glob.glob("*.*.*.log", root_dir=self.failed_folder)
+        return [(step, digest) for step, _, digest, _ in (name.rsplit(".", 3) for name in names)]
 
-    def begin(self, names):
+    def _forget(self, name):
+        """Remove the log of a step, or keep it if it has a failure. An interrupted step may have one too."""
+        result = self.results.pop(name, Result("unfinished"))
+        with contextlib.suppress(FileNotFoundError):
+            if result.state == "failed" or count(self.log(name))[1]:
+                os.makedirs(self.failed_folder, exist_ok=True)
+                kept = f"{name}.{len(self._failures()) + 1}.{result.inputs}.log"
+                os.rename(self.log_path(name), os.path.join(self.failed_folder, kept))
+            else:
+                os.remove(self.log_path(name))
+
+    def clear(self):
+        for name in list(self.results):
+            self._forget(name)
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def begin(self, steps, checksums):
         """Forget what these steps did last time."""
         os.makedirs(self.folder, exist_ok=True)
-        for name in names:
-            with contextlib.suppress(FileNotFoundError):
-                os.remove(self.log_path(name))
-            self.set(name, Result("unfinished"))
+        for step in steps:
+            self._forget(step.name)
+            self.set(step.name, Result("unfinished", inputs=inputs.digest(step, checksums)))
 
     def set(self, name, result):
         self.results[name] = result
@@ -104,10 +121,28 @@ class Records:
         return result.state == "ok" and result.inputs == inputs.digest(step, checksums) != inputs.UNKNOWN
 
     def never_run(self):
-        """The tests of tests/qemu that each cell so far has skipped."""
+        """The tests that each step so far has skipped, without the name of a cell or a variant."""
         logs = "".join(self.log(step) for step in self.results)
-        ran = set(re.findall(r"^(?:not )?ok - \S+ (\w+: .*) \([0-9.]+ s\b[^()]*\)$", logs, re.MULTILINE))
-        return sorted(set(re.findall(r"^skip - \S+ (\w+: .*?) # ", logs, re.MULTILINE)) - ran)
+        place = r"(?:\S+ (?=\w+: ))?"
+        ran = re.findall(rf"^(?:not )?ok - {place}(.*?)(?: \([0-9.]+ s\b[^()]*\))?$", logs, re.MULTILINE)
+        skipped = re.findall(rf"^skip - {place}(.*?) # ", logs, re.MULTILINE)
+        ignored = re.findall(r"^test (.*) \.\.\. ignored", logs, re.MULTILINE)
+        return sorted({*skipped, *ignored} - {*ran})
+
+    def second_tries(self, name):
+        return [
+            f"{test})"
+            for test in re.findall(r"^ok - (.*), at the second try\)$", self.log(name), re.MULTILINE)
+        ]
+
+    def doubts(self):
+        """Lines about what the totals don't show."""
+        for (step, digest), number in sorted(collections.Counter(self._failures()).items()):
+            is_same = step in self.results and self.results[step].inputs == digest
+            what = "repeated unchanged" if is_same else "repeated after a change"
+            yield f"{what}: {step} ({number} failed {'run' if number == 1 else 'runs'})"
+        yield from (f"unstable: {test}" for step in self.results for test in self.second_tries(step))
+        yield from (f"skipped everywhere: {title}" for title in self.never_run())
 
     def write_slowest(self):
         """From the lines `ok - NAME (1.5 s)` of all logs."""
@@ -220,7 +255,7 @@ class Run:
             *(number for number in STOP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN),
         }
         signal.pthread_sigmask(signal.SIG_BLOCK, events)
-        self.records.begin(step.name for step in self.waiting)
+        self.records.begin(self.waiting, self.checksums)
         try:
             self._start_ready()
             while self.running:
@@ -332,8 +367,8 @@ class Run:
             log = self.records.log(name)
             if result.state == "failed":
                 print("\n".join(re.findall(r"^not ok - .*", log, re.MULTILINE)) or f"not ok - {name}")
-            for test in re.findall(r"^ok - (.*), at the second try\)$", log, re.MULTILINE):
-                print(f"unstable: {test})")
+            for test in self.records.second_tries(name):
+                print(f"unstable: {test}")
         for reason in dict.fromkeys(self.reasons.values()):
             print(
                 f"skipped: {' '.join(name for name in self.reasons if self.reasons[name] == reason)}: "
@@ -368,6 +403,9 @@ def main():
     source = os.environ.get("QEMU")
     steps = table.local_steps(source, sys.argv[2]) if source else table.steps(driver, sys.argv[2])
     records = Records(os.path.join(BUILD, "log", f"{tier}-local" if source else tier))
+    if patterns == ["list-doubts"]:
+        print("".join(f"{line}\n" for line in records.doubts()), end="")
+        return 0
     if patterns in (["list"], ["list-unproven"]):
         checksums = inputs.files(TOP)
         print(
@@ -390,7 +428,7 @@ def main():
         run.say(f"interrupted; make {tier} STEPS=failed runs the rest")
         return 128 + interrupted
     if tier == "check-all" and not driver:
-        print("".join(f"skipped in every cell: {title}\n" for title in records.never_run()), end="")
+        print("".join(f"skipped everywhere: {title}\n" for title in records.never_run()), end="")
     return 0 if run.summarize() else 1
 
 

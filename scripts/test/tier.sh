@@ -19,7 +19,7 @@ if [[ -n ${QEMU:-} ]]; then
     QEMU=$(realpath "$QEMU")
 fi
 runner=(python3 "$QBR_TOP/scripts/test/runner.py" "$tier" "$(host_suite)")
-[[ ${STEPS:-} != list && ${STEPS:-} != list-unproven ]] || exec "${runner[@]}"
+[[ ${STEPS:-} != list && ${STEPS:-} != list-* ]] || exec "${runner[@]}"
 
 has_servers() { [[ $tier == check* ]]; }
 has_linters() { [[ $tier != check && $tier != check-extra ]]; }

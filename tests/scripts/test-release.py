@@ -134,6 +134,44 @@ def failed_or_skipped_step_prevents_the_release(project):
     project.check_refuses("fleet: skipped", SECOND="skip")
 
 
+def commit_names_a_step_that_was_repeated_unchanged(project):
+    project.check_refuses("", SECOND="not ok")
+    project.run("scripts/check-all.sh", THEN="false")
+    assert project.release().returncode == 0
+    assert "repeated unchanged: fleet (2 failed runs)" in project.git("log", "-1"), project.git("log", "-1")
+
+
+def commit_names_a_failure_before_an_interruption(project):
+    runner = "$(cut -d ' ' -f 4 /proc/$PPID/stat)"
+    project.check_refuses("interrupted", SECOND="not ok", THEN=f"kill {runner}; exec tail -f /dev/null")
+    assert project.release().returncode == 0
+    assert "repeated unchanged: fleet (1 failed run)" in project.git("log", "-1"), project.git("log", "-1")
+
+
+def commit_tells_a_fixed_step_from_a_repeated_one(project):
+    project.check_refuses("", SECOND="not ok")
+    project.append("src/abi.rs", "\n")
+    project.commit("driver: fix")
+    assert project.release().returncode == 0
+    message = project.git("log", "-1")
+    assert "repeated after a change: fleet" in message and "unchanged" not in message, message
+
+
+def commit_names_skipped_and_unstable_tests(project):
+    assert project.release(THEN="echo 'ok - d (0.1 s, at the second try)'").returncode == 0
+    message = project.git("log", "-1")
+    assert "skipped everywhere: b\n" in message and "unstable: d (0.1 s)" in message, message
+
+
+def logs_of_failed_steps_stay_with_their_release(project):
+    project.check_refuses("", SECOND="not ok")
+    assert project.release().returncode == 0
+    (path,) = glob.glob(f"{project.folder}/build/log/check-all-failed-{NEW}/fleet.*.log")
+    with open(path, encoding="utf-8") as file:
+        assert file.read() == "not ok - c\n"
+    assert "fleet" not in project.run("scripts/check-all.sh", STEPS="list-doubts").stdout
+
+
 def second_run_repeats_only_the_steps_that_a_change_affects(project):
     project.run("scripts/check-all.sh")
     project.append("CHANGELOG.md", "- More.\n")
@@ -205,6 +243,11 @@ TESTS = [
     release_has_its_version_without_a_tag_and_other_commits_sort_around_it,
     changed_checkout_of_a_release_is_not_that_release,
     failed_or_skipped_step_prevents_the_release,
+    commit_names_a_step_that_was_repeated_unchanged,
+    commit_names_a_failure_before_an_interruption,
+    commit_tells_a_fixed_step_from_a_repeated_one,
+    commit_names_skipped_and_unstable_tests,
+    logs_of_failed_steps_stay_with_their_release,
     version_has_to_be_higher,
     changed_host_services_need_a_higher_number,
     removed_export_needs_a_higher_number,

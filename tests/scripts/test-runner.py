@@ -253,7 +253,9 @@ def main():
         name = f"runner: {test.__name__.replace('_', ' ')}"
         with tempfile.TemporaryDirectory() as folder:
             try:
-                test(folder)
+                # The runner keeps the logs of failed steps beside this folder.
+                os.mkdir(f"{folder}/log")
+                test(f"{folder}/log")
                 print(f"ok - {name}", flush=True)
             except AssertionError as error:
                 failed += 1
