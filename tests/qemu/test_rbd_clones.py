@@ -2,11 +2,13 @@
 """Clones: what librbd and ours read and write of them, with parents of all kinds, snapshots, and a
 flatten."""
 
+import itertools
 import random
 
-from lib.harness import cases, check, test
+from lib.harness import cases, check, check_equal, test
 from lib.model import compare
 from lib.nbd import WRITE
+from lib.quorum import answer
 from lib.rbd import (
     DATA_POOL,
     MIB,
@@ -24,6 +26,7 @@ from lib.rbd import (
     spec,
     url,
 )
+from lib.rbd_lock import DEFAULT
 from lib.virtio import UNIT, Mix, storm
 from test_rbd_failures import Chaos
 from test_rbd_threads import attach, guest
@@ -167,6 +170,33 @@ def snapshot_of_a_flattened_clone_is_gone_to_and_deleted(t):
     snapshot(t, "-d", "old", name)
     # Nothing is registered with the parent any more.
     ceph.rbd("snap", "unprotect", f"{spec(t, 'parent')}@golden")
+
+
+def read_without_grandparent(t, cell, name, content):
+    """What an open clone reads after its parent was flattened, and its grandparent removed."""
+    ceph, chain = plain(t), [f"{name}-grandparent", f"{name}-parent", name]
+    ceph.load(spec(t, chain[0]), content)
+    options = ["--rbd-default-clone-format", "2", *features(DEFAULT)]
+    for parent, child in itertools.pairwise(chain):
+        ceph.rbd("snap", "create", "--no-progress", f"{spec(t, parent)}@golden")
+        clone(t, options, POOL, POOL, child, parent)
+    with Served(t, name, cell=cell) as client:
+        ceph.rbd("flatten", "--no-progress", spec(t, chain[1]))
+        ceph.rbd("snap", "purge", "--no-progress", spec(t, chain[0]))
+        ceph.rbd("rm", "--no-progress", spec(t, chain[0]))
+        return answer(client.read, 0, len(content))
+
+
+@test()
+def open_clone_keeps_its_data_when_its_parent_is_flattened_and_its_grandparent_removed(t):
+    """librbd 18 doesn't notice the flatten, and reads zeroes. That is only printed, as Ceph may fix it."""
+    content = some_bytes(8 * MIB)
+    error, ours = read_without_grandparent(t, t.cell, "ours", content)
+    check_equal(error, 0)
+    compare(content, ours, "ours")
+    error, theirs = read_without_grandparent(t, c_cell(t), "c", content)
+    outcomes = {content: "the right data", bytes(len(content)): "only zeroes"}
+    t.note(f"C driver: {f'error {error}' if error else outcomes.get(theirs, 'wrong data')}")
 
 
 def fresh_clone(t, ceph, size, name="a"):
