@@ -10,7 +10,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 from lib.cell import spawn
-from lib.harness import cases, check
+from lib.harness import cases, check, test
 
 COUNT = int(os.environ.get("QBR_CONVERSIONS") or 4)
 SIZE, DATA = 8 << 20, 3 << 20
@@ -84,13 +84,18 @@ def convert(t, volume, form, number, is_shared):
     return f"marks for healing: {left}" if left else None, is_killed, done.seconds
 
 
-def run(t, kind, form, sharded=False, is_shared=False):
-    """With `is_shared` the source is on the same volume, so the create shares its connection."""
+def make_volume(t, kind, sharded):
     volume = f"whole-{kind}" + ("-shards" if sharded else "")
     t.gluster.volume(volume, kind)
     if sharded:
         t.gluster.volume_set(volume, "features.shard", "on")
         t.gluster.volume_set(volume, "features.shard-block-size", "4MB")
+    return volume
+
+
+def run(t, kind, form, sharded=False, is_shared=False):
+    """With `is_shared` the source is on the same volume, so the create shares its connection."""
+    volume = make_volume(t, kind, sharded)
     busy = [spawn([sys.executable, "-c", "while True: pass"]) for _ in range(2 * os.cpu_count())]
     try:
         with ThreadPoolExecutor(4) as pool:
@@ -132,3 +137,29 @@ cases(
     ],
     alone=True,
 )
+
+
+@test(alone=True)
+def raw_copies_within_a_dispersed_sharded_volume_are_compared_with_the_c_drivers(t):
+    """With the C driver some copies are corrupt after status 0. That is a race, so it is only printed."""
+    volume = make_volume(t, "disperse", True)
+
+    def copy(cell, name, number):
+        """The results of the copy, and of its comparison."""
+        path, origin, url = (
+            source(t, number),
+            t.url(f"source{number}", volume),
+            t.url(f"{name}{number}", volume),
+        )
+        t.img("convert", "-f", "raw", "-O", "raw", path, origin)
+        return (
+            cell.run("qemu-img", "convert", "-f", "raw", "-O", "raw", origin, url),
+            cell.run("qemu-img", "compare", "-f", "raw", "-F", "raw", path, url),
+        )
+
+    with ThreadPoolExecutor(4) as pool:
+        for done, same in pool.map(lambda number: copy(t.cell, "ours", number), range(COUNT)):
+            check(done.status == 0 and same.status == 0, f"{done}\n{same}")
+        theirs = pool.map(lambda number: copy(t.stock, "c", number), range(COUNT))
+        corrupt = sum(done.status == 0 and "mismatch" in same.out for done, same in theirs)
+    t.note(f"corrupt copies after status 0, of {COUNT}: ours 0, C driver {corrupt}")
