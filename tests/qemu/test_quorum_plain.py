@@ -10,7 +10,7 @@ from lib.harness import check, check_equal, test, wait_for
 from lib.nbd import Client
 from lib.nbd_server import Server
 from lib.qmp import Daemon, QmpError
-from lib.quorum import answer, error_rule, our_cell, quorum_node, same_with_both
+from lib.quorum import answer, error_rule, is_self, need_c_driver, our_cell, quorum_node, same_with_both
 
 MIB = 1 << 20
 FIFO = {"read-pattern": "fifo"}
@@ -127,6 +127,30 @@ def discard_takes_no_space_and_zeroes_free_it_where_the_server_unmaps(t):
 
     # Before 9.1, qemu-nbd unmaps zeroes despite discard=ignore.
     check_equal(same_with_both(t, work), [4 if t.cell.version >= (9, 1) else 0, 0])
+
+
+@test()
+def child_that_has_failed_a_write_does_not_give_the_guest_old_data(t):
+    """The C driver forgets the failure, and reads from that child. That is only printed."""
+
+    def work(cell, name):
+        with (
+            Server(t, f"a{name}", MIB, b"old") as a,
+            Server(t, f"b{name}", MIB, b"old") as b,
+            Daemon(cell, t.work) as daemon,
+        ):
+            rules = [error_rule("write", "eio", once=True)]
+            flaky = {"driver": "blkdebug", "image": a.node(), "inject-error": rules}
+            daemon.add(quorum_node([flaky, b.node()], 1, **FIFO))
+            with Client(t.work, daemon.export("q"), "q") as guest:
+                guest.write(0, b"new")
+                guest.flush()
+                return guest.read(0, 3)
+
+    need_c_driver(t)
+    if not is_self():
+        check_equal(work(t.cell, "ours"), b"new")
+    t.note(f"C driver: the guest reads {work(t.c_drivers, 'c')}")
 
 
 def guest_continues(t, cell, children, fault):
