@@ -9,6 +9,10 @@
 # The guest checks the files of its disk. On its first start it then writes more files, says "guest: files are
 # written", and goes on writing until it is killed. On the next one it checks those files, too, says "guest:
 # files are whole", and switches itself off.
+#
+# With "rbd=1" on the kernel's command line it maps an image instead, which the first line of its first disk
+# names in the form of /sys/bus/rbd/add. It copies the image to its second disk, and says "guest: the image is
+# copied". It needs QEMU's user network.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -33,6 +37,18 @@ mount -t proc proc /proc
 mount -t devtmpfs dev /dev
 while read -r module; do insmod "/modules/$module"; done < /modules/order
 until [ -b /dev/vda ]; do sleep 0.1; done
+if [ -n "$rbd" ]; then
+    mount -t sysfs sys /sys
+    while read -r module; do insmod "/modules/$module"; done < /modules/rbd-order
+    # The cluster is on the host's loopback. The guest's own stays down.
+    echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
+    ip address add 10.0.2.15/24 dev eth0
+    ip link set eth0 up
+    ip route add default via 10.0.2.2
+    head -n 1 /dev/vda > /sys/bus/rbd/add_single_major &&
+        dd if=/dev/rbd0 of=/dev/vdb bs=1M conv=fsync && echo "guest: the image is copied"
+    poweroff -f
+fi
 mount -t ext4 /dev/vda /disk || echo "guest: the disk can't be mounted"
 exec switch_root /disk /init
 END
@@ -68,20 +84,25 @@ run_logged "guest-$suite" "${ONLINE[@]}" "$QBR_TOP/scripts/servers/in-root" "$su
     [[ -d kernel/lib ]] || mv kernel/usr/lib kernel/lib
     release=$(ls kernel/lib/modules)
     depmod -b kernel "$release"
-    mkdir -p initrd/{bin,dev,disk,modules,proc}
+    mkdir -p initrd/{bin,dev,disk,modules,proc,sys}
     cp /bin/busybox initrd/bin/
     cp init initrd/
-    for wanted in virtio_pci virtio_blk ext4 crc32c_generic; do
-        modprobe -d kernel -S "$release" --show-depends "$wanted" || true
-    done | while read -r word path _; do
-        [[ $word == insmod ]] || continue
-        name=$(basename "$path" .xz)
-        [[ ! -e initrd/modules/$name ]] || continue
-        case $path in *.xz) xz -dc "$path" > "initrd/modules/$name" ;;
-            *) cp "$path" "initrd/modules/$name" ;; esac
-        echo "$name" >> initrd/modules/order
-    done
-    touch initrd/modules/order
+    # add_modules LIST NAME...
+    add_modules() {
+        for wanted in "${@:2}"; do
+            modprobe -d kernel -S "$release" --show-depends "$wanted" || true
+        done | while read -r word path _; do
+            [[ $word == insmod ]] || continue
+            name=$(basename "$path" .xz)
+            [[ ! -e initrd/modules/$name ]] || continue
+            case $path in *.xz) xz -dc "$path" > "initrd/modules/$name" ;;
+                *) cp "$path" "initrd/modules/$name" ;; esac
+            echo "$name" >> "initrd/modules/$1"
+        done
+        touch "initrd/modules/$1"
+    }
+    add_modules order virtio_pci virtio_blk ext4 crc32c_generic
+    add_modules rbd-order virtio_net cbc rbd
     chmod 755 initrd/init disk-init
     (cd initrd && find . | busybox cpio -o -H newc | gzip -1 > ../initrd.gz)
     mkdir -p disk/{bin,dev,proc,files}

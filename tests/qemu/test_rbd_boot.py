@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A virtual machine that boots from a clone in the distribution's QEMU."""
+"""A virtual machine that boots from a clone in the distribution's QEMU, and one whose kernel maps an
+image."""
 
 import hashlib
 import os
@@ -7,13 +8,17 @@ import subprocess
 
 from lib.cell import TOP
 from lib.harness import Skip, check, test, wait_for
-from lib.rbd import exported, plain, spec, url
+from lib.model import compare
+from lib.rbd import MIB, POOL, exported, fill, plain, some_bytes, spec, url
 
 
-def guest_files(suite):
+def guest_files(t):
     """Kernel, initrd and disk of a small guest."""
+    t.needs_native_qemu("the guest would be emulated twice")
+    if t.cell.suite is None:
+        raise Skip("the guest is booted in the distribution's QEMU")
     done = subprocess.run(
-        [os.path.join(TOP, "scripts", "test", "guest.sh"), suite],
+        [os.path.join(TOP, "scripts", "test", "guest.sh"), t.cell.suite],
         capture_output=True,
         text=True,
         timeout=600,
@@ -26,7 +31,7 @@ def guest_files(suite):
 class Boot:
     """A running guest, whose console is a file."""
 
-    def __init__(self, t, files, disk, name):
+    def __init__(self, t, files, disk, name, *options, parameters=""):
         self.console = t.path(name)
         # The kernel's own messages about the disk belong to the test: an I/O error is one.
         self.process = t.cell.start(
@@ -48,9 +53,10 @@ class Boot:
             "-initrd",
             f"{files}/initrd",
             "-append",
-            "console=ttyS0 panic=-1",
+            f"console=ttyS0 panic=-1 {parameters}",
             "-drive",
             f"file={disk},format=raw,if=virtio,cache=none",
+            *options,
             cwd=t.work,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
@@ -73,10 +79,7 @@ class Boot:
 
 @test(core=True)
 def guest_boots_from_a_clone_is_killed_and_comes_back_clean(t):
-    t.needs_native_qemu("the guest would be emulated twice")
-    if t.cell.suite is None:
-        raise Skip("the guest is booted in the distribution's QEMU")
-    ceph, files = plain(t), guest_files(t.cell.suite)
+    files, ceph = guest_files(t), plain(t)
     golden = f"{spec(t, 'golden')}@base"
     ceph.rbd("import", "--no-progress", f"{files}/disk.raw", spec(t, "golden"))
     ceph.rbd("snap", "create", "--no-progress", golden)
@@ -95,3 +98,23 @@ def guest_boots_from_a_clone_is_killed_and_comes_back_clean(t):
     with open(f"{files}/disk.raw", "rb") as file:
         before = hashlib.file_digest(file, "sha256").digest()
     check(hashlib.sha256(exported(t, "golden@base")).digest() == before, "the golden image has changed")
+
+
+@test()
+def kernel_maps_what_we_have_written(t):
+    """Linux has its own client of the RBD format."""
+    files, ceph = guest_files(t), plain(t)
+    data = some_bytes(3 * MIB) + bytes(6 * MIB) + some_bytes(MIB, 2)
+    t.img("create", "-q", "-f", "raw", url(t), str(len(data)))
+    fill(t, data)
+    # The kernel speaks version 1 of the protocol by default.
+    line = f"{':'.join(ceph.monitors[1])} name=vm,secret={ceph.key('vm')} {POOL} {t.image('a')}\n"
+    with open(t.path("map"), "wb") as file:
+        file.write(line.encode().ljust(4096, b"\0"))
+    with open(t.path("copy"), "w+b") as copy:
+        copy.truncate(len(data))
+        devices = ("-drive", "file=copy,format=raw,if=virtio", "-nic", "user,model=virtio-net-pci")
+        guest = Boot(t, files, "map", "console", *devices, parameters="rbd=1")
+        guest.wait_for("guest: the image is copied")
+        check(guest.process.wait(60) == 0, guest.process.stderr.read())
+        compare(data, copy.read(), "what the kernel reads")

@@ -2,9 +2,7 @@
 """Every kind of image: made by librbd's tool and used by us, and made by us and used by librbd's tool and the
 C driver."""
 
-import os
-
-from lib.harness import Skip, cases, check, check_equal, test
+from lib.harness import cases, check, check_equal, test
 from lib.model import compare
 from lib.rbd import (
     DATA_POOL,
@@ -351,21 +349,6 @@ def encrypted_image_is_told_by_info_as_by_the_c_driver(t):
             for text in found
         ]
         check(formats[0] == formats[1], f"{name}: ours {formats[0]}, the C driver {formats[1]}")
-
-
-@test(alone=True)
-def kernel_maps_what_we_have_written(t):
-    if not os.path.exists("/dev/nbd0"):
-        raise Skip("this machine has no nbd devices")
-    data = pattern(8 * MIB)
-    make(t, "a", len(data))
-    fill(t, data)
-    device = plain(t).rbd("device", "map", "-t", "nbd", spec(t)).strip()
-    try:
-        with open(device, "rb") as file:
-            compare(data, file.read(), "what the kernel reads")
-    finally:
-        plain(t).rbd("device", "unmap", "-t", "nbd", device)
 
 
 @test()
