@@ -20,4 +20,4 @@ def slow_child_is_named(t):
         daemon.raw("object-add", {"qom-type": "throttle-group", "id": "slow", "limits": {"iops-total": 20}})
         daemon.add(quorum_node(children, 2))
         with Client(t.work, daemon.export("q"), "q") as client, Load(client, SIZE):
-            top.check_cause(t, lambda: top.disks(daemon.pid)["q"], "child sick")
+            top.check_cause(t, lambda: top.disks(daemon.pid)["q"], top.Promise("child sick"))

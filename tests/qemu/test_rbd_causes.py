@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The table of causes: on a real cluster, `qemu-block-rs top` gives the right cause or none in every sample,
-and the right one in ten seconds.
+and the right one as soon as docs/monitoring.md promises.
 
 To add a cause, write a *scene*, and give it a row in TABLE. A scene is a generator that gets the test and the
 row's arguments. It starts a process on the image `spec(t)`, begins the trouble, and yields once. `top` is
-then watched for twelve seconds, or for QBR_CAUSE_SECONDS.
+then watched for twelve seconds, or for QBR_CAUSE_SECONDS, and longer while a cause is not due yet.
 """
 
 import contextlib
@@ -21,19 +21,44 @@ from lib.harness import LONG_PAUSE, cases, check, check_equal, wait_for
 from lib.load import Load
 from lib.nbd import FUA, READ, WRITE, Client
 from lib.qmp import Daemon, connect_unix
-from lib.rbd import MIB, POOL, Served, info, make, plain, some_bytes, spec, url
+from lib.rbd import MIB, POOL, Served, fill, info, make, plain, some_bytes, spec, url
 from test_rbd_quota import make_full, more_space
 
 SIZE = 64 * MIB
 DIRECT, CACHED = {"cache": {"direct": True}}, {}
 # For a row: no cause may be named. "unclear: ..." names none.
 NOTHING = None
+# The numbers of the missing objects that the driver reads as a baseline.
+BASELINE = range(1 << 47, (1 << 47) + 16)
+
+
+def names_osd(number, deadline=top.LOOKUP_DEADLINE):
+    """For a row. An OSD is named by statistics, so its name can give way to "unclear" again."""
+    return top.Promise(rf"osd\.{number}", deadline, stays=False)
 
 
 def filled(t, ceph):
     """An image of 256 objects. Returns the cluster."""
     ceph.load(spec(t), some_bytes(MIB) * (SIZE // MIB), "--object-size", "256K")
     return ceph
+
+
+def create_with_baseline(t, ceph, osd, create, suits_object_map=lambda _: True):
+    """Repeats `create` until the image's baseline can single out an OSD that hangs: the OSD is the primary of
+    four of those objects, and has no replica of four others. The image's random id decides that."""
+
+    def is_placed():
+        create()
+        image = info(t, ceph=ceph)
+        names = [f"{image['block_name_prefix']}.{number:016x}" for number in BASELINE]
+        *baseline, object_map = ceph.acting(POOL, [*names, f"rbd_object_map.{image['id']}"])
+        led, spared = sum(osds[0] == osd for osds in baseline), sum(osd not in osds for osds in baseline)
+        if min(led, spared) >= 4 and suits_object_map(object_map):
+            return True
+        ceph.rbd("rm", "--no-progress", spec(t))
+        return False
+
+    wait_for(is_placed, 900, "an image whose objects have the right OSDs")
 
 
 @contextlib.contextmanager
@@ -145,7 +170,9 @@ def osd_hangs_again_and_again(t, cache):
 
 
 def osd_hangs_under_writes(t):
-    ceph = filled(t, t.clusters.wide())
+    ceph = t.clusters.wide()
+    create_with_baseline(t, ceph, 3, lambda: make(t, "a", SIZE, "--object-size", "256K", ceph=ceph))
+    fill(t, some_bytes(MIB) * (SIZE // MIB), ceph=ceph)
     with guest(t, ceph, DIRECT) as client, Load(client, SIZE, reads=0), stopped(ceph.osd_pid(3)):
         yield
     ceph.wait_clean()
@@ -220,18 +247,13 @@ def osd_hangs_under_first_writes_to_a_clone(t, has_object_map):
     ceph = t.clusters.wide()
     ceph.load(spec(t, "parent"), some_bytes(MIB) * (SIZE // MIB), "--object-size", "256K")
     ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
-
-    def is_placed():
-        ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
-        osds = ceph.command("osd map", pool=POOL, object=f"rbd_object_map.{info(t, ceph=ceph)['id']}")[
-            "acting"
-        ]
-        if 3 in osds[1:] if has_object_map else 3 not in osds:
-            return True
-        ceph.rbd("rm", "--no-progress", spec(t))
-        return False
-
-    wait_for(is_placed, 120, "a clone whose object map has the right OSDs")
+    create_with_baseline(
+        t,
+        ceph,
+        3,
+        lambda: ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t)),
+        lambda osds: 3 in osds[1:] if has_object_map else 3 not in osds,
+    )
     with guest(t, ceph, DIRECT) as client:
         with stopped(ceph.osd_pid(3)):
             for number in range(1, 9):
@@ -242,14 +264,18 @@ def osd_hangs_under_first_writes_to_a_clone(t, has_object_map):
     ceph.wait_clean()
 
 
-def osd_that_is_no_primary_works_slowly(t):
+def osd_that_is_no_primary_works_slowly(t, reads):
     """The operator has set its primary affinity to 0. So reads are fast, and each slow write has a healthy
     primary."""
     ceph = filled(t, t.clusters.wide())
     ceph.command("osd primary-affinity", id=2, weight=0.0)
     try:
         ceph.wait_clean()
-        with guest(t, ceph, DIRECT) as client, delayed(ceph, [2], 0.05), Load(client, SIZE, depth=4):
+        with (
+            guest(t, ceph, DIRECT) as client,
+            delayed(ceph, [2], 0.05),
+            Load(client, SIZE, depth=4, reads=reads),
+        ):
             yield
     finally:
         ceph.command("osd primary-affinity", id=2, weight=1.0)
@@ -427,10 +453,10 @@ def healthy_disk_under_heavy_load(t, *options):
         yield
 
 
-# The title, the right cause as a regular expression, the scene, and its arguments.
+# The title, the right cause as a regular expression or a Promise, the scene, and its arguments.
 TABLE = [
-    ("an OSD hangs again and again, cache=none", r"osd\.1", osd_hangs_again_and_again, DIRECT),
-    ("an OSD hangs again and again, cache=writeback", r"osd\.1", osd_hangs_again_and_again, CACHED),
+    ("an OSD hangs again and again, cache=none", names_osd(1), osd_hangs_again_and_again, DIRECT),
+    ("an OSD hangs again and again, cache=writeback", names_osd(1), osd_hangs_again_and_again, CACHED),
     ("a QoS limit, cache=none", "QoS limit", qos_limit, DIRECT),
     ("a QoS limit, cache=writeback", "QoS limit", qos_limit, CACHED),
     (
@@ -454,21 +480,41 @@ TABLE = [
     ),
     ("first writes to a clone, cache=none", "copyup", first_writes_to_a_clone, DIRECT),
     ("first writes to a clone, cache=writeback", "copyup", first_writes_to_a_clone, CACHED),
-    ("an OSD hangs under writes", r"osd\.3", osd_hangs_under_writes),
-    ("the answers of one OSD take 150 ms", r"osd\.2", answers_of_one_osd_take_150_ms),
-    ("one OSD works slowly under writes", r"osd\.2", osds_work_slowly, [2], 0.03, 0),
+    ("an OSD hangs under writes", names_osd(3), osd_hangs_under_writes),
+    ("the answers of one OSD take 150 ms", names_osd(2), answers_of_one_osd_take_150_ms),
+    ("one OSD works slowly under writes", names_osd(2), osds_work_slowly, [2], 0.03, 0),
     ("all OSDs work slowly", NOTHING, osds_work_slowly, [0, 1, 2, 3], 0.15, 0.5),
-    ("an OSD that is no primary works slowly", r"osd\.2", osd_that_is_no_primary_works_slowly),
-    ("an OSD hangs under first writes to a clone", r"osd\.3", osd_hangs_under_first_writes_to_a_clone, False),
+    (
+        "an OSD that is no primary works slowly under writes",
+        names_osd(2),
+        osd_that_is_no_primary_works_slowly,
+        0,
+    ),
+    (
+        "an OSD that is no primary works slowly beside fast reads",
+        names_osd(2, deadline=None),
+        osd_that_is_no_primary_works_slowly,
+        0.5,
+    ),
+    (
+        "an OSD hangs under first writes to a clone",
+        names_osd(3),
+        osd_hangs_under_first_writes_to_a_clone,
+        False,
+    ),
     (
         "an OSD of the object map hangs under first writes to a clone",
-        r"osd\.3",
+        names_osd(3),
         osd_hangs_under_first_writes_to_a_clone,
         True,
     ),
     ("the cluster is paused, cache=none", NOTHING, cluster_is_paused, DIRECT, 4096),
     ("the cluster is paused, cache=writeback", NOTHING, cluster_is_paused, CACHED, 3 * MIB),
-    ("two of four OSDs are down", r"pg \S+: only 1 OSD up", two_of_four_osds_are_down),
+    (
+        "two of four OSDs are down",
+        top.Promise(r"pg \S+: only 1 OSD up", top.LOOKUP_DEADLINE),
+        two_of_four_osds_are_down,
+    ),
     ("all OSDs hang under one read", NOTHING, all_osds_hang_under_one_read),
     (
         "the client is blocklisted",
@@ -488,8 +534,9 @@ TABLE = [
 
 
 def watch(t, right, scene, *arguments):
+    promise = right if isinstance(right, top.Promise) else top.Promise(right)
     with contextlib.contextmanager(scene)(t, *arguments):
-        top.check_cause(t, lambda: top.of_image(spec(t, pool="")), right)
+        top.check_cause(t, lambda: top.of_image(spec(t, pool="")), promise)
 
 
 cases("rbd_causes", [(title, watch, *row) for title, *row in TABLE], alone=True, only_in="debian13")

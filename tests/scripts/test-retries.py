@@ -17,7 +17,7 @@ sys.path.insert(0, os.path.join(TOP, "tests", "qemu"))
 BUILD = tempfile.TemporaryDirectory()
 os.environ["QBR_BUILD"] = BUILD.name
 import run  # noqa: E402
-from lib import harness  # noqa: E402
+from lib import harness, top  # noqa: E402
 from lib.harness import Environment, check, check_latency, wait_for  # noqa: E402
 
 
@@ -75,6 +75,24 @@ def high_latency(_):
     check_latency(False, "longest request 1.5 s")
 
 
+def top_says(*causes):
+    """A try that watches for osd.1. `causes` are pairs of a second and what `top` says from then on."""
+
+    def watch(t):
+        clock = mock.Mock(now=0)
+        clock.monotonic = lambda: clock.now
+        clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
+
+        def sample():
+            text = [text for second, text in causes if second <= clock.now][-1]
+            return {"cause": {"kind": "unclear" if text == "unclear" else "osd", "text": text}}
+
+        with mock.patch.object(top, "time", clock), mock.patch.object(top, "details", return_value=""):
+            top.check_cause(t, sample, top.Promise(r"osd\.1", top.LOOKUP_DEADLINE, stays=False))
+
+    return watch
+
+
 def is_red(*tries, **more):
     status, said = outcome(*tries, **more)
     return status == 1 and "not ok - " in said, said
@@ -102,6 +120,19 @@ def main():
         ("server fault gets a second try", is_retried(server_fault)),
         ("server fault gets no third try", is_red(server_fault, server_fault)),
         ("high latency on an overloaded host gets a second try", is_retried(high_latency, load=10000)),
+        ("missing cause is red at once", is_red(top_says((0, "unclear")))),
+        (
+            "missing cause on an overloaded host gets a second try",
+            is_retried(top_says((0, "unclear")), load=10000),
+        ),
+    ]
+    results += [
+        (f"wrong cause {when} is red on an overloaded host, too", is_red(top_says(*causes), load=10000))
+        for when, causes in (
+            ("before the right one", ((0, "osd.2"), (1, "osd.1"))),
+            ("after the right one", ((0, "osd.1"), (5, "osd.2"), (6, "osd.1"))),
+            ("after a long wait", ((0, "unclear"), (40, "osd.2"), (41, "osd.1"))),
+        )
     ]
     for name, (holds, said) in results:
         print(

@@ -39,6 +39,11 @@ if code:
     raise OSError(-code, error)
 print(out.decode())
 """
+ACTING = """
+asked = ({"prefix": "osd map", "format": "json", "pool": sys.argv[1], "object": o} for o in sys.argv[2:])
+print([json.loads(cluster.mon_command(json.dumps(command), b"")[1])["acting"] for command in asked])
+cluster.shutdown()
+"""
 SIZES = (
     IN_POOL
     + """
@@ -185,6 +190,10 @@ class Ceph:
             *([] if osd is None else [osd]),
         )
         return json.loads(reply) if reply.strip() else None
+
+    def acting(self, pool, objects):
+        """The OSDs of each of these objects, the primary first."""
+        return json.loads(self._python(ACTING, pool, *objects))
 
     def set_pool(self, pool, name, value):
         self.command("osd pool set", pool=pool, var=name, val=str(value))

@@ -4,18 +4,18 @@
 import contextlib
 import itertools
 import json
-import math
 import os
 import re
 import subprocess
 import sys
 import time
+from dataclasses import dataclass
 
 from .cell import TOP
 from .harness import Failure, check, check_latency
 
-# Within so many seconds a cause has to be named.
-DEADLINE = 10
+# Within so many seconds a cause has to be named, and one that needs lookups.
+DEADLINE, LOOKUP_DEADLINE = 10, 180
 # For so many seconds a trouble is watched. That is longer than the figures of `top` reach back.
 WATCHED = int(os.environ.get("QBR_CAUSE_SECONDS", 12))
 
@@ -66,24 +66,36 @@ def of_image(ending):
     )
 
 
-def check_cause(t, sample, right):
-    """Watches a trouble that has just begun. `sample` returns the disk, and `right` is a regular expression,
-    or None if no cause is right.
+@dataclass(frozen=True)
+class Promise:
+    """What docs/monitoring.md promises for a trouble, besides that no sample has a wrong cause."""
 
-    Every sample has the right cause or none. The right one comes before the deadline, and the last sample has
-    it too.
+    # The right cause as a regular expression, or None if no cause is right.
+    cause: str | None
+    # Within so many seconds it is named. None: it may stay unclear.
+    deadline: int | None = DEADLINE
+    # Whether it is still named at the end.
+    stays: bool = True
+
+
+def check_cause(t, sample, promise):
+    """Watches a trouble that has just begun. `sample` returns the disk.
+
+    A wrong cause fails the test at once. Only a late or missing cause can be blamed on an overloaded host.
     """
-    begin, seen = time.monotonic(), []
-    while time.monotonic() < begin + WATCHED:
+    begin, seen, first = time.monotonic(), [], None
+    deadline = promise.deadline if promise.cause else None
+    while time.monotonic() < begin + max(WATCHED, deadline if deadline and first is None else 0):
         seconds, disk = round(time.monotonic() - begin, 1), sample()
         cause = disk["cause"] or {"kind": "unclear", "text": "-"}
-        is_right = bool(right and re.fullmatch(right, cause["text"]))
-        seen.append((seconds, cause["text"], is_right))
+        is_right = bool(promise.cause and re.fullmatch(promise.cause, cause["text"]))
+        seen.append((seconds, cause["text"]))
         if not is_right and cause["kind"] != "unclear":
-            raise Failure(f"{seen}\n{details(disk)}")
+            raise Failure(f"a wrong cause: {seen}\n{details(disk)}")
+        if is_right and first is None:
+            first = seconds
         time.sleep(max(0, begin + seconds + 1 - time.monotonic()))
-    first = next((seconds for seconds, _, is_right in seen if is_right), math.inf)
-    if right and (first > DEADLINE or not seen[-1][2]):
+    if deadline and (first is None or first > deadline or (promise.stays and not is_right)):
         check_latency(False, f"{seen}\n{details(disk)}")
     t.note(
         ", ".join(
