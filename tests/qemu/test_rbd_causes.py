@@ -112,11 +112,25 @@ def network(t, **variables):
     ]
 
 
+def has_stopped(pid):
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        # The thread may have ended.
+        with (
+            contextlib.suppress(FileNotFoundError, ProcessLookupError),
+            open(f"/proc/{pid}/task/{thread}/status", "rb") as status,
+        ):
+            if b"State:\tT" not in status.read():
+                return False
+    return True
+
+
 @contextlib.contextmanager
 def stopped(*pids):
     try:
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
+        # On a loaded host a thread can still answer a request after the signal.
+        wait_for(lambda: all(map(has_stopped, pids)), 60, "the stop")
         yield
     finally:
         for pid in pids:
