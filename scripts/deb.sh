@@ -27,8 +27,9 @@ fi
 (($#)) || set -- bookworm trixie
 need_package_suites "$@"
 OUT=$QBR_BUILD/deb
-need_packages xz-utils git python3
-need_rust
+# The host may be a hypervisor, so Rust and the other tools are the tree's.
+need_packages python3
+[[ ! -e $QBR_TOP/.git ]] || need_packages git
 take_lock deb
 mkdir -p "$OUT/cache"
 
@@ -45,15 +46,15 @@ copy_project() {
     chmod -R u+w,go=rX "$1"
 }
 
-# The crates of Cargo.lock, once for all suites. Programs for other systems, which some bring for their tests,
-# are left out.
+# vendor SUITE: the crates of Cargo.lock, once for all suites. Programs for other systems, which some bring
+# for their tests, are left out.
 vendor() {
     local folder=$OUT/vendor
     if [[ -f $folder.lock ]] && cmp -s "$QBR_TOP/Cargo.lock" "$folder.lock"; then return; fi
     step "fetching the crates"
     rm -rf "$folder" "$folder.lock"
-    run_logged deb-vendor cargo vendor --locked --versioned-dirs --manifest-path "$QBR_TOP/Cargo.toml" \
-        "$folder" ||
+    run_logged deb-vendor "$QBR_TOP/scripts/servers/in-root" "$1" cargo vendor --locked --versioned-dirs \
+        --manifest-path "$QBR_TOP/Cargo.toml" "$folder" ||
         die "the crates could not be fetched"
     python3 - "$folder" << 'END'
 import glob, json, os, sys
@@ -72,13 +73,13 @@ END
     cp "$QBR_TOP/Cargo.lock" "$folder.lock"
 }
 
-# pack FOLDER ARCHIVE: the same bytes for the same files; nothing if it is there already.
+# pack SUITE FOLDER ARCHIVE: the same bytes for the same files; nothing if it is there already.
 pack() {
-    [[ ! -f $2 ]] || return 0
-    tar -c -C "$(dirname "$1")" --sort=name --owner=0 --group=0 --numeric-owner \
-        --mtime="@$SOURCE_DATE_EPOCH" "$(basename "$1")" |
-        xz -T0 -1 > "$2.new"
-    mv "$2.new" "$2"
+    [[ ! -f $3 ]] || return 0
+    tar -c -C "$(dirname "$2")" --sort=name --owner=0 --group=0 --numeric-owner \
+        --mtime="@$SOURCE_DATE_EPOCH" "$(basename "$2")" |
+        "$QBR_TOP/scripts/servers/in-root" "$1" xz -T0 -1 > "$3.new"
+    mv "$3.new" "$3"
 }
 
 # All packages but those with the modules.
@@ -92,7 +93,7 @@ package() {
     version=$("$QBR_TOP/scripts/build/version.sh") revision=1+deb$number
     if [[ $qemus == current ]] &&
         compgen -G "$out/qemu-block-rs_$version-${revision}_*.deb" > /dev/null; then return; fi
-    vendor
+    vendor "$suite"
     folder=qemu-block-rs-$version
     # In the tree, where a user without rights can get to.
     work=$tree/build/qemu-block-rs
@@ -104,9 +105,9 @@ package() {
     SOURCE_DATE_EPOCH=$(git -C "$QBR_TOP" log -1 --format=%ct 2> /dev/null ||
         stat -c %Y "$QBR_TOP/Cargo.lock")
     export SOURCE_DATE_EPOCH
-    pack "$work/$folder" "$work/qemu-block-rs_$version.orig.tar.xz"
+    pack "$suite" "$work/$folder" "$work/qemu-block-rs_$version.orig.tar.xz"
     cp -a "$OUT/vendor" "$work/$folder/"
-    pack "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
+    pack "$suite" "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
     cp "$OUT/cache/vendor.tar.xz" "$work/qemu-block-rs_$version.orig-vendor.tar.xz"
 
     cp -a "$work/$folder/packaging/debian" "$work/$folder/"
