@@ -3,13 +3,14 @@
 # make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/, source packages
 # included.
 #
-# Usage: deb.sh [--current] [SUITE...]      bookworm, trixie, trixie-arm64 (a cross build); default: the first
-#                                           two
-# The modules are for the QEMU of the release's private tree. --current: for each QEMU that Debian offers now
-# for the release; packages that were built before from this version of the project are kept.
-# Variables: QBR_REFRESH=1 (look for a newer QEMU in the archive first), DEB_BUILD_OPTIONS (default: nocheck,
-# as `make check` runs the unit tests), QBR_ARCHIVE (a ready archive, to try the packaging), QBR_BUILD,
-# QBR_SRC.
+# Usage: deb.sh [--tree|--current] [SUITE...]      bookworm, trixie, trixie-arm64 (a cross build); default:
+#                                                  the first two
+# The modules are for this host's QEMU, if the host has that release and qemu-block-extra. Otherwise, and with
+# --tree, they are for the QEMU of the release's private tree. --current: for each QEMU that Debian offers now
+# for the release.
+# Packages that were built from the same files are kept; with --current, those of the same version.
+# Variables: QBR_REFRESH=1 (upgrade the private tree first), DEB_BUILD_OPTIONS (default: nocheck, as
+# `make check` runs the unit tests), QBR_ARCHIVE (a ready archive, to try the packaging), QBR_BUILD, QBR_SRC.
 # Each is built in a private tree of its release, with the release's own Rust, by a user id of its own, and
 # without network:
 # the crates are in the source package.
@@ -19,9 +20,9 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 need_root "$@"
 need_mounts
-qemus=installed
-if [[ ${1:-} == --current ]]; then
-    qemus=current
+qemus=host
+if [[ ${1:-} == --tree || ${1:-} == --current ]]; then
+    qemus=${1#--}
     shift
 fi
 (($#)) || set -- bookworm trixie
@@ -84,8 +85,7 @@ pack() {
 
 # All packages but those with the modules.
 package() {
-    local suite=$1 out=$OUT/$1 tree folder version revision work number architecture cross=''
-    "$QBR_TOP/scripts/servers/root.sh" create "$suite"
+    local suite=$1 out=$OUT/$1 tree folder version revision work number architecture inputs cross=''
     tree=$("$QBR_TOP/scripts/servers/root.sh" path "$suite")
     number=$(sed -n 's/^VERSION_ID="\(.*\)"/\1/p' "$tree/etc/os-release")
     architecture=$(tree_architecture "$suite")
@@ -93,12 +93,10 @@ package() {
     version=$("$QBR_TOP/scripts/build/version.sh") revision=1+deb$number
     if [[ $qemus == current ]] &&
         compgen -G "$out/qemu-block-rs_$version-${revision}_*.deb" > /dev/null; then return; fi
-    vendor "$suite"
     folder=qemu-block-rs-$version
     # In the tree, where a user without rights can get to.
     work=$tree/build/qemu-block-rs
-    step "source package qemu-block-rs $version-$revision"
-    rm -rf "$work" "$out" "$out.new"
+    rm -rf "$work"
     mkdir -p "$work/$folder"
 
     copy_project "$work/$folder"
@@ -106,6 +104,15 @@ package() {
         stat -c %Y "$QBR_TOP/Cargo.lock")
     export SOURCE_DATE_EPOCH
     pack "$suite" "$work/$folder" "$work/qemu-block-rs_$version.orig.tar.xz"
+    inputs=$(cat "$work"/*.orig.tar.xz ${QBR_ARCHIVE:+"$QBR_ARCHIVE"} - <<< "${DEB_BUILD_OPTIONS-nocheck}" |
+        sha256sum)
+    if [[ -f $out/.inputs && $(< "$out/.inputs") == "$inputs" ]]; then
+        rm -rf "$work"
+        return
+    fi
+    vendor "$suite"
+    step "source package qemu-block-rs $version-$revision"
+    rm -rf "$out" "$out.new"
     cp -a "$OUT/vendor" "$work/$folder/"
     pack "$suite" "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
     cp "$OUT/cache/vendor.tar.xz" "$work/qemu-block-rs_$version.orig-vendor.tar.xz"
@@ -148,12 +155,31 @@ END
         sh -ec "lintian --allow-root --fail-on error ./*_$architecture.changes" ||
         die "lintian finds errors in the packages for $suite"
     rm -rf "$work/source" "$work/archive.a"
+    echo "$inputs" > "$work/.inputs"
     mv "$work" "$out.new"
     mv "$out.new" "$out"
 }
 
+# host_qemu SUITE: the version of this host's QEMU; nothing if the packages of SUITE aren't for this host.
+host_qemu() {
+    is_debian && [[ ${1%%-*} == "$(host_suite)" ]] && package_installed qemu-block-extra &&
+        [[ $(tree_architecture "$1") == "$(dpkg --print-architecture)" ]] || return 0
+    dpkg-query -W -f '${Version}' qemu-block-extra
+}
+
 for suite; do
+    "$QBR_TOP/scripts/servers/root.sh" create "$suite"
+    wanted=$qemus
+    [[ $qemus != host ]] || wanted=$(host_qemu "$suite")
+    # First, so that a QEMU that can't be had is refused before the long build.
+    builds=$("$QBR_TOP/scripts/build/module-packages.sh" "$suite" list "${wanted:-tree}")
     package "$suite"
-    "$QBR_TOP/scripts/build/module-packages.sh" "$suite" "$qemus"
+    "$QBR_TOP/scripts/build/module-packages.sh" "$suite" build <<< "$builds"
     ls "$OUT/$suite"/*.deb >&2
+    if [[ -z $wanted ]]; then
+        step "this host has no qemu-block-extra of $suite, so the modules fit only QEMU $builds"
+        say "For other hosts, 'deb.sh --current $suite' builds them for each QEMU that Debian offers."
+    elif [[ $qemus == host ]]; then
+        step "the modules fit this host's QEMU, $wanted"
+    fi
 done

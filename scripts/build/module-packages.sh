@@ -3,9 +3,11 @@
 # The part of scripts/deb.sh that adds the packages qemu-block-rs-modules-QEMU_VERSION to the other packages
 # in build/deb/SUITE/.
 #
-# Usage: module-packages.sh SUITE installed    for the QEMU of the private tree
-#        module-packages.sh SUITE current      for each QEMU that Debian offers now for the release, with
-#                                              Debian 13's backports
+# Usage: module-packages.sh SUITE list tree       print a line for the QEMU of the private tree
+#        module-packages.sh SUITE list current    for each QEMU that Debian offers now for the release, with
+#                                                 Debian 13's backports
+#        module-packages.sh SUITE list VERSION    for this version; fail if Debian doesn't offer it
+#        module-packages.sh SUITE build           build a package for each such line of the input
 # A package that exists is kept. If one build fails, the others are still made, and the exit status is 1.
 # Each package is built and tested in a temporary overlay of the private tree, in which that QEMU is
 # installed.
@@ -16,7 +18,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
 
 SELF=$QBR_TOP/scripts/build/module-packages.sh
-(($# >= 2)) || die "usage: module-packages.sh SUITE installed|current"
+USAGE="usage: module-packages.sh SUITE list tree|current|VERSION, or SUITE build"
+(($# >= 2)) || die "$USAGE"
 suite=$1
 OUT=$QBR_BUILD/deb/$suite
 ARCHITECTURE=$(tree_architecture "$suite")
@@ -55,6 +58,22 @@ read_lists() {
 offered_qemus() {
     apt-cache madison "qemu-utils:$ARCHITECTURE" |
         awk '$NF == "Packages" && !seen[$3]++ { sub("/.*", "", $6); print $3, $6 }'
+}
+
+# list tree|current|VERSION
+list() {
+    local offered
+    if [[ $1 == tree || $1 == "$(installed_qemu Version)" ]]; then
+        installed_qemu Version
+        return
+    fi
+    read_lists
+    offered=$(offered_qemus)
+    [[ -n $offered ]] || die "Debian's archive has no QEMU for $suite"
+    awk -v wanted="$1" 'wanted == "current" || wanted == $1' <<< "$offered" | grep . ||
+        die "no modules can be built for QEMU $1, as Debian's archive for $suite doesn't have it.
+    The archive has: $(cut -d ' ' -f 1 <<< "$offered" | xargs)
+    Update QEMU (apt-get update, apt-get upgrade), and run this again."
 }
 
 # install_qemu VERSION DEBIAN_SUITE
@@ -122,10 +141,13 @@ build() {
 }
 
 case $2 in
-installed | current)
+list)
     need_root "$@"
-    builds=$(in_overlay "--list-$2")
-    [[ -n $builds ]] || die "Debian's archive has no QEMU for $suite"
+    in_overlay --list "${3:?$USAGE}"
+    ;;
+build)
+    need_root "$@"
+    builds=$(cat)
     status=0
     while read -r qemu from; do
         compgen -G "$OUT/$(package_name "$qemu")_*.deb" > /dev/null ||
@@ -133,11 +155,7 @@ installed | current)
     done <<< "$builds"
     exit "$status"
     ;;
---list-installed) installed_qemu Version ;;
---list-current)
-    read_lists
-    offered_qemus
-    ;;
+--list) list "$3" ;;
 --build) build "${@:3}" ;;
-*) die "usage: module-packages.sh SUITE installed|current" ;;
+*) die "$USAGE" ;;
 esac

@@ -66,7 +66,7 @@ tree() {
 # The modules and the loader from the Debian packages of a tree.
 packaged() {
     local folder=$QBR_BUILD/in-$1 package
-    "$QBR_TOP/scripts/deb.sh" "$1"
+    "$QBR_TOP/scripts/deb.sh" --tree "$1"
     rm -rf "$folder/packages" "$folder/modules"
     mkdir -p "$folder/modules"
     for package in "$QBR_BUILD/deb/$1"/qemu-block-rs{_,-modules-}*.deb; do dpkg-deb -x "$package" \

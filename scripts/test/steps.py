@@ -274,7 +274,8 @@ def packages():
     arm64 under qemu-user."""
     # The package's own build would take a quarter of an hour to compile the same archive.
     archive = '$(realpath "$QBR_BUILD/in-trixie/tested.a")'
-    yield Step("deb-trixie", SETUP, 1, f'QBR_ARCHIVE="{archive}" scripts/deb.sh trixie', ("build@debian13",))
+    deb = f'QBR_ARCHIVE="{archive}" scripts/deb.sh --tree trixie'
+    yield Step("deb-trixie", SETUP, 1, deb, ("build@debian13",))
     yield Step("fleet", ALL, 1, "python3 tests/packages/fleet.py", ("deb-trixie",), drivers=("quorum", "rbd"))
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("domains", ALL, 1, "python3 tests/packages/domains.py", ("deb-trixie",), drivers=("rbd",))

@@ -3,7 +3,7 @@
 """The installed commands with libvirt's domains: `check --vms` agrees with what happens when a VM starts, and
 `top` has libvirt's names.
 
-usage: domains.py     (after scripts/deb.sh trixie)
+usage: domains.py     (after scripts/deb.sh --tree trixie)
 
 A bare Debian 13 is booted with systemd and libvirt, with a real Ceph beside it. For each way in which libvirt
 can give a VM an rbd node, a VM runs with QEMU's driver and is checked. Then the host is switched, and the VM

@@ -3,7 +3,7 @@
 """The roll-out of docs/installing.md, with the commands of that manual: repository, canary, live migration,
 update of QEMU, the way back.
 
-usage: fleet.py     (after scripts/deb.sh trixie)
+usage: fleet.py     (after scripts/deb.sh --tree trixie)
 
 Two bare Debian 13 hosts are booted with systemd and libvirt, with a real Ceph beside them. Neither gets a
 compiler. A third tree is a container image. The steps depend on each other, so the first that fails is the

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The package qemu-block-rs-auto follows updates of QEMU, and falls back to QEMU's own driver if it can't.
 
-usage: follow.py     (after scripts/deb.sh trixie)
+usage: follow.py     (after scripts/deb.sh --tree trixie)
 
 A bare Debian 13 is booted with its systemd in namespaces of its own, with a real Ceph beside it. QEMU is
 updated from 10.0 to the backports under a running VM; later the system is rebooted with libvirt. The steps
@@ -320,7 +320,7 @@ class Updates:
 
     def installed_packages_are_used_without_a_build(self):
         packages = built_packages()
-        check(len(packages) >= 4, "there are no packages; scripts/deb.sh trixie makes them")
+        check(len(packages) >= 4, "there are no packages; scripts/deb.sh --tree trixie makes them")
         add_backports(self.tree)
         self.add_source_of_another_vendor()
         self.tree.apt("update")

@@ -3,7 +3,7 @@
 """What the Debian packages do to a machine with QEMU: installed, used, updated, removed. With apt, real
 servers, a running QEMU and libvirt.
 
-usage: run.py SUITE     (bookworm or trixie, after scripts/deb.sh SUITE)
+usage: run.py SUITE     (bookworm or trixie, after scripts/deb.sh --tree SUITE)
 
 Everything happens in a copy of the private tree of that release, of which nothing stays. The steps depend on
 each other, so the first that fails is the last. A newer build of QEMU, and our package for it, are made from
@@ -149,7 +149,7 @@ class Scratch(Cell):
             for name in ("qemu-block-rs", modules)
             for path in glob.glob(os.path.join(folder, f"{name}_*.deb"))
         ]
-        check(len(paths) == 2, f"{folder} lacks qemu-block-rs or {modules}; scripts/deb.sh makes them")
+        check(len(paths) == 2, f"{folder} lacks qemu-block-rs or {modules}; deb.sh --tree makes them")
         return paths
 
     def apt(self, *words):

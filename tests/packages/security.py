@@ -3,7 +3,7 @@
 """Local users attack root through the installed packages: through `check`, the metrics timer, the rebuild's
 test, and the removal.
 
-usage: security.py     (after scripts/deb.sh trixie)
+usage: security.py     (after scripts/deb.sh --tree trixie)
 
 A bare Debian 13 is booted with systemd, libvirt and the node exporter, with a real Ceph beside it. The steps
 depend on each other, so the first that fails is the last.

@@ -3,7 +3,7 @@
 """An upgrade from the packages of the last release under running VMs, which then migrate to the new drivers.
 The VMs on rbd and on Gluster then migrate to QEMU's own drivers.
 
-usage: upgrade.py [ARCHIVE]     (after scripts/deb.sh trixie)
+usage: upgrade.py [ARCHIVE]     (after scripts/deb.sh --tree trixie)
 
 The first run builds the release's packages from git's history, into build/upgrade/. ARCHIVE is a prebuilt
 static library of that release. Everything else happens in a copy of the private tree. The steps depend on
