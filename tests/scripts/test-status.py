@@ -55,6 +55,7 @@ class Bench:
             self.write(f"{TOOLS}/{name}", text.replace("file=/etc", f"file={self.folder}/etc"))
             os.chmod(self.path(f"{TOOLS}/{name}"), 0o755)
         self.install_package("1.0")
+        self.offer("")
         os.mkdir(self.path("proc"))
         self.install_qemu(OLD)
         self.add_modules(OLD, "1.0")
@@ -77,6 +78,11 @@ class Bench:
     def install_package(self, version):
         self.write("bin/dpkg-query", f"#!/bin/sh\nprintf 'installed {version}'\n")
         os.chmod(self.path("bin/dpkg-query"), 0o755)
+
+    def offer(self, metapackage):
+        """What apt knows of qemu-block-rs-modules."""
+        self.write("bin/apt-cache", f"#!/bin/sh\nprintf '{metapackage}'\n")
+        os.chmod(self.path("bin/apt-cache"), 0o755)
 
     def add_modules(self, folder, version):
         """New files, as dpkg and the rebuild make them; `folder` ends with the stamp."""
@@ -208,8 +214,26 @@ def build_without_modules_is_a_warning(bench):
     found = bench.status(1)
     assert (
         set(providers(found).values()) == {"qemu"}
-        and "upgrade qemu-block-rs-modules" in found["drivers"]["rbd"]["reason"]
+        and "no module for this build" in found["drivers"]["rbd"]["reason"]
     ), found
+
+
+def advice_names_only_packages_that_can_be_had(bench):
+    def advice():
+        return [line for line in bench.run().stdout.splitlines() if "apt-get" in line]
+
+    assert not advice()
+    bench.install_qemu(NEW)
+    bench.select()
+    for number, suite in ((12, "bookworm"), (13, "trixie")):
+        bench.install_package(f"1.0-1+deb{number}")
+        (line,) = advice()
+        assert line.startswith(f"  scripts/deb.sh {suite} && ") and f" ./build/deb/{suite}/" in line, line
+    bench.offer("Package: qemu-block-rs-modules")
+    (line,) = advice()
+    assert line.endswith("apt-get install qemu-block-rs-modules"), line
+    bench.update_with_rebuild(result="running", reason="compiling")
+    assert not advice()
 
 
 def failed_rebuild_gives_its_reason(bench):
@@ -501,6 +525,7 @@ TESTS = [
     wrong_setting_is_a_warning,
     gluster_is_on_request_where_qemu_has_none,
     build_without_modules_is_a_warning,
+    advice_names_only_packages_that_can_be_had,
     failed_rebuild_gives_its_reason,
     killed_rebuild_is_told_from_a_running_one,
     selected_module_of_an_earlier_version_is_a_warning,

@@ -9,6 +9,8 @@ details.
 import json
 import os
 import re
+import shutil
+import subprocess
 import sys
 from typing import Any, NamedTuple
 
@@ -35,6 +37,8 @@ SHOWN = {
     NOBODY: "none",
     UNKNOWN: "unknown",
 }
+# What is being done about missing modules without qemu-block-rs-auto.
+NO_REBUILD = "nothing on this host builds it"
 
 # The JSON of the command, or a part of it.
 Entry = dict[str, Any]
@@ -63,7 +67,7 @@ def rebuild_state(host: Host) -> tuple[bool, str]:
     """Whether the last rebuild for this QEMU has failed, and what is being done about modules that are
     missing or outdated."""
     if not os.path.exists(f"{machine.TOOLS}/rebuild"):
-        return False, "upgrade qemu-block-rs-modules, or install qemu-block-rs-auto"
+        return False, NO_REBUILD
     last = machine.last_rebuild()
     if (last.get("stamp"), last.get("version")) != (host.stamp, host.version) or last["result"] == "done":
         return False, "qemu-block-rs-auto.service will build it"
@@ -291,6 +295,24 @@ def process_line(entry: Entry) -> str:
     )
 
 
+def advice(version: str | None) -> list[str]:
+    """How to get the modules in the way that the packages came: from a repository, or from the source."""
+    sudo = "sudo " if shutil.which("sudo") else ""
+    if subprocess.run(
+        ["apt-cache", "show", "qemu-block-rs-modules"], capture_output=True, check=False
+    ).stdout:
+        return [
+            "To get the modules, run scripts/repository.sh on the build host, and then on this host:",
+            f"  {sudo}apt-get update && {sudo}apt-get install qemu-block-rs-modules",
+        ]
+    suite = "bookworm" if "+deb12" in (version or "") else "trixie"
+    packages = f"./build/deb/{suite}/qemu-block-rs{{_,-modules-}}*.deb"
+    return [
+        "To get the modules, run this in the source directory of qemu-block-rs:",
+        f"  scripts/deb.sh {suite} && {sudo}apt-get install {packages}",
+    ]
+
+
 def text(found: Entry) -> str:
     def marked(entry: Entry, line: str) -> str:
         return f"{' ' if entry['state'] == OK else '!'} {line}"
@@ -304,6 +326,8 @@ def text(found: Entry) -> str:
         marked(entry, f"{driver:<12} {SHOWN[entry['provider']]:<14} {entry['reason']}")
         for driver, entry in found["drivers"].items()
     ]
+    if any(entry["reason"].endswith(NO_REBUILD) for entry in found["drivers"].values()):
+        lines += ["", *advice(found["version"])]
     lines += ["", "Running:"]
     lines += [marked(entry, process_line(entry)) for entry in found["running"]] or ["  no QEMU process"]
     return "\n".join(map(processes.escaped, lines))
