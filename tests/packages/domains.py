@@ -57,13 +57,16 @@ class Domains:
             f"file='/repo/overlay.qcow2'>{inner}</source>{more}<target dev='sda' bus='scsi'/></disk>"
         )
 
-    def start(self, disks="", arguments=(), name="vm", firmware=""):
+    def define(self, disks="", arguments=(), name="vm", firmware=""):
         commandline = "".join(f"<qemu:arg value='{word}'/>" for word in arguments)
         text = virt.DOMAIN.format(name=name, disks=disks, commandline=commandline)
         self.virsh(
             "define",
             self.write("/repo/vm.xml", text.replace("</os>", f"{firmware}</os><features><acpi/></features>")),
         )
+
+    def start(self, disks="", arguments=(), name="vm", firmware=""):
+        self.define(disks, arguments, name, firmware)
         self.virsh("start", name)
 
     def select(self, drivers):
@@ -167,6 +170,32 @@ class Domains:
         for path in ("bash-completion/completions/qemu-block-rs", "qemu-block-rs/dashboard.json"):
             check(glob.glob(self.host.path(f"/usr/share/{path}")), path)
 
+    def disk_that_neither_driver_opens_is_a_note(self):
+        self.select("")
+        for disk in (
+            self.rbd("deleted"),
+            self.rbd("good").replace("rbd/good", "deleted/good"),
+            self.rbd("good", more="<readonly/>").replace("</source>", "<snapshot name='deleted'/></source>"),
+        ):
+            self.define(disk)
+            found, done = self.verdict(), self.host.run("virsh", "start", "vm")
+            self.remove_domains()
+            check(done.status, done)
+            check(found["state"] == "ok" and [one["kind"] for one in found["findings"]] == ["broken"], found)
+
+    def spare_domain_on_an_exclusive_image_is_not_critical(self):
+        """Each of the two starts with our driver while the other is shut off."""
+        self.select("rbd")
+        for name in ("first", "vm"):
+            self.define(self.rbd("exclusive"), name=name)
+        found = [self.verdict()]
+        for name in ("first", "vm"):
+            self.virsh("start", name)
+            found.append(self.verdict())
+            self.virsh("destroy", name)
+        self.remove_domains()
+        check_equal([one["state"] for one in found], ["warning"] * 3)
+
     def node_that_was_added_by_the_monitor_is_named(self):
         self.start(self.rbd("other"))
         check_equal(
@@ -209,6 +238,8 @@ def agreement(way, verdicts=TRIED, name="", **starts):
 
 Domains.STEPS = (
     Domains.packages_are_installed,
+    Domains.disk_that_neither_driver_opens_is_a_note,
+    Domains.spare_domain_on_an_exclusive_image_is_not_critical,
     *map(
         agreement,
         (

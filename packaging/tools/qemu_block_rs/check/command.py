@@ -36,6 +36,8 @@ MAX_TIMEOUTS = 3
 # How many images the text names for a finding, unless it is critical.
 MAX_SHOWN = 10
 TIMED_OUT = os.strerror(errno.ETIMEDOUT)
+# How the cluster says that an image is missing, or closed to a user.
+NO_ACCESS = [os.strerror(code) for code in (errno.ENOENT, errno.EPERM, errno.EACCES)]
 
 # What --json prints.
 Result = dict[str, Any]
@@ -194,6 +196,18 @@ class Check(contextlib.ExitStack):
                 raise
             return str(error)
 
+    def _librbd_fails_too(self, disk: Disk, refusal: str) -> bool:
+        """Only the same error counts: librbd may fail here for want of a VM's rights, as with the source of
+        an import."""
+        errors = [error for error in NO_ACCESS if error in refusal]
+        if not errors and not disk.snapshot:
+            return False
+        try:
+            image = self._ceph.ask(disk.client, Connection.properties, disk.pool, disk.namespace, disk.image)
+        except Failure as failure:
+            return str(failure) in errors
+        return disk.snapshot not in (None, *image.snapshots)
+
     def _check(self, disk: Disk) -> None:
         """Raises Failure if the image can't be checked completely."""
         subject, node = disk.subject(), self._open(disk)
@@ -212,7 +226,8 @@ class Check(contextlib.ExitStack):
             return
         self.report.images += 1
         if isinstance(node, str):
-            self.report.add(kinds.REFUSED, subject, node)
+            is_broken = disk.vm and self._librbd_fails_too(disk, node)
+            self.report.add(kinds.BROKEN if is_broken else kinds.REFUSED, subject, node)
             return
         for warning in node.warnings:
             self.report.add(kinds.SETTING, subject, warning)
@@ -326,7 +341,7 @@ def disks_of_vms(report: Report) -> Iterator[Disk]:
         elif isinstance(item, OnGluster):
             report.add(kinds.GLUSTER, item.subject)
         else:
-            yield item
+            yield item._replace(is_running=item.vm in libvirt.names)
 
 
 def check_all(options: argparse.Namespace, report: Report) -> None:

@@ -53,6 +53,8 @@ class Disk(NamedTuple):
     target: str = ""
     # Whether several VMs may write to it.
     is_shared: bool = False
+    # Whether its VM runs now.
+    is_running: bool = False
 
     def subject(self) -> Subject:
         image = "/".join(filter(None, (self.pool, self.namespace, self.image))) + (
@@ -203,13 +205,15 @@ def unknown_chains(vm: str, domain: Element) -> Iterator[UnknownChain]:
 
 
 def with_sharing(disks: list[Disk]) -> list[Disk]:
-    """An image that two VMs of this host write is shared, also without <shareable/>."""
+    """An image that two running VMs of this host write is shared, also without <shareable/>. A domain that is
+    shut off may be a spare, which is not meant to run beside the other."""
 
     def place(disk: Disk) -> object:
         return disk.client.conf, disk.client.monitors, disk.pool, disk.namespace, disk.image
 
     writers = collections.Counter(
-        image for image, _ in {(place(disk), disk.vm) for disk in disks if disk.is_writable}
+        image
+        for image, _ in {(place(disk), disk.vm) for disk in disks if disk.is_writable and disk.is_running}
     )
     return [disk._replace(is_shared=disk.is_shared or writers[place(disk)] > 1) for disk in disks]
 

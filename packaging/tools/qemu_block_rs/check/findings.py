@@ -37,6 +37,12 @@ READ_ONLY = Finding(
     "",
     "Remove that cause before a VM writes to the image. QEMU's driver can't write to it either.",
 )
+BROKEN = Finding(
+    "broken",
+    "ok",
+    "",
+    "Correct or remove the domain. QEMU's driver can't open this disk either.",
+)
 SETTING = Finding(
     "setting",
     "warning",

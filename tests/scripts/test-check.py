@@ -1,0 +1,81 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""qemu-block-rs check --vms: what is critical. With stand-ins for libvirt, librbd and the driver."""
+
+import os
+import sys
+from unittest import mock
+
+TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+sys.path.insert(0, os.path.join(TOP, "packaging", "tools"))
+sys.dont_write_bytecode = True
+
+from qemu_block_rs.check import command  # noqa: E402
+from qemu_block_rs.check.disks import Client, Disk  # noqa: E402
+from qemu_block_rs.privileges import Failure  # noqa: E402
+
+DISK = Disk(Client("vm"), "rbd", "", "image", vm="vm", target="sda")
+MISSING = "No such file or directory"
+
+
+def state(refusal, librbd, disk=DISK):
+    """Of a disk that our driver refuses. `librbd`: its Failure, or the image's snapshots."""
+    check = command.Check(None, None)
+    check._driver = mock.Mock(**{"open.side_effect": command.CommandError(refusal)})
+    answer = librbd if isinstance(librbd, Failure) else mock.Mock(snapshots=librbd)
+    check._ceph = mock.Mock(**{"ask.side_effect": [answer]})
+    check._check(disk)
+    return check.report.result()["state"]
+
+
+def is_shared(running, shut_off):
+    libvirt = mock.Mock(names=running, shut_off=shut_off, other_processes=list)
+    libvirt.items = lambda vm: [DISK._replace(vm=vm)]
+    with mock.patch.object(command, "Libvirt", return_value=libvirt):
+        disks = command.with_sharing(list(command.disks_of_vms(command.Report())))
+    return any(disk.is_shared for disk in disks)
+
+
+def image_that_librbd_misses_too_is_not_critical():
+    assert state(f"cannot open the image: {MISSING}", Failure(MISSING)) == "ok"
+
+
+def refusal_is_critical_if_librbd_opens_the_image_or_fails_for_another_reason():
+    assert state(f"cannot open the image: {MISSING}", []) == "critical"
+    assert state(f"cannot open the image: {MISSING}", Failure("librbd has crashed")) == "critical"
+    assert state("the image is being imported", Failure(MISSING)) == "critical"
+
+
+def refused_snapshot_is_critical_only_if_it_exists():
+    assert state("refused", ["other"], DISK._replace(snapshot="s")) == "ok"
+    assert state("refused", ["s"], DISK._replace(snapshot="s")) == "critical"
+
+
+def only_running_vms_share_an_image():
+    assert is_shared(["a", "b"], [])
+    assert not is_shared(["a"], ["b"]) and not is_shared([], ["a", "b"])
+
+
+TESTS = [
+    image_that_librbd_misses_too_is_not_critical,
+    refusal_is_critical_if_librbd_opens_the_image_or_fails_for_another_reason,
+    refused_snapshot_is_critical_only_if_it_exists,
+    only_running_vms_share_an_image,
+]
+
+
+def main():
+    failed = 0
+    for test in TESTS:
+        name = f"check: {test.__name__.replace('_', ' ')}"
+        try:
+            test()
+            print(f"ok - {name}")
+        except AssertionError:
+            failed += 1
+            print(f"not ok - {name}")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
