@@ -29,7 +29,7 @@ sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
 sys.dont_write_bytecode = True
 
 from follow import DEADLINE, LIBVIRTD, OURS, QEMU, QUORUM, Booted  # noqa: E402
-from follow import add_backports, create_bare_tree  # noqa: E402
+from follow import add_backports, built_packages, create_bare_tree  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, TOP, Tree, kill_all  # noqa: E402
 from lib.harness import check, check_equal  # noqa: E402
@@ -46,6 +46,17 @@ def manual(heading, pattern=r"```\w+\n(.*?)```"):
     """The first match below a heading of docs/installing.md; by default its first example."""
     with open(os.path.join(TOP, "docs", "installing.md"), encoding="utf-8") as file:
         return re.search(rf"# {re.escape(heading)}\n.*?{pattern}", file.read(), re.DOTALL)[1]
+
+
+def use_own_packages(cleanup):
+    """repository.sh adds packages to build/deb, which other tests read meanwhile. So this mount namespace
+    gets a copy in its place."""
+    os.makedirs(f"{BUILD}/packages", 0o700, exist_ok=True)
+    own = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="fleet-deb-", dir=f"{BUILD}/packages"))
+    os.mkdir(f"{own}/trixie")
+    for path in built_packages():
+        shutil.copy(path, f"{own}/trixie")
+    subprocess.run(["mount", "--bind", own, f"{BUILD}/deb"], check=True)
 
 
 class Repository:
@@ -242,8 +253,6 @@ class RollOut:
 
     def repository_gets_what_there_is_if_a_build_fails(self):
         """So far the repository has no modules for the backports, as if that QEMU were yet to come."""
-        for path in glob.glob(os.path.join(BUILD, "deb", "trixie", "*bpo*.deb")):
-            os.remove(path)
         self.repository.create_key()
         done = self.repository.publish("unshare", "--net")
         check(done.returncode == 1 and "not all packages could be built" in done.stderr, done)
@@ -445,6 +454,7 @@ def main():
             cleanup.callback(action)
 
         def prepare():
+            use_own_packages(cleanup)
             create_bare_tree()
             ceph.destroy()
             ceph.start()
