@@ -194,6 +194,13 @@ class Host(Booted):
             f"{running}\n{self.run('qemu-block-rs', 'status')}",
         )
 
+    def advice(self):
+        """The line that `status` prints for getting the modules."""
+        done = self.run("qemu-block-rs", "status")
+        found = re.search(r"\nTo get the modules.*\n +(.*)", done.out)
+        check(done.status == 1 and found, done)
+        return found[1]
+
     def module_packages(self):
         listed = self.shell(
             "dpkg-query", "-W", "-f", "${db:Status-Status} ${Package}\n", "qemu-block-rs-modules-*"
@@ -404,6 +411,12 @@ class RollOut:
         self.first.restart_domain("canary")
         self.first.expect(1, plain=STOCK, canary=STOCK, exempt=STOCK, quorum=US)
 
+    def advice_of_status_brings_the_modules_back(self):
+        done = self.repository.run_in(self.first, self.first.advice())
+        check(done.status == 0, done)
+        self.first.restart_domain("canary")
+        self.first.expect(0, plain=STOCK, canary=US, exempt=STOCK, quorum=US)
+
     def removed_packages_leave_no_file_and_domains_still_start(self):
         self.first.apt("purge", "qemu-block-rs")
         check_equal(
@@ -437,6 +450,7 @@ class RollOut:
         host_goes_back_and_its_canary_keeps_our_driver,
         images_have_the_writes_of_both_drivers,
         canary_starts_with_the_driver_of_qemu_without_modules,
+        advice_of_status_brings_the_modules_back,
         removed_packages_leave_no_file_and_domains_still_start,
     )
 
