@@ -221,8 +221,6 @@ reason=$(why_not_installed)
 if [[ -n $reason ]]; then
     tree=$suite
     step "Debian $release's QEMU from a private tree, as $reason"
-    # If this script runs in that tree, make check can use the same archive.
-    [[ ! $QBR_BUILD/roots/$suite -ef / ]] || "${ONLINE[@]}" "$QBR_TOP/scripts/build/archive.sh" --dev
     "${ONLINE[@]}" "$QBR_TOP/scripts/test/cell.sh" --prepare-only "debian$release-dev"
     modules=$QBR_BUILD/in-$suite/modules-dev
 else

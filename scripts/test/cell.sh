@@ -31,15 +31,14 @@ in_tree() {
         "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "${@:2}" > /dev/null
 }
 
-# The unoptimised modules for the programs of a tree. They share the archive with the tests at the C ABI, if
-# the host has built it. Otherwise the tree builds the archive, and the host needs no compiler.
+# The unoptimised modules for the programs of a tree. They share the host's archive with the tests at the C
+# ABI. The tree builds its own if it has another release, or if the host has a Rust that is too old.
 dev_tree() {
-    local archive=$QBR_BUILD/lib/dev/libqemu_block_rs.a
+    local archive=''
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
-    if is_host_release "$1" && [[ -f $archive ]]; then
+    if is_host_release "$1" && (rust_packages) &> /dev/null; then
         "$QBR_TOP/scripts/build/archive.sh" --dev > /dev/null
-    else
-        archive=''
+        archive=$QBR_BUILD/lib/dev/libqemu_block_rs.a
     fi
     in_tree "$1" "QBR_ARCHIVE=$archive" "$QBR_TOP/scripts/modules.sh" --dev
 }
