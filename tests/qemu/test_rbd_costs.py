@@ -438,8 +438,7 @@ ROWS = [
 # For each row of the manual's table: the cells that it excuses, and the operations and round trips that they
 # may cost in addition.
 EXCEPTIONS = {
-    "the first change of an object in a clone": [
-        (r"writes: first .* \[plain clone", 3 * 40, 0),
+    "the first change of an object in a clone with snapshots": [
         (r"(writes: first|discards|allocated zeroes) .* (full|scattered) disk \[clone", 4 * 40, 4 * 40),
         (r"(discard|zeroes|resize) of a (full|scattered) disk.* \[clone", 2 * 128, 64),
     ],

@@ -753,7 +753,7 @@ TEST(rbd_first_write_beside_a_snapshot_keeps_the_data_of_another_client)
 }
 
 /*
- * Large objects are read and written in several pieces. Zeroes are left out, and the object is as long as in
+ * Large objects are written in several pieces. Zeroes are left out, and the object is as long as in
  * the parent.
  */
 TEST(rbd_large_object_is_copied_up_without_its_holes)
@@ -772,7 +772,7 @@ TEST(rbd_large_object_is_copied_up_without_its_holes)
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     ceph_log_clear();
     CHECK_INT(rbd_write_at(&bs, MIB - 1000, 3000, 7), 0);
-    CHECK_INT(ceph_log_count("read "), 4);
+    CHECK_INT(ceph_log_count("read "), 1);
     /*
      * The new bytes, which were tried before, those in front of them, two around the end of the second MiB,
      * and the last byte.

@@ -35,9 +35,6 @@ use crate::host::stats::{Count, Wait};
 use crate::host::{Buffer, Pool, RangeLock, Request};
 use crate::range::{as_len, as_u64, ByteRange};
 
-/// The most bytes of a parent that one operation reads. The client receives one piece while the OSD reads the
-/// next.
-const PIECE: i64 = 1 << 20;
 /// The most bytes of parent data that one request has in memory, unless a single object is larger.
 const MAX_BYTES: u64 = 64 << 20;
 
@@ -369,8 +366,7 @@ impl Copyup {
         }
         let length =
             as_len(data.layout().object_length(object, u64::try_from(ancestry.overlap).unwrap_or(0)));
-        let ranges =
-            data.layout().image_ranges(object, 0, as_u64(length)).flat_map(|range| range.chunks(PIECE));
+        let ranges = data.layout().image_ranges(object, 0, as_u64(length));
         let mut buffer = self.buffers.borrow(rq, length).await?;
         let lent = buffer.lend();
         let holes = match lent.span(0, length) {
