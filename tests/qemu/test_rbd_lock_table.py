@@ -237,11 +237,7 @@ def measure(t, is_ours, kind, row, column, expected):
         scene = Scene(t, is_ours, kind, stack)
         scene.create("qcow2" in column)
         ROWS[row](scene)
-        results = []
-        for command in column.split(", "):
-            results.append(COMMANDS[command](scene))
-            if (kind, row) == (JOURNAL, "copying") and command in ("rbd snap", "shrink"):
-                scene.wait_for_lock()
+        results = [COMMANDS[command](scene) for command in column.split(", ")]
         check_equal(set(results[:-1]) - {"ok"}, set())
         scene.settle()
         # The second client has exited, so a lock is the first client's.

@@ -119,12 +119,6 @@ fn check_features(access: Access, features: Features, incompatible: Features) ->
     }
 }
 
-/// Whether every client may write to an image with these features, whatever else its header says.
-#[must_use]
-pub fn allows_writes(features: Features) -> bool {
-    !features.contains(Features::MIGRATING) && check_writable(features).is_ok()
-}
-
 /// Whether an image with these features can be reopened for writing.
 ///
 /// # Errors

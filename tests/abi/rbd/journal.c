@@ -435,7 +435,7 @@ TEST(rbd_journal_read_in_flight_during_a_replay_starts_again)
     qiov_free(other);
 }
 
-TEST(rbd_journal_is_not_replayed_for_another_client_after_a_reopen_for_reading)
+TEST(rbd_journal_replay_for_another_client_continues_after_a_reopen_for_reading)
 {
     BlockDriverState bs = { 0 };
     BDRVReopenState state = { .bs = &bs };
@@ -453,9 +453,9 @@ TEST(rbd_journal_is_not_replayed_for_another_client_after_a_reopen_for_reading)
     CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
     rbd.reopen_commit(&state);
     ceph_release_all();
-    CHECK_INT(order_result(&order, 1), -ERESTART);
-    CHECK_INT(order_result(&second, 1), -ERESTART);
-    rbd_close(&bs);
+    CHECK_INT(order_result(&order, 1), 0);
+    CHECK_INT(order_result(&second, 1), 0);
+    close_and_compare(&bs);
 }
 
 /* QEMU reads the first sector when a disk is attached, while the source of the migration still runs. */
@@ -1101,22 +1101,147 @@ TEST(rbd_journal_position_is_committed_while_the_node_is_idle)
     close_and_compare(&bs);
 }
 
-TEST(rbd_status_of_a_read_only_node_takes_a_free_lock_and_leaves_the_replay_to_the_next_writer)
+/* --- Read-only nodes ------------------------------------------------------------------------------------ */
+
+/* Opens the image as the source of a copy. Returns the result of block status, which takes the lock. */
+static int open_for_a_copy(BlockDriverState *bs)
 {
-    BlockDriverState reader = { 0 }, writer = { 0 }, *file;
+    BlockDriverState *file;
     int64_t pnum, map;
+
+    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
+    return rbd_run((struct rbd_request) {
+        .op = R_STATUS, .bs = bs, .bytes = SIZE, .pnum = &pnum, .map = &map, .file = &file });
+}
+
+TEST(rbd_journal_is_replayed_by_a_reader)
+{
+    BlockDriverState bs = { 0 };
 
     journaled_image();
     append_write(0, 7);
-    rbd_open_ok(&reader, IMAGE_OPTIONS, 0);
-    CHECK(rbd_run((struct rbd_request) {
-        .op = R_STATUS, .bs = &reader, .bytes = SIZE, .pnum = &pnum, .map = &map, .file = &file }) > 0);
-    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
-    CHECK_INT(order_run(order_snap_create("s", 0, 0)), -EOPNOTSUPP);
-    CHECK_INT(ceph_journal_uncommitted(), 1);
-    rbd_open_ok(&writer, IMAGE_OPTIONS, WRITE_THROUGH);
-    check_image(&writer, 0, BLOCK, 7);
-    check_image(&reader, 0, BLOCK, 7);
+    CHECK(open_for_a_copy(&bs) > 0);
+    CHECK_INT(ceph_journal_uncommitted(), 0);
+    check_image(&bs, 0, BLOCK, 7);
+    close_and_compare(&bs);
+}
+
+/* The image has the bytes of the first entry, which the guest has overwritten. */
+TEST(rbd_journal_reader_completes_the_replay_of_another_client)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    journaled_image();
+    append_write(0, 7);
+    put_range(OBJECT, OBJECT);
+    PUT(uint8_t, 0);
+    PUT(uint32_t, 0);
+    append(DISCARD);
+    append_write(0, 8);
+    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 1, 1, EIO);
+    CHECK_INT(open_for_a_copy(&first), -EIO);
+    rbd_open_ok(&second, IMAGE_OPTIONS, 0);
+    check_image(&second, 0, BLOCK, 8);
+    rbd.close(&first);
+    close_and_compare(&second);
+}
+
+TEST(rbd_journal_is_not_replayed_by_a_reader_of_a_snapshot)
+{
+    BlockDriverState bs = { 0 };
+
+    filled_image();
+    ceph_snapshot(IMAGE, "s");
+    ceph_journal(IMAGE, 16, 2);
+    rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=s", 0);
+    check_image(&bs, 0, BLOCK, 0);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_journal_is_not_replayed_by_a_reader_that_may_not_watch)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_image();
+    ceph_fail(CEPH_WATCH, EPERM);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    check_image(&bs, 0, BLOCK, 0);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_journal_reader_continues_beside_a_writer_that_keeps_the_lock)
+{
+    BlockDriverState writer = { 0 }, reader = { 0 };
+    uint64_t owner;
+
+    ceph_configure("rbd_default_map_options", "exclusive");
+    journaled_node(&writer);
+    CHECK_INT(rbd.check_perm(&writer, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, 0, NULL), 0);
+    rbd.set_perm(&writer, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, 0);
+    owner = ceph_last_client();
+    CHECK(open_for_a_copy(&reader) > 0);
+    check_image(&reader, 0, BLOCK, 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), owner);
     rbd.close(&reader);
-    rbd_close(&writer);
+    close_and_compare(&writer);
+}
+
+TEST(rbd_journal_reader_that_may_not_append_leaves_a_snapshot_to_the_requester)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_image();
+    CHECK(open_for_a_copy(&bs) > 0);
+    ceph_fail_object(ENTRIES, CEPH_WRITE_OP, 0, 1, EPERM);
+    CHECK_INT(order_run(order_snap_create("s", 0, 0)), -EOPNOTSUPP);
+    rbd_close(&bs);
+}
+
+/* A requester that got the lock could roll the image back under the copy. */
+TEST(rbd_journal_reader_creates_a_snapshot_for_another_client_and_keeps_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_image();
+    CHECK(open_for_a_copy(&bs) > 0);
+    CHECK_INT(order_run(order_snap_create("s", 0, 0)), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    close_and_compare(&bs);
+}
+
+TEST(rbd_journal_reader_of_an_image_that_is_not_primary_takes_no_lock_and_reports_no_error)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_image();
+    ceph_journal_tag(false);
+    CHECK(open_for_a_copy(&bs) > 0);
+    check_image(&bs, 0, BLOCK, 0);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
+    CHECK(!strstr(last_error_reported(), "not primary"));
+    rbd_close(&bs);
+}
+
+TEST(rbd_journal_is_not_replayed_by_a_reader_under_a_broken_lock)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+
+    journaled_image();
+    append_write(0, 7);
+    ceph_fail_object("rbd_data.", CEPH_WRITE_OP, 0, 1, EIO);
+    CHECK_INT(open_for_a_copy(&bs), -EIO);
+    ceph_block(ceph_last_client());
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
+    CHECK_INT(rbd_read(&bs, 0, qiov), -ESHUTDOWN);
+    /* Delays the new watch, which would show that the lock is lost. */
+    ceph_fail_some(CEPH_WATCH, 0, 1, ETIMEDOUT);
+    ceph_unblock(ceph_last_client());
+    check_image(&bs, 0, BLOCK, 7);
+    CHECK_CONTAINS(warning_take(), "the node only reads");
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    rbd_close(&bs);
+    qiov_free(qiov);
 }

@@ -278,11 +278,32 @@ TEST(rbd_status_reader_creates_a_snapshot_for_another_client_and_keeps_the_lock)
     rbd_close(&bs);
 }
 
-TEST(rbd_status_reader_without_a_key_leaves_a_resize_to_the_requester)
+/* A requester that got the lock could roll the image back under a copy. */
+TEST(rbd_status_reader_resizes_a_plain_image_for_another_client_and_keeps_the_lock)
 {
     BlockDriverState bs = { 0 };
 
     reader_that_has_asked_for_status(&bs);
+    CHECK_INT(order_run(order_resize(OBJECT, true)), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    rbd_close(&bs);
+}
+
+/* The image is encrypted after the open. */
+static void reader_without_a_key(BlockDriverState *bs)
+{
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED | CEPH_FAST_DIFF);
+    ceph_fill(ceph_data(IMAGE, 0), 0, OBJECT, 0);
+    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
+    ceph_put(ceph_data(IMAGE, 0), "LUKS\xba\xbe\0\1", 8);
+    check_status(bs, OBJECT, OBJECT, QBR_BLOCK_ZERO, OBJECT);
+}
+
+TEST(rbd_status_reader_without_a_key_leaves_a_resize_to_the_requester)
+{
+    BlockDriverState bs = { 0 };
+
+    reader_without_a_key(&bs);
     CHECK_INT(order_run(order_resize(OBJECT, true)), -EOPNOTSUPP);
     rbd_close(&bs);
 }
@@ -292,7 +313,7 @@ TEST(rbd_reactivated_reader_without_a_key_leaves_a_resize_to_the_requester)
     BlockDriverState bs = { 0 };
     int result;
 
-    reader_that_has_asked_for_status(&bs);
+    reader_without_a_key(&bs);
     CHECK_INT(rbd.inactivate(&bs), 0);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs }), 0);
     WAIT_UNTIL((result = order_run(order_resize(OBJECT, true))) != NO_OWNER);

@@ -323,3 +323,19 @@ TEST(rbd_migration_that_is_committed_without_a_notification_is_read_from_the_tar
     rbd_close(&bs);
     qiov_free(qiov);
 }
+
+/* The lock protects a copy from a rollback. */
+TEST(rbd_migration_is_executed_by_a_reader_that_keeps_the_lock)
+{
+    BlockDriverState bs = { 0 }, *file;
+    int64_t pnum, map;
+
+    prepare(FAST, false, (struct ceph_target) { 0 });
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    CHECK(rbd_run((struct rbd_request) {
+        .op = R_STATUS, .bs = &bs, .bytes = SIZE, .pnum = &pnum, .map = &map, .file = &file }) > 0);
+    CHECK_INT(order_run(order_migrate()), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    check_image(&bs, 3 * OBJECT, BLOCK, 1);
+    rbd_close(&bs);
+}

@@ -64,6 +64,10 @@ impl Recovery {
         // This fails while the entry exists.
         let is_owner = state.owner().find_own_cookie(rq).await?.is_some();
         let proof = if state.access() == Access::Read {
+            if !is_owner {
+                // The node must not replay the journal, or serve an operation, under a broken lock.
+                state.owner().transition(Event::Doubt);
+            }
             state.owner().watcher.revive(header);
             state.require_refresh();
             header.readiness.set(Reason::Blocklisted, false);

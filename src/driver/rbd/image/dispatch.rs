@@ -19,6 +19,7 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::config::Config;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
+use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::RequestId;
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
 use crate::driver::rbd::format::records::ParentSpec;
@@ -29,7 +30,7 @@ use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::{self, Bs};
 use crate::host::stats::{Count, Wait};
-use crate::host::Request;
+use crate::host::{Buffer, Request};
 use crate::iov::{GuestIov, ReadMemory};
 use crate::range::ByteRange;
 
@@ -504,6 +505,29 @@ impl Image {
             self.refresh.block_and_refresh(rq).await?;
         }
         Ok(is_done)
+    }
+
+    /// Whether the node has no key, and librbd may have encrypted the image, also since the open. Unlike
+    /// [`Image::probe`] this doesn't take a removed grandparent for a hole.
+    ///
+    /// # Errors
+    /// Those of a read.
+    pub(super) async fn lacks_key(&self, rq: &Request) -> Result<bool, Error> {
+        let features = self.state.context().shared(rq, Purpose::Write).await?.features;
+        // librbd doesn't encrypt an image with a journal.
+        if self.state.data().crypto.is_some() || features.contains(Features::JOURNALING) {
+            return Ok(false);
+        }
+        let (range, config) = (ByteRange::between(0, SECTOR), self.state.config());
+        let mut buffer = Buffer::with_length(range.len())?;
+        let lent = buffer.lend();
+        let attempt = async || {
+            let memory = ReadMemory::Buffer(lent.span(0, range.len()).ok_or(Errno::EINVAL)?);
+            self.refresh.validate(rq, self.chain.read(rq, range, memory, &config).await?).await
+        };
+        let read = self.restart(rq, Access::Read, attempt).await;
+        lent.returned(rq).await;
+        read.map(|()| buffer.bytes(0, PROBE_SIZE).first_chunk().and_then(Probe::new).is_some())
     }
 
     /// How the image is encrypted, also if this driver doesn't decrypt it.

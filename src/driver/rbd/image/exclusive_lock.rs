@@ -30,7 +30,7 @@ use crate::driver::rbd::owner::policy::{Motive, Release};
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::stats::{Count, Wait};
 use crate::host::{Mutex, Request, RwLock};
 
@@ -187,7 +187,7 @@ impl ExclusiveLock {
         purpose: Purpose,
         is_needed: impl Fn() -> bool,
     ) -> Result<Option<ExclusiveGuard<'_>>, Error> {
-        if self.state.access() == Access::Read && !self.state.is_serving() {
+        if self.state.access() == Access::Read && purpose != Purpose::Replay && !self.state.is_serving() {
             return if is_needed() { Err(Errno::EROFS.into()) } else { Ok(None) };
         }
         let mut guard = self.state.context().block_writes(rq).await?;
@@ -347,7 +347,9 @@ impl ExclusiveLock {
 
     /// Tells the user once why nothing can be written, as a request only returns an errno.
     pub(super) fn report(&self, error: &Error) {
-        if matches!(error, Error::Errno(_) | Error::Blocklisted(_)) {
+        // A reader continues on a mirror's copy, and beside a client that keeps the lock.
+        let is_harmless = self.state.access() == Access::Read && error.errno() == Errno::EROFS;
+        if is_harmless || matches!(error, Error::Errno(_) | Error::Blocklisted(_)) {
             return;
         }
         let text = error.to_string();

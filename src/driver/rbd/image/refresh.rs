@@ -251,6 +251,10 @@ impl Refresh {
             // Another client has grown the image without the lock. The next acquisition replaces the map.
             state.owner().transition(Event::Doubt);
         }
+        let is_lockable = data.snapshot.is_none()
+            && state.owner().watcher.has_first()
+            && refusal::check_open(Access::Write, &header).is_ok();
+        state.owner().policy().set_lockable(is_lockable);
         if context.journal.is_none() {
             state.header().readiness.set(Reason::NeedsReplay, header.features.contains(Features::JOURNALING));
         }

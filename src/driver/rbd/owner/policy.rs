@@ -19,7 +19,7 @@ use super::lock::{State, GRACE};
 use super::read_lock::ReadLock;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::operation::Operation;
-use crate::driver::rbd::refusal::{self, Access};
+use crate::driver::rbd::refusal::Access;
 
 /// The time between two attempts of block status to acquire the lock, as in librbd.
 const STATUS_RETRY: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(crate) enum Motive {
     Growth,
     /// A write, a discard, or an operation that no other client runs for this one.
     Write,
-    /// The replay of a journal, which precedes each read and write of a writable node.
+    /// The replay of a journal, which precedes each read and write.
     Replay,
     /// The map option `exclusive`: the node has a writer. No request waits.
     Claim,
@@ -180,8 +180,7 @@ pub(super) struct Facts {
     pub(super) state: State,
     /// The map option `exclusive` is set.
     pub(super) is_exclusive: bool,
-    /// The image has a journal that this client has not replayed since it acquired the lock. A read-only node
-    /// never replays; one that was reopened read-only has replayed, until it releases the lock.
+    /// The image has a journal that this client has not replayed since it acquired the lock.
     pub(super) needs_replay: bool,
     /// The client is not blocklisted, has a watch, and knows the header.
     pub(super) is_current: bool,
@@ -194,13 +193,13 @@ pub(super) struct Facts {
 pub(crate) struct Policy {
     pub(super) facts: Facts,
     is_read_only: bool,
+    /// The node could be opened for writing: see [`Policy::set_lockable`].
+    is_lockable: bool,
     /// Why this client has last taken the lock, or tried to. `None` once it gives the lock up by itself. The
     /// motive outlasts a release on request, but causes no attempt by itself.
     motive: Option<Motive>,
     /// The node has begun a write or a discard.
     has_written: bool,
-    /// The node takes the lock back after the next release by another client: see [`Policy::decline`].
-    has_declined: bool,
     activity: Activity,
     writer: Writer,
     /// QEMU takes the permission from a node that has had a writer, and gives it back where a failure aborts
@@ -229,6 +228,12 @@ impl Policy {
         self.motive = Some(motive);
     }
 
+    /// Records whether a reader may take the lock. It may not for a snapshot, without the permission to
+    /// watch, or if this client could not write to the image: other clients may have a use for that lock.
+    pub(crate) fn set_lockable(&mut self, is_lockable: bool) {
+        self.is_lockable = is_lockable;
+    }
+
     /// Records a write or a discard. False if the cluster has to confirm a lock for reads first. Needs no
     /// [`Facts`].
     pub(super) fn begin_write(&mut self) -> bool {
@@ -247,9 +252,10 @@ impl Policy {
         !is_vm_running && !self.has_written && !self.has_been_inactive()
     }
 
-    /// Whether a read has to replay the journal, and so to acquire the lock.
+    /// Whether a read has to replay the journal, and so to acquire the lock. As with librbd, a read-only node
+    /// does so too: an image has old data in the middle of a replay.
     pub(crate) fn replays_for_reads(&self) -> bool {
-        !self.is_read_only && !self.is_inactive()
+        (!self.is_read_only || self.is_lockable) && !self.is_inactive()
     }
 
     /// Whether a read that the read-ahead could have served tries the lock.
@@ -267,11 +273,10 @@ impl Policy {
     }
 
     /// Whether block status tries the lock, or confirms a lock for reads. As in librbd it does so if the
-    /// image has a valid map for fast diffs, or a journal; also on a read-only node, which replays nothing.
+    /// image has a valid map for fast diffs; also on a read-only node.
     pub(crate) fn want_for_status(&mut self, features: Features, has_map: bool) -> bool {
-        let suits = has_map && features.contains(Features::FAST_DIFF) || self.facts.needs_replay;
-        // Other clients may have a use for the lock of an image that this client could not write to.
-        if !suits || !refusal::allows_writes(features) || !self.may_take_unasked() {
+        let suits = has_map && features.contains(Features::FAST_DIFF);
+        if !suits || !self.is_lockable || !self.may_take_unasked() {
             return false;
         }
         if self.facts.state == State::Locked {
@@ -284,10 +289,9 @@ impl Policy {
     }
 
     /// Whether a request that changes nothing may take the lock. With `exclusive` only the claim takes it,
-    /// and on a writable node with a journal only the replay.
+    /// and with a journal only the replay.
     fn may_take_unasked(&self) -> bool {
-        let replays = self.facts.needs_replay && !self.is_read_only;
-        self.facts.is_current && !replays && !self.facts.is_exclusive && !self.is_inactive()
+        self.facts.is_current && !self.facts.needs_replay && !self.facts.is_exclusive && !self.is_inactive()
     }
 
     /// Records an optional motive, unless this client has the lock or is acquiring it.
@@ -309,10 +313,6 @@ impl Policy {
     /// Records that another client has released the lock. Returns when this client takes the lock back.
     pub(crate) fn other_has_released(&mut self) -> Option<Duration> {
         self.for_reads.try_again_after(GRACE);
-        if mem::take(&mut self.has_declined) && self.wants_to_stay() {
-            // At once: the next command of a script may be a rollback.
-            return Some(Duration::ZERO);
-        }
         // Further clients may be waiting for the lock.
         self.withholds_lock().then_some(GRACE)
     }
@@ -381,33 +381,22 @@ impl Policy {
         !self.is_read_only && !needs_key
     }
 
-    /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too,
-    /// unless it would have to replay the journal. A lock for reads serves nothing: librbd would not have it.
+    /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too.
+    /// A lock for reads serves nothing: librbd would not have it.
     pub(crate) fn is_serving(&self) -> bool {
-        let can_change = !self.is_read_only || !self.facts.needs_replay;
-        self.facts.state == State::Locked && self.wants_to_stay() && can_change
+        self.facts.state == State::Locked && self.wants_to_stay()
     }
 
-    /// Whether this client runs that operation. Otherwise the requester requests the lock, and does the work.
-    pub(crate) fn serves(&self, operation: &Operation, has_key: bool) -> bool {
-        let may_need_key =
+    /// Whether this client declines an operation if the image is encrypted and the node has no key. The
+    /// requester, who may have the key, then requests the lock and does the work.
+    pub(crate) fn declines_without_key(&self, operation: &Operation) -> bool {
+        let needs_key =
             matches!(operation, Operation::Flatten | Operation::Resize { .. } | Operation::Migrate);
-        // A reader may have opened an encrypted image without the key, which the requester has. A client that
-        // has not written since it took the lock counts as a reader.
-        let is_writer = match self.motive {
-            Some(Motive::Flush | Motive::BlockStatus) => false,
-            // librbd doesn't encrypt an image with a journal.
-            Some(Motive::Replay) => true,
-            _ => self.has_written,
-        };
+        // A writer without the key uses the raw image as its disk. A client that has not written since it
+        // took the lock counts as a reader.
+        let is_writer = self.has_written && !matches!(self.motive, Some(Motive::Flush | Motive::BlockStatus));
         // A lock that is kept goes to no requester.
-        self.is_serving() && (has_key || !may_need_key || is_writer || self.withholds_lock())
-    }
-
-    /// Records that this client doesn't serve an operation. A reader of a journaled image takes the lock back
-    /// afterwards: librbd would have kept it, and would protect a running copy from a rollback.
-    pub(crate) fn decline(&mut self) {
-        self.has_declined |= self.is_read_only && self.facts.needs_replay;
+        needs_key && !is_writer && !self.withholds_lock()
     }
 }
 
@@ -581,24 +570,5 @@ impl Policy {
         debug_assert!(!self.is_claimed || !self.is_read_only && !self.is_inactive(), "{self:?}");
         debug_assert!(!self.is_new || !self.has_been_inactive() && self.earlier.is_none(), "{self:?}");
         debug_assert!(self.writer != Writer::Committed || self.has_had_writer, "{self:?}");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn block_status_after_a_declined_operation_keeps_the_return_due() {
-        let facts = Facts { state: State::Locked, needs_replay: true, is_current: true, ..Facts::default() };
-        let mut policy = Policy { facts, ..Policy::default() };
-        policy.set_access(Access::Read);
-        policy.want(Motive::BlockStatus);
-        policy.decline();
-        policy.facts.state = State::Unlocked;
-        assert!(policy.want_for_status(Features::DEFAULT, true));
-        assert_eq!(policy.other_has_released(), Some(Duration::ZERO));
-        assert_eq!(policy.missed(), Some(Motive::BlockStatus));
-        assert_eq!(policy.other_has_released(), None);
     }
 }

@@ -183,6 +183,11 @@ impl ImageWatcher {
         }
     }
 
+    /// Whether the first watch was registered. A reader may lack the permission.
+    pub(crate) fn has_first(&self) -> bool {
+        self.state.lock().has_first
+    }
+
     /// The handle of the watch, even if the watch is lost.
     pub(crate) fn handle(&self) -> Option<u64> {
         self.state.lock().watch.as_ref().map(Watch::handle)

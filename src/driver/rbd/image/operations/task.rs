@@ -18,7 +18,7 @@ use crate::driver::rbd::image::objects::{Discard, Journaled, Objects};
 use crate::driver::rbd::image::refresh::Refresh;
 use crate::driver::rbd::image::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
 use crate::driver::rbd::journal::OpRecord;
-use crate::driver::rbd::refusal::{self, Access};
+use crate::driver::rbd::refusal;
 use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 use crate::host::Request;
@@ -112,12 +112,11 @@ impl<'a> Task<'a> {
 
     fn may_go_on(self) -> bool {
         let owner = self.state.owner();
-        self.progress.replay.is_none_or(|ownership| {
-            self.lock.is_held_since(ownership) && self.state.access() == Access::Write
-        }) && self
-            .progress
-            .requester
-            .is_none_or(|id| self.state.is_serving() && !owner.requests.is_canceled(id))
+        self.progress.replay.is_none_or(|ownership| self.lock.is_held_since(ownership))
+            && self
+                .progress
+                .requester
+                .is_none_or(|id| self.state.is_serving() && !owner.requests.is_canceled(id))
     }
 
     fn check<G>(self, guard: Option<G>) -> Result<G, Error> {

@@ -13,10 +13,12 @@ use std::time::{Duration, Instant};
 
 use super::claim;
 use crate::driver::rbd::cluster::run;
+use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{Message, Reply, RequestId};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::owner::requests::{Admission, Ticket};
+use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, spawn_thread, Mutex};
 
@@ -30,12 +32,10 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// Begins to serve a request, and returns the result for its acknowledgement. Does not block.
 pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> Result<(), Errno> {
-    let has_key = image.state.data().crypto.is_some();
-    if !image.state.owner().policy().serves(&operation, has_key) {
-        image.state.owner().policy().decline();
+    if !image.state.is_serving() {
         return Err(Errno::ENOTSUP);
     }
-    let needs_key = has_key
+    let needs_key = image.state.data().crypto.is_some()
         && match operation {
             Operation::Flatten | Operation::Resize { .. } => true,
             // Source and target have one key, but a parent may have another one.
@@ -70,7 +70,18 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
         let subject = describe(image, request, operation);
         let begun = Instant::now();
         log(&format!("{subject} begins"));
-        let outcome = run(async |rq| image.execute(rq, operation, Some(request)).await);
+        let outcome = run(async |rq| {
+            let declines = image.state.owner().policy().declines_without_key(operation);
+            if declines && image.lacks_key(rq).await? {
+                return Err(Errno::ENOTSUP.into());
+            }
+            // A reader may have fewer permissions than the requester.
+            let is_reader = image.state.access() == Access::Read && image.state.data().crypto.is_none();
+            match image.execute(rq, operation, Some(request)).await {
+                Err(error) if is_reader && error.errno().is_denied() => Err(Errno::ENOTSUP.into()),
+                outcome => outcome,
+            }
+        });
         // The operation may have changed the image's settings or features.
         claim::poll(image);
         result = ticket.finish(outcome.as_ref().map(drop).map_err(ToErrno::errno));
@@ -87,6 +98,7 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
             Err(error) if error.errno().code() == libc::ERESTART => {
                 log(&format!("{subject} is left to the next owner of the lock"));
             }
+            Err(Error::Errno(Errno::ENOTSUP)) => log(&format!("{subject} is left to the requester")),
             Err(error) => log(&format!("{subject} has failed: {error}")),
         }
     }
