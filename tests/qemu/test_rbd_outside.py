@@ -160,8 +160,7 @@ def image_that_shrinks_from_outside_fails_no_worse_than_past_its_end(t):
         client.write(4096, b"y" * 4096)
         compare(b"x" * 4096 + b"y" * 4096, client.read(0, 8192), "what is left")
         client.submit(0, 6 * MIB, 4096)
-        _, code, data = client.receive()
-        check(code or not any(data), f"error {code}, or old data")
+        check(client.receive()[1], "a read past the new end has succeeded")
     check_equal(info(t)["size"], 4 * MIB)
 
 

@@ -289,6 +289,23 @@ TEST(rbd_status_reader_resizes_a_plain_image_for_another_client_and_keeps_the_lo
     rbd_close(&bs);
 }
 
+TEST(rbd_range_that_another_client_has_cut_off_is_not_zero)
+{
+    BlockDriverState bs = { 0 }, *file;
+    QEMUIOVector *qiov = qiov_flat(4096);
+    int64_t pnum, map;
+
+    reader_that_has_asked_for_status(&bs);
+    CHECK_INT(order_run(order_resize(OBJECT, true)), 0);
+    check_hole(&bs, OBJECT - 4096, 4096);
+    CHECK_INT(rbd_read(&bs, OBJECT, qiov), -EINVAL);
+    CHECK_INT(rbd_run((struct rbd_request) {
+        .op = R_STATUS, .bs = &bs, .bytes = 2 * OBJECT, .pnum = &pnum, .map = &map, .file = &file }),
+              -EINVAL);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 /* The image is encrypted after the open. */
 static void reader_without_a_key(BlockDriverState *bs)
 {

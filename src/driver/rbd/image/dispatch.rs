@@ -165,7 +165,34 @@ impl Image {
             self.restart(rq, needs, attempt).await?;
             self.refresh.validate_snapshot(rq).await?;
         }
+        // After the read, which a shrink may have overtaken.
+        if self.is_cut_off(range) {
+            Box::pin(self.check_end(rq, range)).await?;
+        }
         dirty.copy_to(iov);
+        Ok(())
+    }
+
+    /// The block layer counts in sectors, also where the image ends within one.
+    fn is_past_end(&self, range: ByteRange) -> bool {
+        range.end().saturating_sub(self.state.size()) >= SECTOR
+    }
+
+    /// Whether a range is past the end of an image that has shrunk without QEMU's knowledge.
+    fn is_cut_off(&self, range: ByteRange) -> bool {
+        self.is_past_end(range) && self.node.reported_size.load(Ordering::Acquire) > self.state.size()
+    }
+
+    /// Refreshes for a range past the end: another client may have grown the image, and have written there.
+    ///
+    /// # Errors
+    /// `EINVAL` if the range is cut off, as a copy would take zeroes for its data; those of the refresh.
+    async fn check_end(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+        self.refresh.doubt_size();
+        self.refresh.block_and_refresh(rq).await?;
+        if self.is_cut_off(range) {
+            return Err(Errno::EINVAL.into());
+        }
         Ok(())
     }
 
@@ -376,7 +403,7 @@ impl Image {
     }
 
     /// See [`Rbd::block_status`](crate::driver::rbd::Rbd::block_status).
-    // DIVERGES: a range beyond the end reads as zeroes; the C driver aborts.
+    // DIVERGES: a range beyond the end is answered; the C driver aborts.
     pub(crate) async fn block_status(
         &self,
         rq: &Request,
@@ -384,11 +411,8 @@ impl Image {
         range: ByteRange,
     ) -> Result<BlockStatus, Error> {
         let _tracked = self.state.requests().track(Io::new(Kind::BlockStatus, range));
-        // The block layer counts in sectors, also where the image ends within one.
-        if range.end().saturating_sub(self.state.size()) >= SECTOR {
-            // Another client may have grown the image, and have written there.
-            self.refresh.doubt_size();
-            self.refresh.block_and_refresh(rq).await?;
+        if self.is_past_end(range) {
+            self.check_end(rq, range).await?;
         }
         let inside = range.truncate(self.state.size().saturating_sub(range.offset()));
         if inside.is_empty() {
