@@ -1171,7 +1171,7 @@ TEST(rbd_journal_is_not_replayed_by_a_reader_that_may_not_watch)
     rbd_close(&bs);
 }
 
-TEST(rbd_journal_reader_continues_beside_a_writer_that_keeps_the_lock)
+TEST(rbd_journal_reader_does_without_the_lock_while_a_writer_keeps_it)
 {
     BlockDriverState writer = { 0 }, reader = { 0 };
     uint64_t owner;
@@ -1184,8 +1184,9 @@ TEST(rbd_journal_reader_continues_beside_a_writer_that_keeps_the_lock)
     CHECK(open_for_a_copy(&reader) > 0);
     check_image(&reader, 0, BLOCK, 0);
     CHECK_INT(ceph_lock_holder(IMAGE), owner);
-    rbd.close(&reader);
-    close_and_compare(&writer);
+    rbd.close(&writer);
+    WAIT_UNTIL((check_image(&reader, 0, BLOCK, 0), ceph_lock_holder(IMAGE) == ceph_last_client()));
+    close_and_compare(&reader);
 }
 
 TEST(rbd_journal_reader_that_may_not_append_leaves_a_snapshot_to_the_requester)

@@ -217,7 +217,10 @@ impl Owner {
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         if code == 0 {
-            if !mem::replace(&mut attempts.is_promised, true) && self.turns.count(id.instance) {
+            if !mem::replace(&mut attempts.is_promised, true)
+                && !self.policy().is_read_only()
+                && self.turns.count(id.instance)
+            {
                 self.warn_of_second_writer(owner);
             }
             return Ok(Next::Wait(RELEASE_TIMEOUT));

@@ -407,6 +407,11 @@ impl Policy {
         (self.is_read_only, self.is_claimed) = (access == Access::Read, false);
     }
 
+    /// Whether QEMU may only read from the node.
+    pub(super) fn is_read_only(&self) -> bool {
+        self.is_read_only
+    }
+
     /// Gives the lock up for another process.
     pub(crate) fn inactivate(&mut self) {
         let had_lock = self.facts.state == State::Locked && self.wants_to_stay();

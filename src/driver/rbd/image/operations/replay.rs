@@ -116,6 +116,16 @@ impl Replay {
         self.is_waived.store(is_waived, Ordering::Release);
     }
 
+    /// Has the next read try a replay again, as the client that kept the lock may be gone, or the image be
+    /// promoted. Any thread; does not block.
+    pub(crate) fn end_waiver(&self) {
+        let last = self.last.lock();
+        // A read would get the error of a recent refusal.
+        if last.is_none_or(|(ended, result)| result.is_ok() || ended.elapsed() >= RETRY) {
+            self.set_waived(false);
+        }
+    }
+
     /// Whether a release of the lock should wait. Two clients would interrupt each other's replays for ever.
     pub(crate) fn needs_lock(&self) -> bool {
         self.running.try_lock(0..1).is_none()

@@ -121,7 +121,7 @@ impl Image {
             // A writer has to understand more features than a reader. The access comes first, as the refresh
             // goes by it.
             self.state.set_access(access);
-            self.operations.replay().set_waived(false);
+            self.operations.replay().end_waiver();
             self.state.require_refresh();
             self.state.owner().jobs.add(Job::Refresh);
         }

@@ -97,6 +97,7 @@ impl Watcher for Notifications {
             Message::ReleasedLock(from) if owner.client() == Some(from) => {}
             Message::ReleasedLock(_) => {
                 refresh.lock_changed();
+                image.operations.replay().end_waiver();
                 let delay = owner.policy().other_has_released();
                 if let Some(delay) = delay {
                     owner.jobs.add_after(Job::AcquireOptional, delay);
