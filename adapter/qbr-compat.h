@@ -134,6 +134,58 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
     }
 #endif
 
+/* --- The deletion of a snapshot drains all nodes since 10.1, and before only its own -------------------- */
+
+#if QBR_QEMU_AT_LEAST(10, 1)
+#define QBR_SNAPSHOT_DELETE(driver) qbr_##driver##_snapshot_delete
+#define QBR_DEFINE_SNAPSHOT_DELETE(driver)
+#else
+/*
+ * Drains the other nodes that may have the same rbd image, and whose requests can't run while the caller
+ * blocks. Such a request may keep the image's exclusive lock.
+ */
+static inline GSList *qbr_same_image_drained_begin(BlockDriverState *bs)
+{
+    const char *image = qdict_get_try_str(bs->options, "image");
+    BlockDriverState *other = NULL;
+    GSList *nodes = NULL, *node;
+
+    while ((other = bdrv_next_all_states(other))) {
+        AioContext *context = bdrv_get_aio_context(other);
+
+        if (other != bs && other->drv == bs->drv &&
+            !g_strcmp0(qdict_get_try_str(other->options, "image"), image) &&
+            (context == qemu_get_aio_context() || context == bdrv_get_aio_context(bs))) {
+            bdrv_ref(other);
+            nodes = g_slist_prepend(nodes, other);
+        }
+    }
+    /* A drain may change the list of all nodes. */
+    for (node = nodes; node; node = node->next) {
+        bdrv_drained_begin(node->data);
+    }
+    return nodes;
+}
+
+static inline void qbr_same_image_drained_end(void *node)
+{
+    bdrv_drained_end(node);
+    bdrv_unref(node);
+}
+
+#define QBR_SNAPSHOT_DELETE(driver) qbr_compat_##driver##_snapshot_delete
+#define QBR_DEFINE_SNAPSHOT_DELETE(driver)                                                                   \
+    static int qbr_compat_##driver##_snapshot_delete(BlockDriverState *bs, const char *id, const char *name, \
+                                                     Error **errp)                                           \
+    {                                                                                                        \
+        GSList *nodes = qbr_same_image_drained_begin(bs);                                                    \
+        int ret = qbr_##driver##_snapshot_delete(bs, id, name, errp);                                        \
+                                                                                                             \
+        g_slist_free_full(nodes, qbr_same_image_drained_end);                                                \
+        return ret;                                                                                          \
+    }
+#endif
+
 /*
  * --- Write-zeroes: before 9.1, discard=ignore applies to those of a parent node, but not of a device or an
  * export ---

@@ -17,6 +17,7 @@ typedef struct QbrRbd {
 
 QBR_DEFINE_CO_BLOCK_STATUS(rbd)
 QBR_DEFINE_CO_PWRITE_ZEROES(rbd)
+QBR_DEFINE_SNAPSHOT_DELETE(rbd)
 
 static QemuOptsList qbr_rbd_create_opts = {
     .name = "qbr-rbd-create-opts",
@@ -75,7 +76,7 @@ static BlockDriver qbr_rbd = {
     .bdrv_co_block_status = QBR_CO_BLOCK_STATUS(rbd),
     .bdrv_snapshot_create = qbr_rbd_snapshot_create,
     .bdrv_snapshot_goto = qbr_rbd_snapshot_goto,
-    .bdrv_snapshot_delete = qbr_rbd_snapshot_delete,
+    .bdrv_snapshot_delete = QBR_SNAPSHOT_DELETE(rbd),
     .bdrv_snapshot_list = qbr_rbd_snapshot_list,
     .bdrv_inactivate = qbr_rbd_inactivate,
     .bdrv_co_invalidate_cache = qbr_rbd_co_invalidate_cache,

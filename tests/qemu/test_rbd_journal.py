@@ -3,9 +3,10 @@
 
 import json
 
+from lib.cell import Tree
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import Load, Model, compare
-from lib.nbd import WRITE, Client, NbdError
+from lib.nbd import READ, WRITE, Client, NbdError
 from lib.qmp import Daemon
 from lib.rbd import (
     DATA_POOL,
@@ -289,3 +290,19 @@ def demoted_image_is_read_only_until_it_is_promoted(t):
             "writes after the promotion",
         )
     compare(guest.content(), exported(t, pool=pool)[:MIB], "what librbd reads")
+
+
+@test()
+def snapshot_is_deleted_while_a_reader_in_the_same_process_replays(t):
+    """The reader needs the main loop to end its replay, which the latency stretches to seconds."""
+    make(t, "a", 8 * MIB, wanted=JOURNALED)
+    plain(t).rbd("snap", "create", "--no-progress", f"{spec(t)}@s")
+    latency = Tree.get(t.stock.suite).library("latency")
+    cell = t.cell.behind("env", f"LD_PRELOAD={latency}", "LATENCY_US=100000")
+    with Served(t, cell=cell, writable=False) as reader:
+        reader.daemon.add({**node(t), "node-name": "w"})
+        reader.submit(READ, 0, 4096)
+        wait_for(lambda: plain(t).rbd_json("lock", "ls", spec(t)), 60, "the reader's lock")
+        reader.daemon.raw("blockdev-snapshot-delete-internal-sync", {"device": "w", "name": "s"})
+        check_equal(reader.receive()[1], 0)
+    check_equal(plain(t).rbd_json("snap", "ls", spec(t)), [])
