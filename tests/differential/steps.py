@@ -272,7 +272,7 @@ def send_state(w, uri):
 def resume(w):
     """Lets the guest continue, with empty queues. A VM that can't continue is killed."""
     try:
-        w.vm.qmp("cont")
+        w.vm.cont()
     except QmpError:
         w.forget_vm()
         raise

@@ -162,6 +162,12 @@ class Vm:
             if self.machine.process.poll() is not None:
                 raise Failed("QEMU has exited")
 
+    def cont(self):
+        self.qmp("cont")
+        # After a migration QEMU opens a qcow2 image again, which reads from it.
+        if self._world.disk["format"] == "qcow2":
+            self._last_read = time.monotonic()
+
     def is_fresh_reader(self):
         return not self._has_written and time.monotonic() - self._last_read < 5
 
