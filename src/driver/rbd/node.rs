@@ -339,17 +339,7 @@ impl Rbd {
     /// been rolled back and others not.
     pub async fn snapshot_goto(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
         let rolled_back = self.image.execute(rq, &Operation::Rollback(SnapshotName::user(name)), None).await;
-        let is_missing = || {
-            let snapshots = self.image.state().snapshots();
-            !snapshots.iter().any(|snapshot| snapshot.is_users() && snapshot.info.name == name)
-        };
-        rolled_back.map(drop).map_err(|error| match error {
-            // As with librbd, a wrong name is reported first.
-            Error::RollbackInUse { .. } if is_missing() => {
-                snapshot_error("go to", name, Errno::ENOENT.into())
-            }
-            error => snapshot_error("go to", name, error),
-        })
+        rolled_back.map(drop).map_err(|error| snapshot_error("go to", name, error))
     }
 
     /// Prepares a change of QEMU's permissions, after which the node has a writer or none. If the image is to

@@ -535,6 +535,7 @@ TEST(rbd_delete_of_a_snapshot_says_who_has_the_lock)
 
     locked_node(&bs);
     ceph_lock_as(IMAGE, CEPH_STRANGER, "my cookie", "");
+    ceph_snapshot(IMAGE, "one");
     CHECK_INT(rbd.snapshot_delete(&bs, NULL, "one", &error), -EBUSY);
     CHECK_CONTAINS(error->message, HOLDER);
     error_free(error);

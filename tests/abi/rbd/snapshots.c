@@ -645,6 +645,22 @@ TEST(rbd_snapshot_that_another_client_has_made_exists)
     rbd_close(&bs);
 }
 
+/* The owner has no watch, and may be a frozen VM. */
+TEST(rbd_snapshot_command_with_a_wrong_name_blocklists_no_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
+    ceph_snapshot(IMAGE, "one");
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_snapshot(&bs, "one"), -EEXIST);
+    CHECK_INT(delete(&bs, NULL, "none", "none"), -ENOENT);
+    CHECK_INT(rbd.snapshot_goto(&bs, "none"), -ENOENT);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    rbd_close(&bs);
+}
+
 TEST(rbd_snapshot_delete_rules)
 {
     BlockDriverState bs = { 0 };

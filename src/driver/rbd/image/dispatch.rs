@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::cache::{Admission, WriteBack};
 use super::chain::{read_start, BlockStatus, Reading};
 use super::objects::Journaled;
-use super::operations::{Progress, Task};
+use super::operations::{find_snapshot, Progress, Task};
 use super::state::{Purpose, SharedGuard};
 use super::Image;
 use crate::driver::rbd::cluster::readiness::Reason;
@@ -460,8 +460,11 @@ impl Image {
         // A snapshot may exist already when the lock is lost, so only a resize starts again then.
         let is_repeatable = matches!(operation, Operation::Resize { .. } | Operation::Grow(_));
         let attempt = async || {
-            if requester.is_none() && Box::pin(self.forward(rq, operation)).await? {
-                return Ok(Ok(None));
+            if requester.is_none() {
+                Box::pin(self.check_snapshot_name(rq, operation)).await?;
+                if Box::pin(self.forward(rq, operation)).await? {
+                    return Ok(Ok(None));
+                }
             }
             let task = Task { rq, state, chain, objects, refresh, lock, progress: &Progress::new(requester) };
             match self.operations.execute(task, operation).await {
@@ -496,6 +499,22 @@ impl Image {
             _ => {}
         }
         result
+    }
+
+    /// Refuses a wrong name before the lock is acquired, as librbd does: a typing error must not blocklist a
+    /// frozen VM. The operation checks the name again under the lock.
+    async fn check_snapshot_name(&self, rq: &Request, operation: &Operation) -> Result<(), Error> {
+        let exists = |name| find_snapshot(&self.state, name).is_some();
+        let check = || match operation {
+            Operation::SnapCreate(name, _) if exists(name) => Err(Errno::EEXIST),
+            Operation::SnapRemove(name) | Operation::Rollback(name) if !exists(name) => Err(Errno::ENOENT),
+            _ => Ok(()),
+        };
+        if check().is_err() {
+            self.refresh.doubt_header();
+            self.refresh.block_and_refresh(rq).await?;
+        }
+        Ok(check()?)
     }
 
     /// Has another client that owns the lock run an operation, and refreshes. False if this client has to run

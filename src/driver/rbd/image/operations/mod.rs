@@ -25,6 +25,7 @@ mod steps;
 mod task;
 
 pub(super) use replay::Replay;
+pub(super) use snapshot::find as find_snapshot;
 pub(super) use task::{Progress, Task};
 
 use std::sync::Arc;

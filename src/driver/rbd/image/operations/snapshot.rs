@@ -24,7 +24,7 @@ use crate::range::as_u64;
 const MAX_TRIES: u32 = 10;
 
 /// The snapshot of that name and namespace.
-pub(super) fn find(state: &ImageState, wanted: &SnapshotName) -> Option<Snapshot> {
+pub(crate) fn find(state: &ImageState, wanted: &SnapshotName) -> Option<Snapshot> {
     let is_it =
         |snapshot: &&Snapshot| snapshot.info.kind.is_same(&wanted.kind) && snapshot.info.name == wanted.name;
     state.snapshots().iter().find(is_it).cloned()
