@@ -14,6 +14,7 @@ from verdict import FACTOR, SECONDS, SPACE, excess_operations
 # The VM continues after these errors.
 ERRORS = ("retried", "failed")
 YANKED = "its NBD connection was ended"
+LEFT_LOCK = "is not closed after 60 s"
 
 
 class Evidence:
@@ -114,11 +115,17 @@ def snapshot_timeout(e):
 
 
 def has_left_lock(e):
-    return e.has_logged("is not closed after 60 s")
+    return e.has_logged(LEFT_LOCK)
 
 
 def exit_leaves_lock(e):
-    return has_left_lock(e) and (e.is_later_by_at_most(30) or is_price_of_lock(e, [e.now]))
+    """The lock of each such exit stays, until the next writer blocklists its owner."""
+    left = sum(LEFT_LOCK in line for line in e.ours.commands)
+    return bool(left) and (
+        e.is_later_by_at_most(30)
+        or is_refused_by_lock(e, [e.now])
+        or e.has_more_by_at_most(left, "dead locks", "blocklist entries")
+    )
 
 
 def lock_after_resize(e):

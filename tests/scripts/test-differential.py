@@ -182,6 +182,13 @@ def exceptions():
     yield "a failed flush of all children is admitted", in_outage("flush"), ["all-at-once"]
     yield "a failed write is not", in_outage("write -q -P 1 0 512"), []
 
+    def after_exit(entries):
+        left = collections.Counter({"blocklist entries": entries})
+        return admitted("rbd", ("silent", "osd", 70), {}, {"log": "is not closed after 60 s", "left": left})
+
+    yield "an exit that leaves its lock admits a blocklist entry", after_exit(1), ["exit-leaves-lock"]
+    yield "it admits no second entry", after_exit(2), []
+
     def slow_exit(is_overloaded):
         ours = {"seconds": 50, "is_overloaded": is_overloaded}
         return admitted("gluster", ("slow", "brick0", 1), {}, ours, kind="quit")
