@@ -142,6 +142,13 @@ def tool_growth(e):
     return e.rule == "failed" and bool(e.now.vm) and is_growth
 
 
+def striped_status(e):
+    """For one object with data, a job copies the three objects of its set."""
+    has_job = any(one.step.kind in ("shorten_chain", "mirror", "backup") for one in e.past)
+    is_within_sets = e.rule == "space" and e.ours.cost.space <= 3 * e.c.cost.space
+    return e.layout == "striped" and has_job and is_within_sets
+
+
 def blocklist_checks(e):
     return e.has_logged("blocklisted") * sum(one.failed_requests for one in e.past)
 
@@ -260,6 +267,7 @@ COSTS = {
     "exit-leaves-lock": (RBD, exit_leaves_lock),
     "lock-after-resize": (RBD, lock_after_resize),
     "tool-growth": (RBD, tool_growth),
+    "striped-status": (RBD, striped_status),
     "slow-exit": (GLUSTER, slow_exit),
     "tool-status": (GLUSTER, tool_status),
     "resync": (QUORUM, space_of_resync),
