@@ -21,8 +21,13 @@ cd "$scratch"
 
 # qemu PROGRAM ARG...: leaves what it prints in $said.
 qemu() {
-    said=$(timeout 120 env LC_ALL=C "QEMU_MODULE_DIR=$folder" "LD_PRELOAD=$folder/qbr-loader.so" \
-        "${EMULATOR[@]}" "/usr/bin/$1" "${@:2}" 2>&1)
+    local status=0
+    # qemu-io sets the modes of a terminal on its input, also with -c.
+    said=$(timeout --foreground 120 env LC_ALL=C "QEMU_MODULE_DIR=$folder" \
+        "LD_PRELOAD=$folder/qbr-loader.so" "${EMULATOR[@]}" "/usr/bin/$1" "${@:2}" 2>&1 < /dev/null) ||
+        status=$?
+    ((status != 124)) || die "$1 has timed out after 120 s with the modules of $folder${said:+: $said}"
+    return "$status"
 }
 
 # refused DRIVER PROGRAM ARG...: the driver is found, and refuses to open an image.
