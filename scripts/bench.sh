@@ -27,10 +27,12 @@ for driver in "${drivers[@]}"; do
     [[ -f $QBR_TOP/scripts/bench/$driver.sh ]] || die "BENCH_DRIVER=$driver: it is one of: ${all[*]}"
 done
 take_lock bench
+# A round takes minutes. The loop ends with this script, which closes its input.
+exec 3> >(until read -rt "$PROGRESS_SECONDS" || (($? < 128)); do say "$SECONDS s: still running"; done)
 for driver in "${drivers[@]}"; do
     out=${BENCH_OUT:-$QBR_BUILD/bench}/$driver
     mkdir -p "$out"
-    bash "$QBR_TOP/scripts/bench/$driver.sh" "$out"
+    bash "$QBR_TOP/scripts/bench/$driver.sh" "$out" 3>&-
     say "everything is in $out"
 done
 for driver in "${drivers[@]}"; do

@@ -52,7 +52,7 @@ copy_project() {
 vendor() {
     local folder=$OUT/vendor
     if [[ -f $folder.lock ]] && cmp -s "$QBR_TOP/Cargo.lock" "$folder.lock"; then return; fi
-    step "fetching the crates"
+    step "downloading the crates of Cargo.lock into $folder"
     rm -rf "$folder" "$folder.lock"
     run_logged deb-vendor "$QBR_TOP/scripts/servers/in-root" "$1" cargo vendor --locked --versioned-dirs \
         --manifest-path "$QBR_TOP/Cargo.toml" "$folder" ||
@@ -79,8 +79,8 @@ pack() {
     [[ ! -f $3 ]] || return 0
     tar -c -C "$(dirname "$2")" --sort=name --owner=0 --group=0 --numeric-owner \
         --mtime="@$SOURCE_DATE_EPOCH" "$(basename "$2")" |
-        "$QBR_TOP/scripts/servers/in-root" "$1" xz -T0 -1 > "$3.new"
-    mv "$3.new" "$3"
+        "$QBR_TOP/scripts/servers/in-root" "$1" xz -T0 -1 > "$3.new" &&
+        mv "$3.new" "$3"
 }
 
 # All packages but those with the modules.
@@ -114,7 +114,7 @@ package() {
     step "source package qemu-block-rs $version-$revision"
     rm -rf "$out" "$out.new"
     cp -a "$OUT/vendor" "$work/$folder/"
-    pack "$suite" "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
+    run_logged "deb-$suite" pack "$suite" "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
     cp "$OUT/cache/vendor.tar.xz" "$work/qemu-block-rs_$version.orig-vendor.tar.xz"
 
     cp -a "$work/$folder/packaging/debian" "$work/$folder/"
@@ -131,6 +131,7 @@ END
         die "the source package for $suite could not be made"
     rm -rf "${work:?}/$folder"
 
+    step "installing in the private tree: the package's build dependencies, and lintian"
     # shellcheck disable=SC2016
     run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive \
         "cross=$cross" env -C "${work#"$tree"}" \
@@ -138,7 +139,7 @@ END
             $apt build-dep $cross ./*.dsc; $apt install lintian' ||
         die "what the packages are built with could not be installed in the $suite tree"
 
-    step "building it for Debian $number (minutes)"
+    step "building the packages for Debian $number (10 to 20 minutes of CPU time)"
     # The user of the build may not enter a home directory.
     [[ -z ${QBR_ARCHIVE:-} ]] || cp "$QBR_ARCHIVE" "$work/archive.a"
     hand_to_builder "$work"

@@ -5,10 +5,9 @@
 #   say TEXT, step TEXT, die TEXT          progress and errors, on standard error
 #   cannot TEXT                            like die, with exit status 77: what this machine can't do;
 #                                          `make check` skips it
-#   run_logged NAME CMD...                 run CMD with its output in build/log/NAME.log; on failure show the
-#                                          end of it
-#   run_long NAME CMD...                   the same, and show the time and the last line of the log twice a
-#                                          minute
+#   run_logged NAME CMD...                 run CMD with its output in build/log/NAME.log; show the time and
+#                                          the last line twice a minute, and on failure the end of the log
+#   with_progress LOG CMD...               run CMD with its output appended to LOG, and show only the progress
 #   need_root "$@"                         re-run the calling script with sudo when not root: for what starts
 #                                          servers or mounts
 #   need_build "$@"                        the same, but only where files in the build folder are root's: for
@@ -65,6 +64,7 @@ export QBR_BUILD
 export QBR_LOCKS=${QBR_LOCKS:-}
 QBR_LOCK_FDS=()
 QBR_AT_EXIT=()
+PROGRESS_SECONDS=30
 declare -A QBR_LOG_STARTED=()
 CROSS='' EMULATOR=()
 # shellcheck disable=SC2034
@@ -84,6 +84,19 @@ cannot() {
     exit 77
 }
 
+with_progress() {
+    local status=0 began=$SECONDS ticker line shown=''
+    # The ticker ends when its input is closed, also if this script is killed.
+    exec {ticker}> >(until read -rt "$PROGRESS_SECONDS" || (($? < 128)); do
+        line=$(tail -n 1 "$1" | tr -d '[:cntrl:]' | sed 's/^ *\([0-9]* s: \)\?//' | cut -c 1-90)
+        [[ -n $line && $line != "$shown" && $line != '+ '* ]] && shown=$line || line='still running'
+        say "$((SECONDS - began)) s: $line"
+    done > /dev/null)
+    "${@:2}" >> "$1" 2>&1 < /dev/null {ticker}>&- || status=$?
+    exec {ticker}>&-
+    return "$status"
+}
+
 run_logged() {
     local name=$1 log=$QBR_LOG/$1.log status=0 from
     shift
@@ -93,24 +106,11 @@ run_logged() {
     QBR_LOG_STARTED[$name]=1
     from=$(($(wc -l < "$log") + 1))
     printf '+ %s\n' "$*" >> "$log"
-    "$@" >> "$log" 2>&1 < /dev/null || status=$?
+    with_progress "$log" "$@" || status=$?
     if ((status)); then
         tail -n "+$from" "$log" | tail -n 40 | sed 's/^/    | /' >&2
         say "(exit status $status; everything is in $log)"
     fi
-    return "$status"
-}
-
-run_long() {
-    local status=0 began=$SECONDS ticker line shown=''
-    # The ticker ends when its input is closed, also if this script is killed.
-    exec {ticker}> >(until read -rt 30 || (($? < 128)); do
-        line=$(tail -n 1 "$QBR_LOG/$1.log" | sed 's/^ *//' | cut -c 1-90)
-        say "$((SECONDS - began)) s: $([[ $line != "$shown" ]] && echo "$line" || echo 'still running')"
-        shown=$line
-    done)
-    run_logged "$@" || status=$?
-    exec {ticker}>&-
     return "$status"
 }
 
@@ -140,7 +140,7 @@ need_root() {
     # folder.
     [[ ! -d ${RUSTUP_HOME:-$HOME/.rustup} ]] ||
         keep+=("RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}" "CARGO_HOME=$QBR_BUILD/cargo-home")
-    step "this needs root: going on with sudo"
+    step "this needs root; running sudo"
     # A proxy or a mirror may have a password. Every user can read sudo's command line, and sudo logs the
     # values of --preserve-env too.
     file=$(mktemp)
@@ -254,11 +254,11 @@ price() {
 # The list of one source may be expired or gone, while the others have all that is needed.
 update_lists() {
     run_logged apt-update "${apt[@]}" update ||
-        say "not all package lists could be read; going on with those that are there"
+        say "not all package lists could be read; continuing with the others"
 }
 
 need_packages() {
-    local package missing=() apt cost
+    local package missing=() apt cost where='on this host'
     [[ -z ${QBR_NO_INSTALL:-} ]] || return 0
     command -v dpkg-query > /dev/null ||
         die "this is not a Debian system: please install what these packages have, and set" \
@@ -278,17 +278,23 @@ need_packages() {
     apt=("${ONLINE[@]}" env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C.UTF-8
         apt-get -q -y --no-install-recommends --no-remove -o APT::Get::Mark-Auto=true
         -o DPkg::Lock::Timeout=600 -o Acquire::Retries=3 -o Dpkg::Use-Pty=0)
-    ((EUID == 0)) || apt=(sudo "${apt[@]}")
+    [[ ! -e /.complete ]] || where='in the private tree'
+    if ((EUID)); then
+        step "installing packages $where needs root; running sudo"
+        sudo true || cannot "these packages are missing: apt-get install ${missing[*]}"
+        apt=(sudo "${apt[@]}")
+    fi
     cost=$(price "${missing[@]}")
     if [[ -z $cost ]]; then
         step "reading the package lists"
         update_lists
         cost=$(price "${missing[@]}")
     fi
-    step "installing ${missing[*]}${cost:+ ($cost)}"
+    step "installing $where: ${missing[*]}${cost:+ ($cost)}"
     # Lists that are out of date make the first try fail at once; only then are they read anew.
     mkdir -p "$QBR_LOG"
-    if ! "${apt[@]}" install "${missing[@]}" > "$QBR_LOG/apt.log" 2>&1 < /dev/null; then
+    : > "$QBR_LOG/apt.log"
+    if ! with_progress "$QBR_LOG/apt.log" "${apt[@]}" install "${missing[@]}"; then
         update_lists
         run_logged apt "${apt[@]}" install "${missing[@]}" ||
             die "these packages could not be installed: ${missing[*]}"
@@ -386,7 +392,7 @@ take_lock() {
     exec {fd}>> "$file"
     if ! flock -n "$fd"; then
         say "waiting for another command to finish (it holds $file)"
-        flock "$fd"
+        until flock -w "$PROGRESS_SECONDS" "$fd"; do say "still waiting for $file"; done
     fi
     QBR_LOCK_FDS+=("$fd")
     QBR_LOCKS="$QBR_LOCKS $name"

@@ -61,7 +61,7 @@ if [[ -z ${STOCK:-} ]]; then
         # The new files may be older than the objects of the last build.
         rm -rf "$tree" "$tree.new" "$QBR_BUILD/$copy"{,-builtin}/.configured
         mkdir -p "$(dirname "$tree")"
-        cp -a "$src" "$tree.new"
+        run_logged "copy-$copy" cp -a "$src" "$tree.new"
         mv "$tree.new" "$tree"
         echo "$source_key" > "$mark"
     fi
@@ -113,7 +113,7 @@ if [[ -z ${BUILTIN:-} ]]; then
     [[ -z ${SYSTEM:-} ]] || targets+=(modinfo-x86_64-softmmu.c)
 fi
 step "building QEMU $(< "$tree/VERSION") in ${folder#"$QBR_TOP/"} (minutes the first time)"
-run_long "build-$name" ninja -C "$folder" "${targets[@]}" || die "QEMU could not be built"
+run_logged "build-$name" ninja -C "$folder" "${targets[@]}" || die "QEMU could not be built"
 # It finds its modules from the folder it stands in.
 ln -f "$folder/storage-daemon/qemu-storage-daemon" "$folder/qemu-storage-daemon"
 say "$("$folder/qemu-img" --version | sed -n 1p)"

@@ -33,11 +33,11 @@ if [[ -n $CROSS ]]; then
 fi
 # Two at once would cut the same object.
 take_lock "archive-$profile"
-step "Rust archive ($profile)"
+step "Rust archive ($profile); the first build downloads the crates of Cargo.lock"
 if [[ $profile == debug ]]; then
     # With a test among the targets, dependencies get the features that they have in `cargo test`, so both
     # share one build.
-    run_long cargo-archive-dev dev_cargo build --test structure "${options[@]}"
+    run_logged cargo-archive-dev dev_cargo build --test structure "${options[@]}"
 else
     say "after a change of the source, this takes 5 to 13 minutes on one core"
     # Messages of panics name source files. Wherever the archive is built, it has the same bytes.
@@ -45,7 +45,7 @@ else
     flags+=("--remap-path-prefix=$QBR_TOP=qemu-block-rs"
         "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo")
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}") CARGO_TARGET_DIR=$QBR_BUILD/cargo \
-        run_long cargo-archive cargo build --release "${options[@]}"
+        run_logged cargo-archive cargo build --release "${options[@]}"
 fi
 
 raw=$QBR_BUILD/cargo/${target:+$target/}$profile/libqemu_block_rs.a

@@ -85,6 +85,7 @@ install_qemu() {
         awk -v version="$1" '$1 == "qemu" && $2 == "installed" &&
             $3 ~ /^qemu-(utils|block|system)/ { print $3 "=" version }')
     mkdir -p /build/archives/partial
+    say "installing QEMU $1 in a temporary copy of the private tree"
     run_logged "modules-$suite" apt-get -q -y -o Dir::Cache::archives=/build/archives --allow-downgrades \
         -t "$2" install "${packages[@]}" ||
         die "QEMU $1 could not be installed"

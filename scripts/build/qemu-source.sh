@@ -73,6 +73,12 @@ END
 
 private_apt() { APT_CONFIG=$APT_DIR/apt.conf "$@"; }
 
+# logged_apt NAME ARG...: the caller decides whether a failure is worth a message.
+logged_apt() {
+    : > "$QBR_LOG/$1.log"
+    with_progress "$QBR_LOG/$1.log" private_apt apt-get -q "${@:2}"
+}
+
 # The mirror for a message, without a password.
 shown_mirror() { debian_mirror main | sed 's|//.*@|//|'; }
 
@@ -95,7 +101,7 @@ refresh_lists() {
     printf '%s\n' "$want" > "$APT_DIR/sources.list"
     step "reading Debian's source package lists (private copy)"
     rm -f "$APT_DIR/updated"
-    if private_apt apt-get -q update --error-on=any > "$QBR_LOG/apt-sources.log" 2>&1 < /dev/null; then
+    if logged_apt apt-sources update --error-on=any; then
         touch "$APT_DIR/updated"
         return
     fi
@@ -125,21 +131,19 @@ newest() {
 
 # Unpack source version $1 (with epoch) as folder $2; fails when the archive lists it but does not have it.
 fetch() {
-    local version=$1 folder=$2 tmp files log=$QBR_LOG/qemu-source.log
+    local version=$1 folder=$2 tmp files
     tmp=$(mktemp -d "$SRC/.tmp.XXXXXX")
     at_exit "rm -rf '$tmp'"
     step "fetching QEMU source $version"
     files=$(realpath -m "${QBR_DOWNLOADS:-$tmp}/${version#*:}")
     mkdir -p "$files" || die "$files could not be made"
     # apt keeps a file that is there only if it has the checksum in the lists.
-    (cd "$files" &&
-        private_apt apt-get -q source --download-only --only-source "qemu=$version") > "$log" 2>&1 \
-        < /dev/null || return 1
+    (cd "$files" && logged_apt qemu-source source --download-only --only-source "qemu=$version") || return 1
     step "unpacking it with the distribution's patches"
     (cd "$tmp" && run_logged qemu-unpack dpkg-source --no-check -x "$files"/*.dsc tree) ||
         die "the source of QEMU $version could not be unpacked"
     # The sources of firmware are two thirds of the tree, and no build here reads them.
-    rm -rf "$tmp/tree/roms"
+    run_logged qemu-unpack rm -rf "$tmp/tree/roms"
     # QEMU 11.1 does not configure without the Python packages of its own tests, which Debian 12 and 13 lack.
     [[ ! -f $tmp/tree/pythondeps.toml ]] ||
         sed -i '/^pycotap *=/d; /^\[tooling\]/,/^$/{/^"/d}' "$tmp/tree/pythondeps.toml"
@@ -196,7 +200,7 @@ from_own_sources() {
     echo "Dir::Etc::sourceparts \"$APT_DIR/sources.list.d\";" >> "$APT_DIR/apt.conf"
     step "reading the source package lists of this machine's apt sources (private copy)"
     # Many repositories have no source packages.
-    private_apt apt-get -q update > "$QBR_LOG/apt-sources.log" 2>&1 < /dev/null || true
+    logged_apt apt-sources update || true
     grep -qxF "$1" <<< "$(known_versions)" || fail_with_log apt-sources \
         "apt's sources lack the source of the installed QEMU, $1." \
         "Update QEMU, or unpack that source and set QEMU_SOURCE=FOLDER"

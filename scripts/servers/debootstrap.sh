@@ -27,7 +27,7 @@ programs() {
     done
     ((${#missing[@]})) || return 0
     if [[ -z ${QBR_NO_INSTALL:-} ]] && command -v dnf > /dev/null && [[ ! -e /etc/debian_version ]]; then
-        step "installing ${rpms[*]}"
+        step "installing on this host: ${rpms[*]}"
         run_logged dnf dnf install -y "${rpms[@]}" ||
             die "dnf has failed; install these programs: ${missing[*]}"
     elif [[ -z ${QBR_NO_INSTALL:-} ]] && command -v apt-get > /dev/null; then

@@ -161,7 +161,7 @@ bootstrap() {
         cannot "this needs to make device files, and may not do so in $tmp; in a container: --privileged," \
             "and not rootless"
     rm "$tmp/null"
-    step "making a Debian $suite tree (about a minute)"
+    step "creating a private Debian $suite tree in ${tmp%.tmp} (about a minute)"
     run_logged "root-$suite" "${debootstrap[@]}" --variant=minbase --cache-dir="$cache" \
         "$suite" "$tmp" "$url" || die "debootstrap $suite failed"
 }
@@ -169,8 +169,8 @@ bootstrap() {
 copy_of_trixie() {
     (create trixie "$QBR_BUILD/roots/trixie")
     step "copying the Debian trixie tree"
-    rm -rf --one-file-system "$1"
-    cp -a --one-file-system --reflink=auto "$QBR_BUILD/roots/trixie" "$1"
+    run_logged root-copy rm -rf --one-file-system "$1"
+    run_logged root-copy cp -a --one-file-system --reflink=auto "$QBR_BUILD/roots/trixie" "$1"
 }
 
 install_packages() {
@@ -184,9 +184,9 @@ install_packages() {
         "$fail" "the package lists of $suite could not be read"
     [[ -z ${QBR_REFRESH:-} && -e $root/.complete ]] ||
         run_logged "root-$suite" tree_apt "$root" dist-upgrade || die "upgrading the $suite tree failed"
-    say "installing its packages"
+    say "installing packages in the private tree"
     # shellcheck disable=SC2046
-    run_long "root-$suite" tree_apt "$root" install $(packages "$suite") ||
+    run_logged "root-$suite" tree_apt "$root" install $(packages "$suite") ||
         die "installing packages in the $suite tree failed"
     if ((${#newer[@]})); then
         run_logged "root-$suite" tree_apt "$root" install --download-only -t "${newer[@]}" ||

@@ -42,6 +42,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 # Seconds that interrupted steps get to stop their servers.
 GRACE = 60
 SLOWEST = 20
+# Seconds without a message until the running steps are shown.
+PROGRESS = 30
 
 # `state` is ok, failed, skipped (this machine can't run the step) or unfinished (it needs a step that failed,
 # or the run was interrupted). Then numbers of tests, seconds, and the digest of the step's inputs.
@@ -240,15 +242,16 @@ class Run:
         self.running = {}
         # By name of the step: its result, and why this machine can't run it.
         self.results, self.reasons = {}, {}
-        self.begin = time.monotonic()
+        self.begin = self.last_message = time.monotonic()
         self.checksums = inputs.files(TOP)
 
     def say(self, text):
+        self.last_message = time.monotonic()
         print(f"==> [{clock(time.monotonic() - self.begin):>5}] {text}", file=sys.stderr, flush=True)
 
     def run(self):
         """Returns the signal that interrupted the run, or None."""
-        # Blocked signals stay pending, so sigwait misses none. One that the caller ignores, as nohup does,
+        # Blocked signals stay pending, so the wait misses none. One that the caller ignores, as nohup does,
         # stays ignored.
         events = {
             signal.SIGCHLD,
@@ -259,8 +262,11 @@ class Run:
         try:
             self._start_ready()
             while self.running:
-                if (number := signal.sigwait(events)) != signal.SIGCHLD:
-                    return number
+                event = signal.sigtimedwait(events, max(0, self.last_message + PROGRESS - time.monotonic()))
+                if not event:
+                    self.say(f"running: {', '.join(self._progress(*one) for one in self.running.values())}")
+                elif event.si_signo != signal.SIGCHLD:
+                    return event.si_signo
                 for ended in self._reap():
                     self._finish(*ended)
                 self._start_ready()
@@ -269,6 +275,10 @@ class Run:
             self._stop()
             # The others stay blocked: a second Ctrl-C must not interrupt the cleanup.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
+
+    def _progress(self, step, begin):
+        tests = sum(count(self.records.log(step.name)))
+        return f"{step.name} ({clock(time.monotonic() - begin)}{f', {tests} tests' if tests else ''})"
 
     def _start_ready(self):
         for step in list(self.waiting):
@@ -304,6 +314,9 @@ class Run:
                 )
 
     def _stop(self):
+        if self.running:
+            with contextlib.suppress(OSError):
+                self.say("stopping the steps and their servers")
         for number in (signal.SIGTERM, signal.SIGKILL):
             for pid in self.running:
                 with contextlib.suppress(ProcessLookupError):

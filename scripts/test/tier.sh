@@ -45,7 +45,7 @@ packages() {
 if ((EUID)) && has_servers; then
     if may_be_root && { sudo -n true 2> /dev/null || { [[ -t 0 ]] && sudo -v; }; }; then need_root "$@"; fi
     export QBR_NO_ROOT=1
-    say "going on without root: tests that need it, and packages that aren't installed, are skipped"
+    say "continuing without root: tests that need it, and packages that aren't installed, are skipped"
 fi
 need_build "$@"
 PATH=$PATH:/usr/sbin:/sbin

@@ -43,6 +43,8 @@ CONFIRMATION, SHRINKING = ((1, 2, 1), (5, 2, 2)), ((1, 1, 1), (1, 1, 2))
 # The files of an OSD only grow, so servers are replaced after this many runs.
 RUNS_PER_SERVER = 60
 CELL = "debian13"
+# Seconds between two lines of progress.
+PROGRESS = 30
 STOPPED = threading.Event()
 
 # A finding, and the Run that shows it.
@@ -320,12 +322,18 @@ def main():
                     )
                     results.append(False)
 
+    def show_progress():
+        begin = time.monotonic()
+        while not STOPPED.wait(PROGRESS):
+            say(f"# {(time.monotonic() - begin) / 60:.1f} minutes: {len(results)} scenarios have ended")
+
     def stop(*_):
         STOPPED.set()
         kill_all()
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, stop)
+    threading.Thread(target=show_progress, daemon=True).start()
     try:
         in_parallel(work, list(labs) * args.jobs)
     finally:

@@ -128,6 +128,19 @@ def packages_are_installed_though_a_list_is_expired(bench):
     assert status == 0 and "not all package lists could be read" in said, said
 
 
+def logged_command_shows_its_last_line_while_it_runs(bench):
+    # The command ends when it finds the message.
+    command = "sh -c 'echo unpacking; until grep -q \" s: unpacking\" said; do sleep 0.1; done'"
+    status, said = bench.function((), f"PROGRESS_SECONDS=0.1; run_logged a timeout 60 {command} 2> said")
+    assert status == 0, said
+
+
+def installation_says_where_it_installs(bench):
+    _, said = bench.function((), "need_packages meson")
+    where = "in the private tree" if os.path.exists("/.complete") else "on this host"
+    assert f"installing {where}: meson" in said, said
+
+
 def write_stubs(bench):
     for name, text in STUBS.items():
         bench.write(name, f"#!/bin/sh\n{text}\n")
@@ -162,6 +175,8 @@ TESTS = [
     ordinary_user_builds_without_root,
     other_users_read_what_is_built_with_a_strict_umask,
     packages_are_installed_though_a_list_is_expired,
+    logged_command_shows_its_last_line_while_it_runs,
+    installation_says_where_it_installs,
 ]
 
 

@@ -5,12 +5,14 @@
 import contextlib
 import io
 import os
+import re
 import shlex
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
+import unittest.mock
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 sys.dont_write_bytecode = True
@@ -93,6 +95,12 @@ def steps_run_side_by_side_while_a_processor_is_idle(folder):
 def step_waits_while_all_processors_are_busy(folder):
     _, said, _ = run(folder, Step("a", QUICK, 2, "echo 'ok - a'"), Step("b", QUICK, 1, "echo 'ok - b'"))
     assert said.index("a: 1 passed") < said.index("b ..."), said
+
+
+def long_step_is_shown_while_it_runs(folder):
+    with unittest.mock.patch.object(runner, "PROGRESS", 0.1):
+        _, said, _ = run(folder, Step("a", QUICK, 1, "echo 'ok - one'; sleep 2"))
+    assert re.search(r"running: a \(0:\d+, 1 tests\)", said), said
 
 
 def processor_time_of_a_detached_server_counts(folder):
@@ -230,6 +238,7 @@ TESTS = [
     reason_for_a_skipped_setup_is_given_for_all_that_need_it,
     steps_run_side_by_side_while_a_processor_is_idle,
     step_waits_while_all_processors_are_busy,
+    long_step_is_shown_while_it_runs,
     processor_time_of_a_detached_server_counts,
     twenty_slowest_tests_are_kept,
     interrupted_run_lets_its_steps_clean_up,
