@@ -75,8 +75,13 @@ in_tree gcc -O2 -shared -fPIC -pthread -o "$out/latency.so" "$QBR_TOP/tests/back
     die "the library that delays messages could not be built"
 
 # measure SCRIPT ARGUMENT...
+# The measurement has a session of its own, which Ctrl-C doesn't reach.
+session=''
+# shellcheck disable=SC2016
+at_exit '[[ -z $session ]] || kill -KILL -- "$session" "-$session" 2> /dev/null'
 measure() {
-    in_tree PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_CONF="$CEPH_CONF" QBR_BENCH_POOL=vms \
+    "$QBR_TOP/scripts/servers/in-root" "$suite" \
+        PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_CONF="$CEPH_CONF" QBR_BENCH_POOL=vms \
         QBR_BENCH_CLUSTER="${cluster[*]}" QBR_BENCH_FILES="$files" QBR_BENCH_GUEST="$guest" \
         QBR_BENCH_PATIENCE=60 QBR_BENCH_FEATURES="${BENCH_FEATURES:-layering}" QBR_BENCH_FIRST="${first[*]}" \
         QBR_BENCH_BARE="$out/bare-rados" QBR_BENCH_MODULES="$out/modules" \
@@ -85,7 +90,10 @@ measure() {
         QBR_BENCH_REVISION="$(git -C "$QBR_TOP" describe --always --dirty 2> /dev/null || true)" \
         setsid --wait sh -c 'echo -15 2> /dev/null > /proc/self/autogroup; exec "$@"' - \
         python3 "$QBR_TOP/benches/$1" "${@:2}" --out "$out" --rounds "${BENCH_ROUNDS:-5}" --only \
-        "${BENCH_ONLY:-}"
+        "${BENCH_ONLY:-}" &
+    session=$!
+    wait "$session"
+    session=''
 }
 
 step "measuring rbd: ${BENCH_ROUNDS:-5} rounds (a full one takes about five minutes)"
