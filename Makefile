@@ -6,7 +6,7 @@ top := $(patsubst %/,%,$(dir $(abspath $(lastword $(MAKEFILE_LIST)))))
 # Variables given on make's command line or in the environment reach the scripts.
 $(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS VERSION $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
 
-commands := demo check lint check-extra quick check-all differential modules qemu servers servers-stop bench deb audit release
+commands := demo check lint check-extra quick check-all differential modules qemu servers servers-stop bench deb audit release clean
 
 .PHONY: help $(commands)
 
@@ -32,6 +32,7 @@ help:
 	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/installing.md)'
 	@echo 'make audit         check the licences of the Rust dependencies, and look for security advisories'
 	@echo 'make release       VERSION=X.Y.Z: make check-all, then commit the version and the changelog (docs/releasing.md)'
+	@echo 'make clean         stop the private servers, and remove what these commands have put into build/'
 	@echo 'make help          this table'
 	@echo
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'

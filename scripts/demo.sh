@@ -132,21 +132,8 @@ same_hash() {
     rm -f "$1"
 }
 
-# Servers outlive the command that starts them, so they must not hold on to our lock.
-gluster() {
-    local fd
-    (
-        for fd in "${QBR_LOCK_FDS[@]}"; do exec {fd}>&-; done
-        exec "$QBR_TOP/scripts/servers/gluster.sh" "$@"
-    )
-}
-ceph() {
-    local fd
-    (
-        for fd in "${QBR_LOCK_FDS[@]}"; do exec {fd}>&-; done
-        exec "$QBR_TOP/scripts/servers/ceph.sh" "$@"
-    )
-}
+gluster() { "$QBR_TOP/scripts/servers/gluster.sh" "$@"; }
+ceph() { "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 
 # Show a command of Ceph's own tool and run it. What it prints is in the file "output".
 rbd_tool() {

@@ -10,6 +10,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 need_debian "$@"
 need_root "$@"
 need_mounts
+take_lock differential
 need_packages python3 e2fsprogs iproute2
 "$QBR_TOP/scripts/test/cell.sh" --prepare-only debian13
 read -ra drivers <<< "${DRIVER:-gluster quorum rbd replication}"

@@ -117,9 +117,20 @@ run_logged() {
 # Whether root's rights are there, or can be had by sudo. QBR_NO_ROOT=1: don't ask for them.
 may_be_root() { ((EUID == 0)) || { [[ -z ${QBR_NO_ROOT:-} ]] && command -v sudo > /dev/null; }; }
 
-# Trees have set-user-ID programs, servers have keys and their clients' files, and logs and apt's settings may
-# have passwords. Each command closes these directories, as version 0.5.0 has left them open.
-close_build() {
+# The build directory belongs to the caller of sudo, so commands without root can follow. It may have other
+# files from the start, which `make clean` must leave.
+prepare_build() {
+    if [[ ! -d $QBR_BUILD ]]; then
+        mkdir -p "$QBR_BUILD"
+        ((EUID)) || [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID${SUDO_GID:+:$SUDO_GID}" "$QBR_BUILD"
+    fi
+    if [[ ! -e $QBR_BUILD/.not-ours ]]; then
+        find "$QBR_BUILD/" -mindepth 1 -maxdepth 1 -printf '%P\n' > "$QBR_BUILD/.not-ours.$$"
+        mv -n "$QBR_BUILD/.not-ours.$$" "$QBR_BUILD/.not-ours" || true
+        rm -f "$QBR_BUILD/.not-ours.$$"
+    fi
+    # Trees have set-user-ID programs, servers have keys and their clients' files, and logs and apt's settings
+    # may have passwords. Each command closes these directories, as version 0.5.0 has left them open.
     mkdir -p "$QBR_BUILD/log"
     chmod -f go= "$QBR_BUILD"/{log,in-*/log,roots,packages,servers/*/*} "${QBR_SRC:-$QBR_BUILD/src}/.apt" ||
         true
@@ -128,7 +139,7 @@ close_build() {
 
 # The script calls it first thing, with its own arguments.
 need_root() {
-    ((EUID)) || { close_build; return; }
+    ((EUID)) || { prepare_build; return; }
     may_be_root || cannot "this needs root, as it mounts file systems and starts servers in them"
     local name file keep=("PATH=$PATH")
     for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE DRIVER STEPS CI TERM DEBUG SSL_CERT_FILE \
@@ -152,12 +163,12 @@ need_root() {
 # The script calls it first thing, with its own arguments.
 need_build() {
     local foreign
-    ((EUID)) || { close_build; return; }
-    mkdir -p "$QBR_BUILD" 2> /dev/null && [[ -w $QBR_BUILD ]] ||
-        die "you may not write to $QBR_BUILD; QBR_BUILD=FOLDER names another folder for what is built"
+    ((EUID)) || { prepare_build; return; }
+    mkdir -p "$QBR_BUILD" 2> /dev/null ||
+        die "you may not create $QBR_BUILD; QBR_BUILD=FOLDER names another folder for what is built"
     # Commands that need root leave such files.
-    foreign=$(find "$QBR_BUILD" -maxdepth 2 ! -user "$EUID" -print -quit 2> /dev/null)
-    [[ -n $foreign ]] || { close_build; return; }
+    foreign=$(find "$QBR_BUILD/" -maxdepth 2 ! -user "$EUID" -print -quit 2> /dev/null) || true
+    [[ -n $foreign ]] || { prepare_build; return; }
     may_be_root ||
         cannot "$foreign belongs to another user; QBR_BUILD=FOLDER names another folder for what is built"
     need_root "$@"
@@ -470,7 +481,8 @@ start_daemon() {
     mkdir -p "$(dirname "$log")"
     (
         trap - EXIT INT TERM HUP
-        for fd in "${QBR_LOCK_FDS[@]}"; do exec {fd}>&-; done
+        # A daemon outlives the commands above it, so it must not hold their locks.
+        for fd in /proc/self/fd/*; do ((${fd##*/} < 3)) || eval "exec ${fd##*/}>&-"; done
         exec setsid "$@"
     ) >> "$log" 2>&1 < /dev/null &
     pid=$!

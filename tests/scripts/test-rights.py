@@ -141,6 +141,18 @@ def installation_says_where_it_installs(bench):
     assert f"installing {where}: meson" in said, said
 
 
+def user_writes_to_a_build_directory_that_sudo_has_created(bench):
+    bench.function((), f"SUDO_UID={NOBODY}; need_root")
+    assert bench.run(USER, "touch", "build/rbd-name")[0] == 0
+
+
+def build_directory_of_root_leads_to_sudo(bench):
+    bench.function((), "SUDO_UID=; need_root")
+    bench.write("tools/sudo", '#!/bin/sh\nrm "$5"; echo "sudo was called"\n')
+    _, said = bench.function(USER, "QBR_NO_ROOT=; need_build")
+    assert "sudo was called" in said, said
+
+
 def write_stubs(bench):
     for name, text in STUBS.items():
         bench.write(name, f"#!/bin/sh\n{text}\n")
@@ -177,6 +189,8 @@ TESTS = [
     packages_are_installed_though_a_list_is_expired,
     logged_command_shows_its_last_line_while_it_runs,
     installation_says_where_it_installs,
+    user_writes_to_a_build_directory_that_sudo_has_created,
+    build_directory_of_root_leads_to_sudo,
 ]
 
 
