@@ -135,7 +135,7 @@ END
     # shellcheck disable=SC2016
     run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive \
         "cross=$cross" env -C "${work#"$tree"}" \
-        sh -ec 'apt="apt-get -q -y -o DPkg::Lock::Timeout=600";
+        sh -ec 'apt="apt-get -q -y -o DPkg::Lock::Timeout=600"; $apt update || true;
             $apt build-dep $cross ./*.dsc; $apt install lintian' ||
         die "what the packages are built with could not be installed in the $suite tree"
 

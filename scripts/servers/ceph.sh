@@ -522,7 +522,7 @@ start() {
     write_settings store osds fsid mgr
     for ((i = 0; i < osds; i++)); do all+=("$i"); done
     if ! daemon_pid "$dir/pid/mon.a" > /dev/null; then
-        "$QBR_TOP/scripts/servers/root.sh" create "$suite"
+        "$QBR_TOP/scripts/servers/root.sh" need "$suite"
         step "starting a private Ceph ($suite, $osds $store)"
         if { is_listening "$port" || is_listening $((port + 1)); } && [[ -z $(instance_pids) ]]; then
             if [[ -f $dir/complete ]]; then move_ports; else choose_ports; fi

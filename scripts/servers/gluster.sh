@@ -230,7 +230,7 @@ start() {
     close_instance
     stop_if_unreachable
     load || new_instance
-    "$QBR_TOP/scripts/servers/root.sh" create "$suite"
+    "$QBR_TOP/scripts/servers/root.sh" need "$suite"
     if daemon_pid "$dir/glusterd.pid" > /dev/null; then
         guard_ports
         return

@@ -3,7 +3,9 @@
 # Private Debian trees under build/roots/: the distribution's own QEMU, servers and build tools, apart from
 # this machine's.
 #
-#   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below
+#   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below, and
+#                                                  give it the host's current mirror and proxy
+#   scripts/servers/root.sh need SUITE             the same, but nothing if the tree has its packages
 #   scripts/servers/root.sh run SUITE [--] CMD...  run CMD inside it; the same as scripts/servers/in-root
 #                                                  SUITE CMD..., which says what CMD sees
 #   scripts/servers/root.sh path SUITE             print its folder
@@ -114,12 +116,26 @@ tree_apt() {
         -q -y --no-install-recommends "$@"
 }
 
+# replace FILE TEXT: another command may be reading the file.
+replace() {
+    [[ ! -f $1 || $(< "$1") != "$2" ]] || return 0
+    echo "$2" > "$1.$$.disabled"
+    mv "$1.$$.disabled" "$1"
+}
+
+# The mirror, the proxy and their passwords may change at any time.
+configure_apt() {
+    local suite=$1 root=$2
+    mkdir -p "$root/etc/apt/apt.conf.d" "$QBR_BUILD/cache/apt/$suite/partial"
+    replace "$root/etc/apt/sources.list" "$(sources "$suite")"
+    replace "$root/etc/apt/apt.conf.d/90build" "$(apt_conf "$suite")"
+}
+
 # Write the tree's own settings: apt's, and no service ever starts in it.
 configure() {
     local suite=$1 root=$2
-    mkdir -p "$root/etc/apt/apt.conf.d" "$root$QBR_TOP" "$root$QBR_BUILD"
-    sources "$suite" > "$root/etc/apt/sources.list"
-    apt_conf "$suite" > "$root/etc/apt/apt.conf.d/90build"
+    mkdir -p "$root$QBR_TOP" "$root$QBR_BUILD"
+    configure_apt "$suite" "$root"
     # As with backports, apt takes only those packages from testing that are asked for.
     [[ $suite != *-forky ]] ||
         printf 'Package: *\nPin: release n=forky\nPin-Priority: 100\n' > "$root/etc/apt/preferences.d/forky"
@@ -129,7 +145,10 @@ configure() {
     [[ $suite != *-arm64 ]] || "$QBR_TOP/scripts/servers/in-root" "$root" dpkg --add-architecture arm64
 }
 
-stamp_matches() { [[ -f $2/.complete && $(< "$2/.complete") == "$(packages "$1" && newer_packages "$1")" ]]; }
+is_complete() {
+    [[ -z ${QBR_REFRESH:-} && -f $2/.complete &&
+        $(< "$2/.complete") == "$(packages "$1" && newer_packages "$1")" ]]
+}
 
 bootstrap() {
     local suite=${1%%-*} tmp=$2 proxy='' url cache=$QBR_BUILD/cache/apt/$1
@@ -179,7 +198,6 @@ install_packages() {
     # Those suites change every day, and mirrors may lack them.
     ((${#newer[@]} == 0)) || fail=cannot
     configure "$suite" "$root"
-    mkdir -p "$QBR_BUILD/cache/apt/$suite/partial"
     run_logged "root-$suite" tree_apt "$root" update ||
         "$fail" "the package lists of $suite could not be read"
     [[ -z ${QBR_REFRESH:-} && -e $root/.complete ]] ||
@@ -200,10 +218,15 @@ install_packages() {
 }
 
 create() {
-    local suite=$1 root=$2
-    if [[ -z ${QBR_REFRESH:-} ]] && stamp_matches "$suite" "$root"; then return; fi
+    local suite=$1 root=$2 old
     take_lock "root-$suite"
-    if [[ -z ${QBR_REFRESH:-} ]] && stamp_matches "$suite" "$root"; then return; fi
+    if is_complete "$suite" "$root"; then
+        old=$(< "$root/etc/apt/sources.list")
+        configure_apt "$suite" "$root"
+        [[ $(< "$root/etc/apt/sources.list") == "$old" ]] || run_logged "root-$suite" tree_apt "$root" update ||
+            say "the package lists of the new mirror could not be read; continuing without them"
+        return
+    fi
     # A copy is made anew, as the release's own packages may not fit the newer ones in it.
     if [[ -f $root/.complete && -z $(newer_packages "$suite") ]]; then
         step "bringing the Debian $suite tree up to date"
@@ -254,8 +277,9 @@ run)
     shift 2
     exec "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"
     ;;
-create)
+create | need)
     need_root "$@"
+    if [[ $command == need ]] && is_complete "$suite" "$root"; then exit; fi
     ((${#ONLINE[@]} == 0)) || exec "${ONLINE[@]}" "$0" "$@"
     is_debian || "$QBR_TOP/scripts/servers/debootstrap.sh" programs
     need_mounts

@@ -196,6 +196,16 @@ def neither_other_users_nor_the_builder_read_the_proxy_of_a_tree():
     assert PASSWORD not in said, "the builder reads it"
 
 
+def tree_gets_the_current_passwords_of_proxy_and_mirror():
+    write("build/roots/trixie/usr/bin/apt-get", "#!/bin/sh\n", 0o755)
+    for password in ("first", "second"):
+        write("./apt.conf", f'Acquire::http::Proxy "http://me:{password}@proxy.invalid";\n', 0o600)
+        mirror = f"http://me:{password}@mirror.invalid/debian"
+        must("APT_CONFIG=$PWD/apt.conf scripts/servers/root.sh create trixie", QBR_MIRROR=mirror)
+    said = must("scripts/servers/in-root trixie sh -c 'apt-config dump; cat /etc/apt/sources.list'")
+    assert "second@proxy" in said and "second@mirror" in said and "first@" not in said, said
+
+
 TESTS = [
     gluster_serves_only_root_and_the_caller,
     only_root_and_the_caller_read_the_files_of_servers,
@@ -207,6 +217,7 @@ TESTS = [
     proxy_enters_a_tree_outside_of_command_lines,
     password_of_a_mirror_is_not_in_the_command_line_of_debootstrap,
     neither_other_users_nor_the_builder_read_the_proxy_of_a_tree,
+    tree_gets_the_current_passwords_of_proxy_and_mirror,
 ]
 
 
