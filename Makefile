@@ -26,6 +26,7 @@ help:
 	@echo '                   QEMU=7.2, 10.0 (default), 10.2 or 11.1; BUILTIN=1: without modules, into build/qemu-VERSION-builtin/;'
 	@echo '                   SYSTEM=1: with qemu-system-x86_64; STOCK=1: with the C drivers of QEMU, for comparisons'
 	@echo 'make servers       start private servers under build/; use it as: eval "$$(make -s servers)"'
+	@echo '                   Only on a host without untrusted users (SECURITY.md)'
 	@echo 'make servers-stop  stop them'
 	@echo 'make bench         compare with the C drivers and the bare library, into build/bench/DRIVER/; BENCH_DRIVER=quorum: that one only'
 	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, with their source packages, into build/deb/'

@@ -24,5 +24,6 @@ ceph() { "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 } >&2
 gluster env vol
 ceph env
+say "Only for a host without untrusted users: if glusterd crashes, any user can become root (SECURITY.md)."
 step "Gluster is ready: $(gluster env vol | sed -n 's/.*GLUSTER_URL=//p')/IMAGE"
 step "Ceph is ready: rbd:rbd/IMAGE, with CEPH_CONF as printed; stop both with: make servers-stop"

@@ -343,17 +343,21 @@ kill_brick() {
     kill_processes "$pid"
 }
 
-stop() {
+# Everything but glusterd.
+stop_children() {
     local pids
+    mapfile -t pids < <(instance_pids | grep -vxF "$(daemon_pid "$dir/glusterd.pid")")
+    ((${#pids[@]})) || return 0
+    kill -TERM "${pids[@]}" 2> /dev/null || true
+    wait_gone 10 "${pids[@]}" || kill_processes "${pids[@]}"
+}
+
+stop() {
+    # glusterd ends last: a brick would fetch a volume file from whoever takes its port, and load it as root.
+    stop_children
     stop_daemon "$dir/glusterd.pid"
-    mapfile -t pids < <(instance_pids)
-    if ((${#pids[@]})); then
-        kill -TERM "${pids[@]}" 2> /dev/null || true
-        if ! wait_gone 10 "${pids[@]}"; then
-            mapfile -t pids < <(instance_pids)
-            kill_processes "${pids[@]}"
-        fi
-    fi
+    # glusterd may have been starting one.
+    stop_children
     stop_guards
     if mountpoint -q "$dir/bricks"; then
         [[ $(stat -f -c %T "$dir/bricks") != tmpfs ]] || rm -rf "$dir/work"

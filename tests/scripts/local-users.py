@@ -24,6 +24,28 @@ PASSWORD = "open-sesame"
 PROXY = f"http://me:{PASSWORD}@proxy.invalid:3128"
 # Too long for the path of a socket.
 LONG_NAME = "n" * 50
+# As a user, take a port as soon as it is free. Print how many of these processes, other than glusterd, still
+# run then.
+PORT_THIEF = """
+import os, socket, sys, time
+user, port, *pids = map(int, sys.argv[1:])
+pids = [pid for pid in pids if b"glusterd.vol" not in open(f"/proc/{pid}/cmdline", "rb").read()]
+assert pids
+os.setuid(user)
+print(flush=True)
+def runs(pid):
+    try:
+        return open(f"/proc/{pid}/stat").read().rsplit(") ", 1)[1][0] not in "ZX"
+    except OSError:
+        return False
+for _ in range(60000):
+    try:
+        socket.create_server(("127.0.0.1", port))
+        print(sum(map(runs, pids)))
+        break
+    except OSError:
+        time.sleep(0.001)
+"""
 
 
 def sh(script, user=0, **variables):
@@ -105,6 +127,22 @@ def gluster_serves_only_root_and_the_caller():
         gluster("start", user=OTHER)
         assert connects(OTHER, ports[0]) and not connects(CALLER, ports[0]), "the last caller has no access"
     assert must(f"{nft} list ruleset") == ""
+
+
+def no_brick_talks_to_a_user_who_takes_the_port_of_glusterd():
+    with server("gluster", "a") as gluster:
+        gluster("volume vol replica2")
+        for number in range(int(os.environ.get("QBR_STOPS", "2"))):
+            gluster("start")
+            port = gluster("host-port").split(":")[1].strip()
+            with subprocess.Popen(
+                [sys.executable, "-c", PORT_THIEF, str(OTHER), port, *gluster("pids").split()],
+                stdout=subprocess.PIPE,
+                text=True,
+            ) as thief:
+                thief.stdout.readline()
+                gluster("stop")
+                assert (said := thief.stdout.read()) == "0\n", f"stop {number + 1}: processes left: {said}"
 
 
 def only_root_and_the_caller_read_the_files_of_servers():
@@ -208,6 +246,7 @@ def tree_gets_the_current_passwords_of_proxy_and_mirror():
 
 TESTS = [
     gluster_serves_only_root_and_the_caller,
+    no_brick_talks_to_a_user_who_takes_the_port_of_glusterd,
     only_root_and_the_caller_read_the_files_of_servers,
     no_other_user_can_create_the_directory_of_the_sockets,
     next_command_closes_an_old_build_directory,
