@@ -171,13 +171,18 @@ stop_guards() {
 guard_ports() {
     # Other users can't enter the network of scripts/servers/in-network.
     [[ -z ${QBR_HOST_NETWORK:-} ]] || return 0
-    local user table pidfile rules end=$((SECONDS + 60)) tree=("$QBR_TOP/scripts/servers/in-root" "$suite")
+    local user table pidfile ports rules end=$((SECONDS + 60))
+    local tree=("$QBR_TOP/scripts/servers/in-root" "$suite")
     user=$(stat -c %u "$dir")
     table=qemu_block_rs_${port}_$user pidfile=$dir/guard-$port-$user.pid
     if daemon_pid "$pidfile" > /dev/null; then return; fi
+    ports="ip daddr $HOST tcp dport $port-$((port + PORT_BLOCK - 1))"
     rules="table ip $table { flags owner; chain output { type filter hook output priority filter;"
-    rules+=" ip daddr $HOST tcp dport $port-$((port + PORT_BLOCK - 1)) tcp flags & (syn | ack) == syn"
-    rules+=" jump { meta skuid { 0, $user } accept; reject with tcp reset; }; }; }"
+    rules+=" $ports tcp flags & (syn | ack) == syn"
+    rules+=" jump { meta skuid { 0, $user } accept; reject with tcp reset; }; };"
+    # With route_localnet=1, a link accepts packets for the loopback address.
+    rules+=" chain input { type filter hook input priority filter;"
+    rules+=" iif != lo $ports reject with tcp reset; }; }"
     run_logged "gluster-$name" "${tree[@]}" nft "$rules" ||
         cannot "Gluster's ports can't be closed to other users: this needs nftables in Linux 5.12 or newer"
     # nft has its input open for writing too, so the input never ends.

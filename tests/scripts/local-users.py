@@ -10,6 +10,7 @@ The host is a set of namespaces, with a copy of the scripts that every user can 
 import contextlib
 import os
 import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -129,6 +130,22 @@ def gluster_serves_only_root_and_the_caller():
     assert must(f"{nft} list ruleset") == ""
 
 
+def neighbour_does_not_reach_gluster_through_route_localnet():
+    def neighbour_connects(port):
+        link = f"""ip link add near type veth peer name far netns 1; ip address add 10.0.0.2/24 dev near
+            nsenter -t 1 -n sh -ec 'ip address add 10.0.0.1/24 dev far; ip link set far up
+                echo 1 > /proc/sys/net/ipv4/conf/far/route_localnet'
+            ip link set near up; echo 1 > /proc/sys/net/ipv4/conf/near/route_localnet
+            ip route add 127.0.0.1 via 10.0.0.1
+            timeout 10 bash -c ': < /dev/tcp/127.0.0.1/{port}' && echo connected; ip link delete near"""
+        return "connected" in must(f"unshare --net bash -ec {shlex.quote(link)}")
+
+    with socket.create_server(("127.0.0.1", 3128)):
+        assert neighbour_connects(3128), "the test's link does not work"
+    with server("gluster", "a") as gluster:
+        assert not neighbour_connects(int(gluster("host-port").split(":")[1]))
+
+
 def no_brick_talks_to_a_user_who_takes_the_port_of_glusterd():
     with server("gluster", "a") as gluster:
         gluster("volume vol replica2")
@@ -246,6 +263,7 @@ def tree_gets_the_current_passwords_of_proxy_and_mirror():
 
 TESTS = [
     gluster_serves_only_root_and_the_caller,
+    neighbour_does_not_reach_gluster_through_route_localnet,
     no_brick_talks_to_a_user_who_takes_the_port_of_glusterd,
     only_root_and_the_caller_read_the_files_of_servers,
     no_other_user_can_create_the_directory_of_the_sockets,
