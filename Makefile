@@ -39,9 +39,9 @@ help:
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'
 	@echo 'stays is in build/ (or the folder that QBR_BUILD names). Other variables: docs/testing.md.'
 	@echo
-	@echo 'Rights: demo, differential, servers, bench and deb need root, or sudo, and may mount file systems; a container has that with'
-	@echo '--privileged. quick, lint, modules and qemu need root only to install packages. The three checks take what they get: they'
-	@echo 'skip what cannot run, say why, and succeed if all that ran has passed.'
+	@echo 'Rights: demo, differential, servers, bench and deb need root, or sudo, and mount file systems; a container may do so with'
+	@echo '--privileged. In an ordinary container, demo and check run all but Gluster. quick, lint, modules and qemu need root only to'
+	@echo 'install packages. The three checks skip what cannot run, say why, and succeed if all that ran has passed.'
 	@echo
 	@echo 'On other distributions, demo and all tests run in a private Debian tree, so they need root and mounts. With'
 	@echo 'QBR_NO_INSTALL=1, make quick uses the installed tools instead.'

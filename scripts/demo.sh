@@ -16,7 +16,13 @@ export QBR_DEMO_SUITE=${QBR_DEMO_SUITE:-${DEMO_SUITE:-}}
 is_debian || QBR_DEMO_SUITE=${QBR_DEMO_SUITE:-trixie}
 need_debian "$@"
 need_root "$@"
-need_mounts
+has_gluster=1
+if ! may_mount; then
+    container_is_tree "$QBR_DEMO_SUITE" ||
+        cannot "this needs to mount file systems, and may not do so here. A container needs --privileged," \
+            "unless it has no init system and runs the demo's release of Debian"
+    has_gluster=''
+fi
 [[ -n ${QBR_HOST_NETWORK:-} ]] || exec "$QBR_TOP/scripts/servers/in-network" bash "$0" "$@"
 
 PATH=$PATH:/usr/sbin:/sbin
@@ -49,6 +55,7 @@ esac
 # Why the installed QEMU is not the one to show; nothing when it is.
 why_not_installed() {
     local version
+    [[ -n $has_gluster ]] || { echo "the container is the tree"; return; }
     [[ -z $QBR_DEMO_SUITE ]] || { echo "DEMO_SUITE asks for it, or this is another distribution"; return; }
     package_installed qemu-utils || { echo "no QEMU is installed on this machine"; return; }
     version=$(dpkg-query -W -f '${Version}' qemu-utils)
@@ -71,7 +78,7 @@ debian() {
 typed() {
     local word text=''
     for word; do
-        word=${word//"$url"/'$URL'}
+        [[ -z $url ]] || word=${word//"$url"/'$URL'}
         word=${word//"$QBR_TOP/"/}
         [[ $word != *\ * ]] || word="'$word'"
         text+="$word "
@@ -191,8 +198,9 @@ clean_up() {
 # --- set-up -------------------------------------------------------------------------------------------------
 
 SECONDS=0
-printf '%sDebian %s, its own QEMU, a Gluster volume and a Ceph pool: %s%s\n\n' "$bold" "$release" \
-    'our four block drivers in place of the C ones' "$plain"
+printf '%sDebian %s, its own QEMU%s and a Ceph pool: %s%s\n\n' "$bold" "$release" \
+    "${has_gluster:+, a Gluster volume}" 'our block drivers instead of the C ones' "$plain"
+announce_container
 take_lock demo
 at_exit clean_up
 gluster destroy > /dev/null 2>&1 || true
@@ -207,7 +215,7 @@ reason=$(why_not_installed)
 "$QBR_TOP/scripts/servers/root.sh" create "$suite" > /dev/null
 if [[ -n $reason ]]; then
     tree=$suite
-    step "Debian $release's QEMU from a private tree, as $reason"
+    [[ -z $has_gluster ]] || step "Debian $release's QEMU from a private tree, as $reason"
     "${ONLINE[@]}" "$QBR_TOP/scripts/test/cell.sh" --prepare-only "debian$release-dev"
     modules=$QBR_BUILD/in-$suite/modules-dev
 else
@@ -218,22 +226,26 @@ else
     modules=$QBR_BUILD/modules-dev
 fi
 say "(these modules are not optimised, and are for the demo only; make modules builds the real ones)"
-QBR_GLUSTER_SUITE=$suite gluster start > /dev/null
-gluster volume vol plain > /dev/null
-url=gluster://$(gluster host-port)/vol
+if [[ -n $has_gluster ]]; then
+    QBR_GLUSTER_SUITE=$suite gluster start > /dev/null
+    gluster volume vol plain > /dev/null
+    url=gluster://$(gluster host-port)/vol
+fi
 QBR_CEPH_SUITE=$suite ceph start > /dev/null
 ceph pool rbd > /dev/null
 ceph_conf=$(ceph env | sed -n 's/^export CEPH_CONF=//p')
 setup=$SECONDS
-step "ready after $setup s: QEMU, our modules, a private Gluster volume, URL=$url, and a private Ceph with" \
-    "the pool rbd"
-[[ -z $tree ]] ||
+step "ready after $setup s: QEMU, our modules,${url:+ a private Gluster volume, URL=$url,} and a private" \
+    "Ceph with the pool rbd"
+[[ -z $tree || -z $has_gluster ]] ||
     say "(what is typed at debian$release\$ runs in the tree, by: scripts/servers/in-root $tree COMMAND)"
 
 # --- the demo -----------------------------------------------------------------------------------------------
 
 title "Debian's programs, as Debian ships them"
 on_debian dpkg --verify qemu-utils qemu-block-extra
+# Small container images leave the documentation out.
+sed -i '\|^missing  *\(. \)\?/usr/share/|d' "$DEMO/output"
 [[ ! -s $DEMO/output ]] || die "these files are not Debian's any more: $(< "$DEMO/output")"
 result "$(debian qemu-img --version | sed -n 's/.* version //p'): not a byte differs from the packages"
 
@@ -255,53 +267,60 @@ image_hash=$(hash_of disk.img)
 result "$(du -sh --apparent-size tree | cut -f1) of files in a 256 MiB image, SHA-256 ${image_hash:0:16}..."
 rm -rf tree
 
-title "Onto Gluster, through our module"
+# which_module DRIVER IMAGE
+which_module() {
+    title "Which module was that?"
+    on_debian strace -f -o trace -e trace=openat qemu-img info -f raw "$2"
+    line=$(grep -F "block-$1.so" trace | grep -v ENOENT | grep -o 'openat.*') ||
+        die "no block-$1.so was opened"
+    [[ $line == *"\"$modules/block-$1.so\""* && $line != *$'\n'* ]] || die "another module was opened: $line"
+    result "${line//"$QBR_TOP/"/}"
+}
+
 shown "debian$release" "export $(typed "QEMU_MODULE_DIR=$modules")"
-on_debian qemu-img convert -f raw -O raw disk.img "$url/disk.img"
-result "written and flushed in $took"
-on_debian qemu-img info -f raw "$url/disk.img"
-sed -n 's/^\(image\|virtual size\|disk size\):/    &/p' "$DEMO/output"
+if [[ -n $has_gluster ]]; then
+    title "Onto Gluster, through our module"
+    on_debian qemu-img convert -f raw -O raw disk.img "$url/disk.img"
+    result "written and flushed in $took"
+    on_debian qemu-img info -f raw "$url/disk.img"
+    sed -n 's/^\(image\|virtual size\|disk size\):/    &/p' "$DEMO/output"
 
-title "Which module was that?"
-on_debian strace -f -o trace -e trace=openat qemu-img info -f raw "$url/disk.img"
-line=$(grep -F 'block-gluster.so' trace | grep -v ENOENT | grep -o 'openat.*') ||
-    die "no block-gluster.so was opened"
-[[ $line == *"\"$modules/block-gluster.so\""* && $line != *$'\n'* ]] || die "another module was opened: $line"
-result "${line//"$QBR_TOP/"/}"
+    which_module gluster "$url/disk.img"
 
-title "And back: every byte the same"
-on_debian qemu-img compare -f raw -F raw disk.img "$url/disk.img"
-result "$(< "$DEMO/output") ($took)"
-on_debian qemu-img convert -f raw -O raw "$url/disk.img" back.img
-result "read in $took"
-here e2fsck -fn back.img
-result "$(tail -n 1 "$DEMO/output")"
-same_hash back.img
-result "SHA-256 ${image_hash:0:16}..., the same"
+    title "And back: every byte the same"
+    on_debian qemu-img compare -f raw -F raw disk.img "$url/disk.img"
+    result "$(< "$DEMO/output") ($took)"
+    on_debian qemu-img convert -f raw -O raw "$url/disk.img" back.img
+    result "read in $took"
+    here e2fsck -fn back.img
+    result "$(tail -n 1 "$DEMO/output")"
+    same_hash back.img
+    result "SHA-256 ${image_hash:0:16}..., the same"
 
-title "As a guest would: any offset, any size, zeroes, discard, flush"
-on_debian qemu-img create -f raw "$url/guest.img" 64M
-on_debian qemu-io -f raw -c 'write -P 0x5a 4097 70001' -c 'write -z 1M 3M' -c 'discard 8M 1M' -c 'flush' \
-    -c 'read -P 0x5a 4097 70001' -c 'read -P 0 1M 3M' "$url/guest.img"
-! grep -qiE 'fail|error' "$DEMO/output" || die "qemu-io found a difference: $(< "$DEMO/output")"
-result "$(grep -cE '^(wrote|read|discard)' "$DEMO/output") requests as they should be ($took)"
+    title "As a guest would: any offset, any size, zeroes, discard, flush"
+    on_debian qemu-img create -f raw "$url/guest.img" 64M
+    on_debian qemu-io -f raw -c 'write -P 0x5a 4097 70001' -c 'write -z 1M 3M' -c 'discard 8M 1M' -c 'flush' \
+        -c 'read -P 0x5a 4097 70001' -c 'read -P 0 1M 3M' "$url/guest.img"
+    ! grep -qiE 'fail|error' "$DEMO/output" || die "qemu-io found a difference: $(< "$DEMO/output")"
+    result "$(grep -cE '^(wrote|read|discard)' "$DEMO/output") requests as they should be ($took)"
 
-title "Together with QEMU's C driver on the same volume, both ways"
-on_debian stock qemu-img convert -f raw -O raw "$url/disk.img" theirs.img
-same_hash theirs.img
-result "the C driver reads what ours wrote: same SHA-256 ($took)"
-on_debian qemu-img create -f raw "$url/theirs.img" 256M
-on_debian stock qemu-img convert -n -f raw -O raw disk.img "$url/theirs.img"
-on_debian qemu-img convert -f raw -O raw "$url/theirs.img" back.img
-same_hash back.img
-result "ours reads what the C driver wrote: same SHA-256 ($took)"
+    title "Together with QEMU's C driver on the same volume, both ways"
+    on_debian stock qemu-img convert -f raw -O raw "$url/disk.img" theirs.img
+    same_hash theirs.img
+    result "the C driver reads what ours wrote: same SHA-256 ($took)"
+    on_debian qemu-img create -f raw "$url/theirs.img" 256M
+    on_debian stock qemu-img convert -n -f raw -O raw disk.img "$url/theirs.img"
+    on_debian qemu-img convert -f raw -O raw "$url/theirs.img" back.img
+    same_hash back.img
+    result "ours reads what the C driver wrote: same SHA-256 ($took)"
 
-title "The same command twice: QEMU's C driver, then ours"
-on_debian stock qemu-img info -f raw "$url/disk.img"
-stock_took=$took
-result "$stock_took (nearly all of it the library's shutdown, which the C driver waits for)"
-on_debian qemu-img info -f raw "$url/disk.img"
-result "$took"
+    title "The same command twice: QEMU's C driver, then ours"
+    on_debian stock qemu-img info -f raw "$url/disk.img"
+    stock_took=$took
+    result "$stock_took (nearly all of it the library's shutdown, which the C driver waits for)"
+    on_debian qemu-img info -f raw "$url/disk.img"
+    result "$took"
+fi
 
 title "Onto Ceph, without librbd"
 on_debian qemu-img create -f raw rbd:rbd/disk 256M
@@ -311,6 +330,8 @@ rbd_tool info rbd/disk
 sed -n 's/^\t\(size\|features\)[: ]/    &/p' "$DEMO/output"
 on_debian qemu-img compare -f raw -F raw disk.img rbd:rbd/disk
 result "$(< "$DEMO/output") ($took)"
+
+[[ -n $has_gluster ]] || which_module rbd rbd:rbd/disk
 
 title "Together with Ceph's own tools and the C driver on the same image"
 rbd_tool snap create --no-progress rbd/disk@before
@@ -372,16 +393,22 @@ result "no parent any more; the C driver finds the snapshot's data and the guest
     "$(< "$DEMO/output")"
 rm expected.img
 
-title "Three copies of a disk, one on Gluster, and what happens when one of them goes bad"
+title "Three copies of a disk,${has_gluster:+ one on Gluster,} and what happens when one of them goes bad"
 loader=$modules/qbr-loader.so
 shown "debian$release" "export $(typed "LD_PRELOAD=$loader")"
 on_debian qemu-img convert -f raw -O raw disk.img copy-b.img
 on_debian qemu-img convert -f raw -O qcow2 disk.img copy-c.qcow2
 on_debian qemu-io -f raw -c 'write -P 0xbd 100M 2M' copy-b.img
-address=$(gluster host-port)
-quorum="driver=quorum,vote-threshold=2,children.0.driver=gluster,children.0.volume=vol"
-quorum+=",children.0.path=disk.img,children.0.server.0.type=inet,children.0.server.0.host=${address%:*}"
-quorum+=",children.0.server.0.port=${address##*:}"
+quorum=driver=quorum,vote-threshold=2
+if [[ -n $has_gluster ]]; then
+    address=$(gluster host-port)
+    quorum+=",children.0.driver=gluster,children.0.volume=vol,children.0.path=disk.img"
+    quorum+=",children.0.server.0.type=inet,children.0.server.0.host=${address%:*}"
+    quorum+=",children.0.server.0.port=${address##*:}"
+else
+    here cp disk.img copy-a.img
+    quorum+=",children.0.driver=raw,children.0.file.filename=copy-a.img"
+fi
 quorum+=",children.1.driver=raw,children.1.file.filename=copy-b.img"
 quorum+=",children.2.driver=qcow2,children.2.file.filename=copy-c.qcow2"
 on_debian qemu-img compare --image-opts driver=raw,file.filename=disk.img "$quorum"
@@ -462,3 +489,4 @@ clean_up
 wait_gone 0 "${servers[@]}" || die "servers still run"
 printf '\n%sDone in %d s (%d s of it set-up). The servers are stopped and their data is removed.%s\n' \
     "$bold" "$SECONDS" "$setup" "$plain"
+[[ -n $has_gluster ]] || echo "$NO_GLUSTER."

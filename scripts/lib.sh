@@ -15,6 +15,7 @@
 #   need_debian "$@"                       on another distribution, re-run the calling script in the private
 #                                          tree of Debian 13
 #   need_mounts                            end with a clear message where file systems can't be mounted
+#   container_is_tree [SUITE]              whether this container takes the place of the private tree
 #   hand_to_builder DIRECTORY              give it to a user id that nothing else has; "${AS_BUILDER[@]}" CMD
 #                                          runs CMD with that id
 #   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with
@@ -65,13 +66,14 @@ export QBR_LOCKS=${QBR_LOCKS:-}
 QBR_LOCK_FDS=()
 QBR_AT_EXIT=()
 PROGRESS_SECONDS=30
+NO_GLUSTER='Gluster is skipped, as its bricks need mounts. A container with --privileged has them'
 declare -A QBR_LOG_STARTED=()
 CROSS='' EMULATOR=()
 # shellcheck disable=SC2034
 [[ -z ${DEB_BUILD_ARCH:-} || $DEB_BUILD_ARCH == "$DEB_HOST_ARCH" ]] ||
     CROSS=$DEB_HOST_GNU_TYPE- EMULATOR=("qemu-$DEB_HOST_GNU_CPU")
 ONLINE=()
-[[ -z ${QBR_HOST_NETWORK:-} ]] || ONLINE=(nsenter "--net=$QBR_HOST_NETWORK" env -u QBR_HOST_NETWORK)
+[[ ${QBR_HOST_NETWORK:-} != /* ]] || ONLINE=(nsenter "--net=$QBR_HOST_NETWORK" env -u QBR_HOST_NETWORK)
 
 say() { printf '%s\n' "    $*" >&2; }
 step() { printf '%s\n' "==> $*" >&2; }
@@ -174,9 +176,29 @@ need_build() {
     need_root "$@"
 }
 
+may_mount() { unshare --mount --propagation private true 2> /dev/null; }
+
 need_mounts() {
-    unshare --mount --propagation private true 2> /dev/null ||
+    may_mount ||
         cannot "this needs to mount file systems, and may not do so here; in a container: --privileged"
+}
+
+# A container that may not mount can't enter a tree. It is as disposable as one, so it gets the tree's
+# packages and runs the servers itself. That is wrong wherever an init system could start them as
+# services.
+# shellcheck disable=SC2120
+container_is_tree() {
+    ((EUID == 0)) && ! may_mount && is_debian && [[ ${1:-$(host_suite)} == "$(host_suite)" ]] || return 1
+    # Linux gives the host's namespace this number.
+    [[ -e /.dockerenv || -e /run/.containerenv || $(readlink /proc/self/ns/pid) != 'pid:[4026531836]' ]] &&
+        [[ -r /proc/1/comm && ! -e /sbin/init && ! -d /run/systemd/system ]] &&
+        [[ $(< /proc/1/comm) != @(systemd|init|openrc-init|runit|runsvdir|s6-svscan|supervisord) ]]
+}
+
+announce_container() {
+    container_is_tree || return 0
+    step "this container may not mount file systems, so Debian's QEMU and Ceph are installed and run in it"
+    say "$NO_GLUSTER"
 }
 
 # Whether this machine has the packages of Debian 12 or 13. Proxmox has Debian's os-release, and its own QEMU
@@ -277,8 +299,8 @@ need_packages() {
     for package; do
         case $package in
         glusterfs-server | ceph-mon | ceph-osd | ceph-mgr | ceph-mds)
-            die "$package starts services, so it belongs in a private tree (scripts/servers/root.sh), never" \
-                "on this machine" ;;
+            container_is_tree || die "$package starts services, so it belongs in a private tree" \
+                "(scripts/servers/root.sh), never on this machine" ;;
         esac
         package_installed "$package" || missing+=("$package")
     done
@@ -290,6 +312,7 @@ need_packages() {
         apt-get -q -y --no-install-recommends --no-remove -o APT::Get::Mark-Auto=true
         -o DPkg::Lock::Timeout=600 -o Acquire::Retries=3 -o Dpkg::Use-Pty=0)
     [[ ! -e /.complete ]] || where='in the private tree'
+    ! container_is_tree || where='in this container'
     if ((EUID)); then
         step "installing packages $where needs root; running sudo"
         sudo true || cannot "these packages are missing: apt-get install ${missing[*]}"

@@ -232,6 +232,7 @@ move_ports() {
 }
 
 start() {
+    ! container_is_tree || cannot "$NO_GLUSTER"
     close_instance
     stop_if_unreachable
     load || new_instance

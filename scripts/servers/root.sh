@@ -3,8 +3,8 @@
 # Private Debian trees under build/roots/: the distribution's own QEMU, servers and build tools, apart from
 # this machine's.
 #
-#   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below, and
-#                                                  give it the host's current mirror and proxy
+#   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below,
+#                                                  and give it the host's current mirror and proxy
 #   scripts/servers/root.sh need SUITE             the same, but nothing if the tree has its packages
 #   scripts/servers/root.sh run SUITE [--] CMD...  run CMD inside it; the same as scripts/servers/in-root
 #                                                  SUITE CMD..., which says what CMD sees
@@ -18,7 +18,7 @@
 # compiler, qemu-user, and the QEMU and libraries of arm64. QBR_REFRESH=1 create also upgrades what is
 # installed. Packages come from QBR_MIRROR, or the Debian mirror that this machine's apt uses, with the proxy
 # and certificates it uses; apt here is neither changed nor used. They are in build/cache/apt until they are
-# installed.
+# installed. A container that is its own tree (container_is_tree in lib.sh) gets the packages itself.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -131,6 +131,11 @@ configure_apt() {
     replace "$root/etc/apt/apt.conf.d/90build" "$(apt_conf "$suite")"
 }
 
+forbid_services() {
+    printf '#!/bin/sh\nexit 101\n' > "$1/usr/sbin/policy-rc.d"
+    chmod 755 "$1/usr/sbin/policy-rc.d"
+}
+
 # Write the tree's own settings: apt's, and no service ever starts in it.
 configure() {
     local suite=$1 root=$2
@@ -139,8 +144,7 @@ configure() {
     # As with backports, apt takes only those packages from testing that are asked for.
     [[ $suite != *-forky ]] ||
         printf 'Package: *\nPin: release n=forky\nPin-Priority: 100\n' > "$root/etc/apt/preferences.d/forky"
-    printf '#!/bin/sh\nexit 101\n' > "$root/usr/sbin/policy-rc.d"
-    chmod 755 "$root/usr/sbin/policy-rc.d"
+    forbid_services "$root"
     touch "$root/etc/host-ca-certificates.crt" "$root/etc/resolv.conf" "$root/etc/hosts"
     [[ $suite != *-arm64 ]] || "$QBR_TOP/scripts/servers/in-root" "$root" dpkg --add-architecture arm64
 }
@@ -223,7 +227,8 @@ create() {
     if is_complete "$suite" "$root"; then
         old=$(< "$root/etc/apt/sources.list")
         configure_apt "$suite" "$root"
-        [[ $(< "$root/etc/apt/sources.list") == "$old" ]] || run_logged "root-$suite" tree_apt "$root" update ||
+        [[ $(< "$root/etc/apt/sources.list") == "$old" ]] ||
+            run_logged "root-$suite" tree_apt "$root" update ||
             say "the package lists of the new mirror could not be read; continuing without them"
         return
     fi
@@ -239,6 +244,14 @@ create() {
         mv "$root.tmp" "$root"
     fi
     say "Debian $suite is ready: $(versions "$root" | tr '\n' ' ')"
+}
+
+# The container keeps its apt and its Rust, and can't run Gluster's servers.
+fill_container() {
+    forbid_services ''
+    # shellcheck disable=SC2046
+    need_packages $(packages "$1" | tr ' ' '\n' |
+        grep -vxE 'glusterfs-(server|client)|nftables|(rustc|cargo).*')
 }
 
 versions() {
@@ -279,6 +292,10 @@ run)
     ;;
 create | need)
     need_root "$@"
+    if container_is_tree "$suite"; then
+        [[ $command == need ]] && package_installed ceph-osd || fill_container "$suite"
+        exit
+    fi
     if [[ $command == need ]] && is_complete "$suite" "$root"; then exit; fi
     ((${#ONLINE[@]} == 0)) || exec "${ONLINE[@]}" "$0" "$@"
     is_debian || "$QBR_TOP/scripts/servers/debootstrap.sh" programs

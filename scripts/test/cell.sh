@@ -34,9 +34,9 @@ in_tree() {
 # The unoptimised modules for the programs of a tree. They share the host's archive with the tests at the C
 # ABI. The tree builds its own if it has another release, or if the host has a Rust that is too old.
 dev_tree() {
-    local archive=''
+    local archive=${QBR_ARCHIVE:-}
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
-    if is_host_release "$1" && (rust_packages) &> /dev/null; then
+    if [[ -z $archive ]] && is_host_release "$1" && (rust_packages) &> /dev/null; then
         "$QBR_TOP/scripts/build/archive.sh" --dev > /dev/null
         archive=$QBR_BUILD/lib/dev/libqemu_block_rs.a
     fi

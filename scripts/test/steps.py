@@ -23,6 +23,8 @@ DEBIAN_CELLS = {
     "debian13-backports": ("trixie-backports", "11.1"),
     "debian13-forky": ("trixie-forky", "10.0"),
 }
+# The cells of make check and make demo, by the host's release.
+DEV_CELLS = {"bookworm": "debian12-dev", "trixie": "debian13-dev"}
 BUILT_CELLS = [
     f"qemu-{version}{kind}" for kind in ("", "-builtin") for version in ("10.0", "7.2", "11.1", "10.2")
 ]
@@ -114,7 +116,7 @@ def abi(name, tiers, options, driver, archive):
 
 def shared_builds(driver, host):
     """make check. Its steps share one unoptimised build of the crate, and use the host's Debian release."""
-    cell = {"bookworm": "debian12-dev", "trixie": "debian13-dev"}[host]
+    cell = DEV_CELLS[host]
     yield Step("archive-dev", SETUP, 1.5, "scripts/build/archive.sh --dev")
     yield abi("abi-dev", QUICK + CHECK, "--dev -v plain", driver, "archive-dev")
     # Cargo locks its target folder, so its steps take turns.
@@ -122,8 +124,11 @@ def shared_builds(driver, host):
     yield Step("unit", QUICK + CHECK, 1.5, f"scripts/test/rust.sh test {skipped}", wants=("archive-dev",))
     needs = (f"tree-{host}", "archive-dev")
     yield Step(f"build@{cell}", SETUP, 1, f"scripts/test/cell.sh --prepare-only {cell}", needs)
+    # The summary gives the reasons of skipped steps, and not those of skipped tests.
+    yield Step("bricks", SETUP, 0, 'source scripts/lib.sh; ! container_is_tree || cannot "$NO_GLUSTER"')
     for name in DRIVERS:
-        yield core_tests(("check",), cell, name, host)
+        step = core_tests(("check",), cell, name, host)
+        yield step._replace(needs=("bricks", *step.needs)) if name == "gluster" else step
 
 
 def linters():

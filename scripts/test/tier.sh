@@ -4,8 +4,7 @@
 # the output.
 #
 # Usage: tier.sh quick|check|lint|check-extra|check-all
-# Without root, or in a container that may not mount file systems, the steps that need it are skipped, and the
-# end says why.
+# Steps that need more rights than there are, such as root or mounts, are skipped, and the end says why.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -48,6 +47,7 @@ if ((EUID)) && has_servers; then
     say "continuing without root: tests that need it, and packages that aren't installed, are skipped"
 fi
 need_build "$@"
+! has_servers || announce_container
 PATH=$PATH:/usr/sbin:/sbin
 take_lock check
 if may_be_root; then

@@ -49,6 +49,10 @@ class Bench:
         os.chmod(folder, 0o777)
         shutil.copytree(os.path.join(TOP, "scripts"), os.path.join(folder, "scripts"))
         subprocess.run(["chmod", "-R", "go=rX", os.path.join(folder, "scripts")], check=True)
+        # These tests are about a host, also if they run in a container.
+        if not os.path.exists("/sbin/init"):
+            with open(os.path.join(folder, "scripts", "lib.sh"), "a", encoding="utf-8") as library:
+                library.write("container_is_tree() { false; }\n")
         self.tools = os.path.join(folder, "tools")
         os.mkdir(self.tools)
         self.write("tools/apt-get", APT)

@@ -153,7 +153,7 @@ def check_builds_one_archive_and_one_tree(_):
     for host, cell in (("bookworm", "debian12-dev"), ("trixie", "debian13-dev")):
         names = chosen("check", host=host)
         setup = [step.name for step in steps(None, host) if step.name in names and not step.tiers]
-        assert setup == [f"tree-{host}", "archive-dev", f"build@{cell}"], setup
+        assert setup == [f"tree-{host}", "archive-dev", f"build@{cell}", "bricks"], setup
 
 
 def ci_runs_each_step_of_quick_once(_):

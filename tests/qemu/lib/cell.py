@@ -133,14 +133,13 @@ class Tree:
         )
         if self.holder.stdout.readline() != b"ready\n":
             raise RuntimeError(f"the {suite} tree can't be entered")
+        # A container may be its own tree.
+        is_here = os.path.samefile(f"/proc/{self.holder.pid}/ns/mnt", "/proc/self/ns/mnt")
+        self._enter = [] if is_here else ["nsenter", f"--target={self.holder.pid}", "--mount", "--root", "--"]
 
     def argv(self, cwd, variables, argv):
         return [
-            "nsenter",
-            f"--target={self.holder.pid}",
-            "--mount",
-            "--root",
-            "--",
+            *self._enter,
             "/usr/bin/env",
             "-C",
             cwd,
