@@ -22,7 +22,7 @@ READERS = {
         f"tests/qemu/test_{driver}_*": (f"{driver}*@*", *PACKAGES)
         for driver in ("gluster", "quorum", "rbd", "replication")
     },
-    "tests/scripts/*": ("adapters-*", "local-users", "prometheus"),
+    "tests/scripts/*": ("adapters-*", "local-users", "prometheus", "terminal*"),
     **dict.fromkeys(
         ("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "README.md", "docs/testing.md"), PACKAGES
     ),

@@ -106,6 +106,7 @@ def downloads():
     for suite, _ in DEBIAN_CELLS.values():
         needs = ("tree-trixie",) if suite.startswith("trixie-") else ()
         yield Step(f"tree-{suite}", SETUP, 0.5, f"scripts/servers/root.sh create {suite}", needs)
+    yield Step("tree-trixie-bare", SETUP, 0.5, "scripts/servers/root.sh create trixie-bare")
     for version in VERSIONS:
         yield Step(f"source-{version}", SETUP, 0.5, f"scripts/build/qemu-source.sh {version}")
 
@@ -254,6 +255,11 @@ def others(driver, host):
     yield Step("chaos", ALL, 2, f"{ABI} --chaos 60 {driver or ''}", ("archive",))
     yield Step("prometheus", ALL, 0.5, "scripts/test/prometheus.sh", drivers=())
     yield Step("local-users", EXTRA, 1, "tests/scripts/local-users.py", ("tree-trixie",), drivers=())
+    dev = (f"build@{DEV_CELLS[host]}",)
+    yield Step("terminal", EXTRA, 1, "tests/scripts/terminal.py host", dev, drivers=())
+    for place in ("sudo", "container"):
+        needs = ("build@debian13", "tree-trixie-bare")
+        yield Step(f"terminal-{place}", ALL, 1, f"tests/scripts/terminal.py {place}", needs, drivers=())
     yield Step("loom", EXTRA, 1, "scripts/test/rust.sh loom")
     yield Step("fuzz", ALL, 1, "scripts/test/fuzz.sh")
     # For a host with a newer Rust than Debian's.

@@ -38,6 +38,7 @@ packages() {
     source_packages
     qemu_packages 7.2
     blkio_packages 10.0
+    echo python3-pexpect procps
     echo clang-19 librbd-dev python3-rados glusterfs-common libgnutls28-dev libfdt-dev libslirp-dev flex bison
 }
 
