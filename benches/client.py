@@ -134,7 +134,7 @@ class Client:
         for _ in self.lines():
             pass
         status = self._process.wait(TIMEOUT)
-        if status:
+        if status or "panicked at" in self.errors():
             raise ClientError(f"{self._process.args} ended with status {status}: {self.errors()}")
 
     def errors(self):

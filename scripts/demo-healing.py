@@ -170,6 +170,9 @@ def main(stack):
     show_log_line("is degraded")
     show_log_line("is whole again")
     took, copied = time.monotonic() - begin, show_children()[1]["copied-bytes"]
+    with open("log", encoding="utf-8", errors="replace") as log:
+        if "panicked at" in (text := log.read()):
+            sys.exit(text)
     if len(set(map(digest, MEMBERS))) != 1:
         sys.exit("the members differ")
     say(

@@ -107,7 +107,7 @@ on_debian() {
         exit $status' demo "$@" > "$DEMO/output" 2>&1 < /dev/null || status=$?
     if [[ -n $prefix && $status == 139 ]] && grep -q 'io-stats translator unloaded' "$DEMO/output"; then
         say "(with QEMU's driver, libgfapi has crashed in glfs_fini; the data is checked next)"
-    elif ((status)); then
+    elif ((status)) || grep -q 'panicked at' "$DEMO/output"; then
         sed 's/^/    | /' "$DEMO/output" >&2
         die "that command failed (exit status $status)"
     fi
@@ -483,6 +483,7 @@ sed 's/^/    /' "$DEMO/output"
 result "the slowest disk comes first, with the cause"
 stop_daemon web.pid
 
+! grep -A 1 'panicked at' ./*.log >&2 || die "a driver has panicked"
 mapfile -t servers < <(gluster pids && ceph pids)
 ((${#servers[@]})) || die "the servers have ended by themselves"
 clean_up

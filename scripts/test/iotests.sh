@@ -258,6 +258,10 @@ if not bad and all(one["verdict"] != "fail" for one in c.values()):
     os.replace(stored + ".new", stored)
 sys.exit(bad)
 END
+if grep -rIs -D skip -A 1 'panicked at' "$work" "$QBR_LOG/$name-ours.log"; then
+    echo "not ok - no driver panics in the iotests"
+    bad=1
+fi
 if [[ -n $all_quorum ]]; then
     for test in $(cd "$source/tests/qemu-iotests" && grep -lw quorum [0-9][0-9][0-9] tests/* 2> /dev/null); do
         if [[ " ${IGNORED[*]} ${QUORUM[*]#*/} " != *" $test "* ]]; then

@@ -42,6 +42,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 # Seconds that interrupted steps get to stop their servers.
 GRACE = 60
 SLOWEST = 20
+# What a thread prints that no harness watches. The tests of panics plant theirs with these messages.
+PANIC = re.compile(r"^thread .* panicked at .*\n(?!on purpose$|injected by a test$).*", re.MULTILINE)
 # Seconds without a message until the running steps are shown.
 PROGRESS = 30
 
@@ -81,6 +83,9 @@ class Records:
 
     def log(self, name):
         return self._read(f"{name}.log")
+
+    def set_log(self, name, text):
+        self._write(f"{name}.log", [text])
 
     def _failures(self):
         """The step and the digest of its inputs, for each log that was kept."""
@@ -336,6 +341,9 @@ class Run:
 
     def _finish(self, step, status, wall, processor):
         log = self.records.log(step.name)
+        if not (status or count(log)[1]) and (panic := PANIC.search(log)):
+            log += f"\nnot ok - {step.name}: {' '.join(panic[0].split())}\n"
+            self.records.set_log(step.name, log)
         passed, failed, skipped = count(log)
         if status == CANNOT and not failed:
             reason = ["no reason is given", *re.findall(r"^error: (.*)", log, re.MULTILINE)][-1]

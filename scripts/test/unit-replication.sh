@@ -71,7 +71,7 @@ TMPDIR=$images QEMU_MODULE_DIR=$modules timeout 300 "$program" --tap -k > "$QBR_
     status=$?
 sed -n "s/^\(ok\|not ok\) [0-9]* \(.*\)$/\1 - $name test-replication \2/p" "$QBR_LOG/unit-$name.out"
 passed=$(grep -c '^ok ' "$QBR_LOG/unit-$name.out" || true)
-if ((status || passed != 13)); then
+if ((status || passed != 13)) || grep -q 'panicked at' "$QBR_LOG/unit-$name.err"; then
     echo "not ok - $name test-replication as a whole"
     echo "# exit status $status, $passed of 13 passed"
     tail -n 20 "$QBR_LOG/unit-$name.err" | sed 's/^/# /'

@@ -153,6 +153,8 @@ for variant in "${variants[@]}"; do
     step "archive tests: $variant"
     case $variant in
     plain)
+        [[ $("$plain" --child panic 2> /dev/null) == "not ok"* ]] && status=0 || status=1
+        outcome "$status" "plain: the message of a panic fails a test"
         run plain "$plain" "${selection[@]}" "$@"
         ;;
     asan)

@@ -4,6 +4,7 @@
  * What the program does when it is run once more: by a test, or by run.sh to see whether a checker is awake.
  */
 
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -31,8 +32,17 @@ static int leak(void)
     return 0;
 }
 
+static void print_panic(void *unused)
+{
+    (void)unused;
+    fputs("thread '<unnamed>' panicked at src/lib.rs:1:1:\nwrong\n", stderr);
+}
+
 int test_child_main(const char *argument)
 {
+    if (!strcmp(argument, "panic")) {
+        return !test_run_one("panic", print_panic, NULL);
+    }
     if (!strcmp(argument, "overflow")) {
         return overflow();
     }

@@ -39,6 +39,8 @@ struct test {
     void *opaque;
     pid_t pid;
     double begin;
+    /* A memfd with the test's standard error. */
+    int errors;
 };
 
 /* The last one is for test_run_one. */
@@ -159,6 +161,22 @@ int test_run_self(const char *argument)
     return exit_status(start_self(argument, -1));
 }
 
+/* The first panic in this output that no test has planted, or NULL. */
+static const char *find_panic(const char *output, size_t size)
+{
+    static const char mark[] = " panicked at ", planted[] = "\ninjected by a test\n";
+    const char *found = output, *end = output + size;
+
+    for (; (found = memmem(found, end - found, mark, strlen(mark))); found++) {
+        const char *message = memchr(found, '\n', end - found);
+
+        if (message && strncmp(message, planted, strlen(planted))) {
+            return found + 1;
+        }
+    }
+    return NULL;
+}
+
 /* Removes what the checkers say: lines that begin with "==". */
 static void remove_notes(char *text)
 {
@@ -190,6 +208,7 @@ int test_run_self_and_listen(const char *argument, char *errors, size_t size)
         used += got;
     }
     errors[used] = '\0';
+    CHECK(!find_panic(errors, used));
     remove_notes(errors);
     close(ends[0]);
     return exit_status(pid);
@@ -230,15 +249,39 @@ static void start(struct test *test)
 {
     test->begin = test_now();
     text = texts[test - tests];
+    test->errors = memfd_create("errors", MFD_CLOEXEC);
+    CHECK(test->errors >= 0);
     test->pid = fork();
     if (test->pid) {
         return;
     }
+    dup2(test->errors, STDERR_FILENO);
     alarm(TIMEOUT_S);
     test->run(test->opaque);
     check_clean();
     /* Through the exit handlers: the leak checkers are among them. */
     exit(0);
+}
+
+/*
+ * Whether a test that has ended has passed. Copies its standard error to ours. A panic on a driver's thread
+ * leaves nothing but its message there.
+ */
+static bool has_passed(struct test *test, int status)
+{
+    size_t size = lseek(test->errors, 0, SEEK_END);
+    char *errors = calloc(size + 1, 1), *why = texts[test - tests];
+    const char *panic;
+
+    CHECK(pread(test->errors, errors, size, 0) == (ssize_t)size);
+    close(test->errors);
+    fwrite(errors, 1, size, stderr);
+    panic = find_panic(errors, size);
+    if (panic) {
+        snprintf(why, MAX_TEXT, "%.*s see the log", (int)strcspn(panic, "\n"), panic);
+    }
+    free(errors);
+    return !panic && WIFEXITED(status) && WEXITSTATUS(status) == 0;
 }
 
 /* The path of a test's source below tests/abi/. */
@@ -297,7 +340,7 @@ static bool wait_for_one(void)
         }
         /* A later test may get the same process id. */
         tests[i].pid = 0;
-        if (WIFEXITED(status) && WEXITSTATUS(status) == 0) {
+        if (has_passed(&tests[i], status)) {
             print_outcome("ok", &tests[i]);
             printf(" (%.1f s)\n", test_now() - tests[i].begin);
             return true;
@@ -316,7 +359,7 @@ bool test_run_one(const char *name, test_fn *run, void *opaque)
     texts[MAX_TESTS][0] = '\0';
     start(test);
     CHECK(waitpid(test->pid, &status, 0) == test->pid);
-    return (WIFEXITED(status) && WEXITSTATUS(status) == 0) || report(test, status);
+    return has_passed(test, status) || report(test, status);
 }
 
 static bool wanted(const char *name, char **patterns)
@@ -349,6 +392,7 @@ int main(int argc, char **argv)
     bool is_except;
 
     program = argv[0];
+    texts = mmap(NULL, (MAX_TESTS + 1) * MAX_TEXT, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (argc == 3 && !strcmp(argv[1], "--child")) {
         return test_child_main(argv[2]);
     }
@@ -367,7 +411,6 @@ int main(int argc, char **argv)
     argv += is_except;
     argc -= is_except;
     setvbuf(stdout, NULL, _IOLBF, 0);
-    texts = mmap(NULL, (MAX_TESTS + 1) * MAX_TEXT, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (argc > 1 && !strcmp(argv[0], "--chaos")) {
         return chaos_main(argc - 2, argv + 1);
     }

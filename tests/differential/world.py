@@ -126,8 +126,9 @@ class World:
             self.is_healthy.wait()
 
     def note_crash(self, side, has_crashed, output):
-        if has_crashed or "(panic)" in output:
-            self.outcome.worsen(Status.CRASHED if side == "ours" else Status.VOID, output[-600:])
+        if has_crashed or "panicked at" in output:
+            shown = output[output.find("panicked at") :][:600] if "panicked at" in output else output[-600:]
+            self.outcome.worsen(Status.CRASHED if side == "ours" else Status.VOID, shown)
 
     def note_wrong(self, image, wrong, description):
         if wrong:

@@ -21,6 +21,8 @@ Needs a running Ceph; scripts/test/oracle.sh prepares everything.
 
 import argparse
 import os
+import pathlib
+import re
 import resource
 import subprocess
 import sys
@@ -148,6 +150,9 @@ def run_trial(args, combo, kind):
             return worker
 
         setup.start = start
+        # A killed worker and its successor share a log.
+        ours = pathlib.Path(f"{log}-A.log")
+        earlier = ours.stat().st_size if ours.exists() else 0
         for number in range(2):
             start(number)
         if not workers[1].has_librbd or workers[0].has_librbd != args.self_check:
@@ -171,6 +176,8 @@ def run_trial(args, combo, kind):
             status = worker.end()
             if status:
                 raise WorkerError(f"{worker.name} ended with status {status}:\n{worker.last_words()}")
+        if panic := re.search(rb"panicked at .*\n.*", ours.read_bytes()[earlier:]):
+            raise WorkerError(" ".join(panic[0].decode(errors="replace").split()))
         setup.cluster.close()
         more = (
             f", {trial.kills} kills, {trial.boots} locks for reads, {trial.tools} times the rbd tool"

@@ -23,6 +23,7 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path[:0] = [os.path.join(os.path.dirname(HERE), "qemu"), HERE]
 sys.dont_write_bytecode = True
 
+from lib import panics  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, Cell, Tree, kill_all  # noqa: E402
 from lib.gluster import Gluster  # noqa: E402
@@ -118,6 +119,9 @@ class Scratch(Cell):
         raise Skip("this kernel has no overlay file system")
 
     def remove(self):
+        logs = glob.glob(self.path("/var/log/libvirt/qemu/*"))
+        for panic in (*self.panics(), *filter(None, map(panics.in_file, logs))):
+            print(f"not ok - no driver panics in {os.path.basename(self.base)}\n# {panic}", flush=True)
         subprocess.run(["umount", "--lazy", self.suite], check=False, stderr=subprocess.DEVNULL)
         subprocess.run(
             ["umount", "--lazy", os.path.join(self.base, "layers")], check=False, stderr=subprocess.DEVNULL

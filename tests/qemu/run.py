@@ -6,9 +6,9 @@ usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [
            together|alone|software] [--servers SUITE] [--jobs N] [--keep] [--list]
 
 Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason`
-for every test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed.
-Only a test that has met a known fault of the environment (`Environment` in lib/harness.py) is run a second
-time, alone; its `ok - NAME` then says so.
+for every test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed
+or panicked. Only a test that has met a known fault of the environment (`Environment` in lib/harness.py) is
+run a second time, alone; its `ok - NAME` then says so.
 
 Cells: debian12, debian13, debian13-backports, debian13-forky and debian13-arm64 (the distribution's own
 programs with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them).
@@ -107,7 +107,8 @@ def run_one(function, cell, gluster, clusters, number, is_second=False):
             "\n".join([explain(error).rstrip(), *getattr(error, "events", ())]),
             is_second or not is_excused(error),
         )
-    if crashes := context.cell.crashes():
+    # The package's tools start our drivers from the stock binaries.
+    if crashes := context.cell.crashes() + context.stock.panics():
         reason, skip, is_final = "\n".join(filter(None, (reason, *crashes))), None, True
     remove_folders(context.folders)
     seconds = time.monotonic() - begin

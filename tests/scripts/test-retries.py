@@ -55,6 +55,18 @@ def crash_that_the_test_ignores(t):
     t.cell.run("sh", "-c", "ulimit -c 0; kill -SEGV $$")
 
 
+def panic(**streams):
+    """A test whose process panics on a thread, and exits with status 0."""
+
+    def test(t):
+        script = "printf \"thread '<unnamed>' panicked at src/lib.rs:1:1:\\nplanted\\n\" >&2"
+        with open(t.path("log"), "wb") as log:
+            popen = {name: log if value == "file" else value for name, value in streams.items()}
+            t.cell.start("sh", "-c", script, **popen).communicate()
+
+    return test
+
+
 def server_fault(_):
     raise Environment("the OSD did not start")
 
@@ -114,6 +126,15 @@ def main():
             server_fault_after_a_crash,
             server_fault_in_the_cleanup_after_wrong_data,
             high_latency,
+        )
+    ]
+    results += [
+        (f"panic that goes to {where} is red at once", is_red(panic(**streams)))
+        for where, streams in (
+            ("a pipe", {"stderr": subprocess.PIPE}),
+            ("a file", {"stderr": "file"}),
+            ("/dev/null", {"stderr": subprocess.DEVNULL}),
+            ("standard output", {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}),
         )
     ]
     results += [

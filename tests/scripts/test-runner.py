@@ -49,6 +49,7 @@ def every_kind_of_failure_fails_the_run(folder):
         "echo 'ok - one'; exit 3",
         "echo 'ok - one'; kill -KILL $$",
         "true",
+        "echo 'ok - one'; printf 'thread a panicked at src/lib.rs:1:1:\\nwrong\\n' >&2",
         "echo 'not ok - one'; exit 77",
     ):
         succeeded, said, _ = run(

@@ -12,6 +12,8 @@ import sys
 import threading
 import time
 
+from . import panics
+
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))))
 BUILD = os.path.abspath(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"))
 
@@ -290,16 +292,20 @@ class Cell:
         return variables, words
 
     def start(self, program, *args, cwd=None, variables=None, **popen):
-        child = spawn(self.argv(program, args, cwd, variables), **popen)
-        self._started.append((child, [program, *args]))
-        return child
+        watch = panics.Watch(spawn, self.argv(program, args, cwd, variables), popen)
+        self._started.append((watch, " ".join(map(str, (program, *args)))))
+        return watch.process
+
+    def panics(self):
+        """A line for each process of this cell that has panicked, on any thread."""
+        return [f"{panic}: {command}" for watch, command in self._started if (panic := watch.panic())]
 
     def crashes(self):
-        """A line for each process of this cell that has crashed."""
-        return [
-            f"{signal.Signals(-child.returncode).name}: {' '.join(map(str, argv))}"
-            for child, argv in self._started
-            if -(child.poll() or 0) in CRASH_SIGNALS
+        """A line for each process of this cell that has crashed or panicked."""
+        return self.panics() + [
+            f"{signal.Signals(-watch.process.returncode).name}: {command}"
+            for watch, command in self._started
+            if -(watch.process.poll() or 0) in CRASH_SIGNALS
         ]
 
     def run(self, program, *args, cwd=None, variables=None, timeout=90, stdin=None):
