@@ -149,7 +149,7 @@ def until(scenario, run, finding):
 
 
 def check_faults(lab, scenario, sides, run, judges):
-    """Raises Found for a crash, and for wrong data or a hang that QEMU's drivers don't show."""
+    """Raises Found for a crash, and for any other fault that QEMU's drivers don't show."""
     if not (found := list(faults(judges, run))):
         return
     short, first = until(scenario, run, found[-1]), found[0]

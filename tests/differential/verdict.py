@@ -11,6 +11,8 @@ FACTOR = 1.3
 # What may be added to FACTOR times the figure of QEMU's drivers. SECONDS is for a step, the others for a run.
 SECONDS, OPERATIONS, SPACE = 15, 100, 4 * MIB
 WATCH = 30
+# The last steps of each run, which read and check the final image.
+FINAL_READS = ("read_with_c", "check_with_c")
 
 
 class Status(enum.IntEnum):
@@ -82,8 +84,14 @@ class Finding(collections.namedtuple("Finding", "rule step detail")):
         return self.rule, self.step and self.step.number
 
 
+def is_damaged(outcome):
+    """Whether the final image is corrupt, doesn't open, or makes QEMU's driver crash."""
+    return outcome.step.kind in FINAL_READS and outcome.status in (Status.FAILED, Status.VOID)
+
+
 def faults(judges, ours):
-    """Yields the crashes of the Run `ours`, and the wrong data and hangs that none of the Runs `judges` has.
+    """Yields the crashes of the Run `ours`, and the hangs, wrong data and damaged final images that none of
+    the Runs `judges` has.
 
     One such finding fails the test, and no exception applies.
     """
@@ -95,6 +103,8 @@ def faults(judges, ours):
             yield Finding("blocked", our.step, our.message)
         if our.is_corrupt and any(their.is_corrupt for their in theirs):
             continue
+        if is_damaged(our) and not any(map(is_damaged, theirs)):
+            yield Finding("damaged image", our.step, our.message)
         for image, wrong in sorted(our.wrong.items()):
             if wrong := wrong.difference(*(their.wrong.get(image, ()) for their in theirs)):
                 detail = f"{image}: {len(wrong)} sectors, from byte {min(wrong) * SECTOR}"

@@ -211,7 +211,7 @@ class World:
             raise Environment(f"{line}: {output[-1000:]}")
 
     def tool(self, line, side=None, good=(0,)):
-        """Runs a command as part of a step."""
+        """Runs a command as part of a step. Returns its exit status."""
         side = self.next_side() if side is None else side
         if self.disk["layout"] == "encrypted":
             line = re.sub(r"^qemu-(io|img \w+)", rf"\g<0> --object {SECRET}", line)
@@ -223,6 +223,7 @@ class World:
             raise Failed(f"status {status}: {output[-600:]}")
         for message in re.findall("^qemu.*", output, re.MULTILINE)[:8]:
             self.log(f"#   {message}")
+        return status
 
     def new_image(self, image_format, is_local):
         return Image(
@@ -275,7 +276,12 @@ class World:
 
     def read(self, command, good=(0,)):
         """Runs qemu-img with QEMU's drivers, if they can open the disk."""
-        self.tool(f"qemu-img {command}", "ours" if self.has_members else "c", good)
+        line, side = f"qemu-img {command}", "ours" if self.has_members else "c"
+        # QEMU's gluster driver sometimes crashes at the exit. An image that is to blame does it every time.
+        for _ in range(4 * (self.driver == "gluster")):
+            if self.tool(line, side, (*good, *CRASHES)) in good:
+                return
+        self.tool(line, side, good)
 
     def check_image(self, image, content, snapshot=None):
         """Reads an image, or an internal snapshot of it."""
@@ -284,8 +290,7 @@ class World:
         else:
             words = self.words(image, snapshot and snapshot.lstrip("@"))
         self.path("read.raw").write_bytes(b"")
-        # QEMU's gluster driver sometimes crashes at the exit. The copy shows whether it has read the image.
-        self.read(f"convert -U {words} -O raw read.raw", (0, *CRASHES * (self.driver == "gluster")))
+        self.read(f"convert -U {words} -O raw read.raw")
         self.check_file("read.raw", content, snapshot or image.name)
 
     def check_readable(self, image, content, snapshot=None):

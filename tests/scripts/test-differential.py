@@ -21,6 +21,7 @@ from scenario import Fault, Step, generate  # noqa: E402
 from steps import KINDS  # noqa: E402
 from storage import FAULTS, STORAGES  # noqa: E402
 from verdict import Cost, Outcome, Run, Status, costs, faults  # noqa: E402
+from world import World  # noqa: E402
 
 LAST = Step(9, "flush")
 SCENARIO = generate("rbd", 1)._replace(
@@ -136,11 +137,24 @@ def verdicts():
     yield "more state on the servers is worse", (rules({}, left), rules(left, left)), (["locks"], [])
 
 
+def panics():
+    world = World(SCENARIO, "ours", None, None, "")
+    world.begin(LAST)
+    world.note_crash("ours", False, "thread '<unnamed>' panicked at src/lib.rs:1:1:\nwrong\n")
+    yield "a panic of a thread is a crash", world.outcome.status, Status.CRASHED
+
+
 def repeats():
     yield "wrong data in one run fails", reported([{}], [WRONG, {}]), "wrong data"
     yield "a hang in one run fails", reported([{}], [BLOCKED, {}]), "blocked"
     yield "wrong data that a later run of C has too passes", reported([{}] * 5 + [WRONG], [WRONG]), None
     yield "other wrong data of C excuses none", reported([{}, OTHER_SECTOR], [WRONG, {}]), "wrong data"
+    for step in SCENARIO.ENDING[-2:]:
+        good = {"step": step}
+        for what, status in (("an error", FAILED), ("a crash of C", VOID)):
+            bad = good | status
+            yield f"{what} in one run's {step.kind} fails", reported([good], [bad, good]), "damaged image"
+            yield f"{what} in C's {step.kind} too passes", reported([good] * 3 + [bad], [bad]), None
     yield "a crash while an error is repeated fails", reported([{}], [FAILED, CRASHED, {}]), "crashed"
     yield "an error of every second run fails", reported([{}], [FAILED, {}] * 3), "failed"
     yield "an error of one run passes", reported([{}], [FAILED, {}]), None
@@ -174,6 +188,8 @@ def exceptions():
     )
     yield "an error after a yank is admitted", admitted_after_yank(9), ["member-yank"]
     yield "an error before a yank is not", admitted_after_yank(10), []
+    final = {"step": SCENARIO.ENDING[-1], "log": YANKED}
+    yield "no trade admits a damaged final image", reported([final], [final | FAILED]), "damaged image"
 
     def in_outage(request):
         ours = {**FAILED, "message": f"the guest's {request} fails"}
@@ -222,7 +238,7 @@ def scenarios():
 
 def checks():
     """Yields a name, what was found, and what is right."""
-    return itertools.chain(verdicts(), repeats(), exceptions(), contents(), scenarios())
+    return itertools.chain(verdicts(), panics(), repeats(), exceptions(), contents(), scenarios())
 
 
 def main():
