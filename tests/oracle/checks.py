@@ -41,6 +41,11 @@ KNOWN = (
         "had already; that ours calls no changed object unchanged is compared with the model",
     ),
     (
+        "object maps of snapshots between the prepare and the execute of a migration",
+        "librbd calls a missing object unchanged if only snapshots of the source have it; the oracle "
+        "corrects these entries, unless only our driver has copied objects",
+    ),
+    (
         "flatten of a clone whose overlap is 0",
         "librbd leaves the parent in the header, ours detaches it; twins are not flattened then",
     ),

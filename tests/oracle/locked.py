@@ -76,6 +76,7 @@ class Locked:
         if not self.locked:
             return
         self._settle()
+        self._correct_copied_maps()
         headers = [image.header() for image in self.images]
         before = None
         # The oldest first.

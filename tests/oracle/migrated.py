@@ -5,6 +5,7 @@ import json
 from dataclasses import dataclass
 
 from checks import Difference
+from locked import CLEAN
 from model import Layout
 from state import Image
 
@@ -78,6 +79,22 @@ class Migrated:
         if self._needs_source():
             self.migration.is_ours = False
             self.copied |= {None, *self.snapshots} - self.migration.snapshots
+
+    def _correct_copied_maps(self):
+        """Undo a mistake of librbd's deep copy, before other maps inherit it. If an object exists in a
+        snapshot of the source but not in its head, librbd marks it as unchanged in the snapshots since
+        prepare."""
+        if not self._needs_source() or self.migration.is_ours:
+            return
+        image, old = self.images[0], self.migration.snapshots
+        _, ids = image.header()
+        maps = {name: image.object_map(ids[name]) or () for name in ids}
+        found = {name: image.sizes_at(ids[name], len(maps[name])) for name in ids}
+        for name in ids.keys() - old:
+            for number, state in enumerate(maps[name]):
+                is_in_source = any(number in found.get(one, ()) for one in old)
+                if state == CLEAN and is_in_source and number not in found[name]:
+                    image.mark_absent(ids[name], number)
 
     def _migrate(self):
         """Instead of a usual step, now and then; whether it was done."""
@@ -174,6 +191,7 @@ class Migrated:
         state = json.loads(self.setup.tool("status", self._spec(), "--format", "json"))["migration"]["state"]
         if state != "executed":
             raise Difference(f"the migration is {state} after rbd migration execute")
+        self._correct_copied_maps()
         self.migration.is_executed = True
 
     def _commit_migration(self):

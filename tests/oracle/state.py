@@ -128,6 +128,11 @@ class Image:
         count = number(data[10:18])
         return [data[18 + index // 4] >> 6 - index % 4 * 2 & 3 for index in range(count)]
 
+    def mark_absent(self, snapshot, index):
+        """Set the state of one object in a snapshot's map to 0."""
+        request = struct.pack("<QQBB", index, index + 1, 0, 0)
+        self.meta.execute(f"rbd_object_map.{self.id}.{snapshot:016x}", "rbd", "object_map_update", request)
+
     def _rank(self, snapshot):
         """Its place among all ids that this image ever had."""
         return (
