@@ -4,8 +4,10 @@ deep chains."""
 
 import contextlib
 import os
+import pathlib
 import random
 import subprocess
+import sys
 import time
 
 from lib.cell import spawn
@@ -82,26 +84,33 @@ def counting(ceph):
     yield lambda: ceph.bytes_read() - before
 
 
-def seconds_of(work):
-    begin = time.monotonic()
-    work()
-    return time.monotonic() - begin
+class Distant:
+    """The cell at a distance from the cluster. A logical clock counts its consecutive round trips."""
+
+    def __init__(self, t, round_trip):
+        self._clock = pathlib.Path(t.path("rounds"))
+        self._clock.write_bytes(bytes(8))
+        cell = far_away(t, round_trip)
+        self.cell = cell.behind(*cell.prefix, f"LATENCY_ROUNDS={self._clock}")
+
+    def round_trips(self):
+        return int.from_bytes(self._clock.read_bytes(), sys.byteorder)
+
+    def check_read_ahead(self, guest, content):
+        """Small sequential reads of the first 4 MiB take few round trips."""
+        before = self.round_trips()
+        found = [guest.read(offset, 4 * BLOCK) for offset in range(0, 4 * MIB, 4 * BLOCK)]
+        trips = self.round_trips() - before
+        compare(content[: 4 * MIB], b"".join(found), "the image")
+        check(0 < trips < len(found) / 4, f"{len(found)} reads take {trips} round trips")
 
 
 @test(core=True)
 def small_reads_of_a_parent_in_a_row_take_few_round_trips(t):
-    round_trip, content = 0.02, template(t)
-    with Served(t, cell=far_away(t, round_trip)) as guest:
+    distant, content = Distant(t, 0.02), template(t)
+    with Served(t, cell=distant.cell) as guest:
         guest.write(SIZE - BLOCK, content[-BLOCK:])
-        found = []
-        trips = (
-            seconds_of(
-                lambda: found.extend(guest.read(offset, 4 * BLOCK) for offset in range(0, 4 * MIB, 4 * BLOCK))
-            )
-            / round_trip
-        )
-    compare(content[: 4 * MIB], b"".join(found), "the clone")
-    check(trips < len(found) / 4, f"{len(found)} reads take {trips:.0f} round trips")
+        distant.check_read_ahead(guest, content)
 
 
 @test(alone=True)
@@ -128,18 +137,20 @@ def random_reads_of_a_large_parent_fetch_only_their_own_bytes(t):
 
 @test()
 def first_read_from_the_fourth_parent_takes_two_round_trips(t):
-    round_trip, names = 0.1, ["parent", "p2", "p3", "p4", "a"]
+    distant, names = Distant(t, 0.25), ["parent", "p2", "p3", "p4", "a"]
     plain(t).load(spec(t, "parent"), some_bytes(SIZE), "--object-size", "1M")
     for parent, name in zip(names, names[1:]):
         clone(t, name, parent)
-    with Served(t, cell=far_away(t, round_trip), writable=False) as guest:
-        times = []
+    with Served(t, cell=distant.cell, writable=False) as guest:
+        trips = []
         for offset in range(0, 3 * MIB, MIB):
-            # A check of the parents' headers is valid for a second at most.
-            time.sleep(1.05)
-            times.append(seconds_of(lambda offset=offset: guest.read(offset, BLOCK)) / round_trip)
-    t.note(f"{min(times):.1f} round trips")
-    check(min(times) < 2.9, times)
+            # A check of the parents' headers is valid for 5 s at most.
+            time.sleep(5.05)
+            before = distant.round_trips()
+            guest.read(offset, BLOCK)
+            trips.append(distant.round_trips() - before)
+    # The client's own traffic, such as the ping of a watch, may add a round trip to one read.
+    check(min(trips) <= 2, trips)
 
 
 @test(alone=True)
@@ -371,21 +382,13 @@ def busy_guest_keeps_its_data_while_its_cached_parents_are_flattened_and_removed
 
 @test(core=True)
 def owner_of_the_lock_reads_its_own_data_ahead_and_sees_what_librbd_writes(t):
-    round_trip, content = 0.02, some_bytes(SIZE)
+    distant, content = Distant(t, 0.05), some_bytes(SIZE)
     plain(t).load(
         spec(t, "a"), content, "--object-size", "1M", "--image-feature", "layering,exclusive-lock,object-map"
     )
-    with Served(t, cell=far_away(t, round_trip)) as guest:
+    with Served(t, cell=distant.cell) as guest:
         guest.write(SIZE - BLOCK, content[-BLOCK:])
-        found = []
-        trips = (
-            seconds_of(
-                lambda: found.extend(guest.read(offset, 4 * BLOCK) for offset in range(0, 4 * MIB, 4 * BLOCK))
-            )
-            / round_trip
-        )
-        compare(content[: 4 * MIB], b"".join(found), "the image")
-        check(trips < len(found) / 4, f"{len(found)} reads take {trips:.0f} round trips")
+        distant.check_read_ahead(guest, content)
         io(t, url(t), f"write -q -P 1 {MIB} {BLOCK}", cell=c_cell(t))
         check(guest.read(MIB, BLOCK) == b"\1" * BLOCK, "the write of librbd is not read")
         guest.write(MIB + BLOCK, b"\2" * BLOCK)
