@@ -42,6 +42,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 # Seconds that interrupted steps get to stop their servers.
 GRACE = 60
 SLOWEST = 20
+# The optional end of a test's line.
+SECONDS = r"(?: \([0-9.]+ s\b[^()]*\))?"
 # What a thread prints that no harness watches. The tests of panics plant theirs with these messages.
 PANIC = re.compile(r"^thread .* panicked at .*\n(?!on purpose$|injected by a test$).*", re.MULTILINE)
 # Seconds without a message until the running steps are shown.
@@ -88,9 +90,9 @@ class Records:
         self._write(f"{name}.log", [text])
 
     def _failures(self):
-        """The step and the digest of its inputs, for each log that was kept."""
-        names = glob.glob("*.*.*.log", root_dir=self.failed_folder)
-        return [(step, digest) for step, _, digest, _ in (name.rsplit(".", 3) for name in names)]
+        """The step, the digest of its inputs and the file's name, for each log that was kept."""
+        names = sorted(glob.glob("*.*.*.log", root_dir=self.failed_folder))
+        return [(*name.rsplit(".", 3)[::2], name) for name in names]
 
     def _forget(self, name):
         """Remove the log of a step, or keep it if it has a failure. An interrupted step may have one too."""
@@ -130,8 +132,8 @@ class Records:
     def never_run(self):
         """The tests that each step so far has skipped, without the name of a cell or a variant."""
         logs = "".join(self.log(step) for step in self.results)
-        place = r"(?:\S+ (?=\w+: ))?"
-        ran = re.findall(rf"^(?:not )?ok - {place}(.*?)(?: \([0-9.]+ s\b[^()]*\))?$", logs, re.MULTILINE)
+        place = r"(?:\S+ (?=[\w/]+: ))?"
+        ran = re.findall(rf"^(?:not )?ok - {place}(.*?){SECONDS}$", logs, re.MULTILINE)
         skipped = re.findall(rf"^skip - {place}(.*?) # ", logs, re.MULTILINE)
         ignored = re.findall(r"^test (.*) \.\.\. ignored", logs, re.MULTILINE)
         return sorted({*skipped, *ignored} - {*ran})
@@ -144,10 +146,17 @@ class Records:
 
     def doubts(self):
         """Lines about what the totals don't show."""
-        for (step, digest), number in sorted(collections.Counter(self._failures()).items()):
+        logs = collections.defaultdict(list)
+        for step, digest, name in self._failures():
+            logs[step, digest].append(self._read(os.path.join(self.failed_folder, name)))
+        for (step, digest), runs in logs.items():
             is_same = step in self.results and self.results[step].inputs == digest
             what = "repeated unchanged" if is_same else "repeated after a change"
-            yield f"{what}: {step} ({number} failed {'run' if number == 1 else 'runs'})"
+            yield f"{what}: {step} ({len(runs)} failed {'run' if len(runs) == 1 else 'runs'})"
+            tests = re.findall(rf"^not ok - (.*?){SECONDS}$", "".join(runs), re.MULTILINE)
+            tests += re.findall(r"^test (.*) \.\.\. FAILED$", "".join(runs), re.MULTILINE)
+            for test in dict.fromkeys(tests or ["the step, outside of a test"]):
+                yield f"  failed: {test}"
         yield from (f"unstable: {test}" for step in self.results for test in self.second_tries(step))
         yield from (f"skipped everywhere: {title}" for title in self.never_run())
 

@@ -145,7 +145,8 @@ def commit_names_a_failure_before_an_interruption(project):
     runner = "$(cut -d ' ' -f 4 /proc/$PPID/stat)"
     project.check_refuses("interrupted", SECOND="not ok", THEN=f"kill {runner}; exec tail -f /dev/null")
     assert project.release().returncode == 0
-    assert "repeated unchanged: fleet (1 failed run)" in project.git("log", "-1"), project.git("log", "-1")
+    message = project.git("log", "-1", "--format=%B")
+    assert "repeated unchanged: fleet (1 failed run)\n  failed: c\n" in message, message
 
 
 def commit_tells_a_fixed_step_from_a_repeated_one(project):

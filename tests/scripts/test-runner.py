@@ -205,6 +205,15 @@ def test_that_every_cell_skips_is_named(folder):
     assert runner.Records(folder).never_run() == ["rbd_io: writes"]
 
 
+def test_that_only_a_sanitizer_skips_is_not_named(folder):
+    run(
+        folder,
+        Step("a", QUICK, 1, "echo 'skip - asan: rbd/watch: flood # why'"),
+        Step("b", QUICK, 1, "echo 'ok - plain: rbd/watch: flood (0.1 s)'"),
+    )
+    assert runner.Records(folder).never_run() == []
+
+
 def named_steps_bring_only_what_they_need(_):
     names = chosen("check-all", ["*@debian13"], "gluster")
     assert names == [
@@ -251,6 +260,7 @@ TESTS = [
     ci_fails_if_one_command_fails,
     check_all_runs_every_test_in_some_cell,
     test_that_every_cell_skips_is_named,
+    test_that_only_a_sanitizer_skips_is_not_named,
     named_steps_bring_only_what_they_need,
     cells_on_request_run_only_when_named,
     failed_names_the_steps_that_failed_or_did_not_finish,
