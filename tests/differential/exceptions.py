@@ -251,6 +251,13 @@ def space_of_chunks(e):
     return e.discard == "ignore" and has_space_of_members(e, min(absences(e), e.layout[2] - 1) * e.size)
 
 
+def space_of_growth(e):
+    """The shrink of a qcow2 image truncates its file, which then grows by a chunk of zeroes."""
+    has_shrunk = any(one.step.kind.endswith("resize") and one.step.arguments["mib"] < 0 for one in e.past)
+    is_zeroed = has_shrunk and (e.format, e.discard) == ("qcow2", "ignore")
+    return is_zeroed and has_space_of_members(e, e.layout[2] * 32 * MIB)
+
+
 def member_yank(e):
     is_cost = e.rule in ERRORS or e.has_more_by_at_most(e.layout[2] - 1, "pending heals")
     return e.has_members() and e.has_logged_so_far(YANKED) and is_cost
@@ -276,6 +283,7 @@ COSTS = {
     "all-at-once": (QUORUM, all_at_once),
     "member-superblocks": (QUORUM, has_space_of_members),
     "member-chunks": (QUORUM, space_of_chunks),
+    "member-growth": (QUORUM, space_of_growth),
     "member-yank": (QUORUM, member_yank),
 }
 # For each trade: its drivers, and how many more operations it admits in a run. These numbers add up.
