@@ -529,6 +529,9 @@ def run_change(qemu: Qemu, arguments: argparse.Namespace) -> None:
             found, new = open_set(qemu, arguments, joint.images), None
     if arguments.command != "add":
         missing = found.verdict["missing"]
+        if not old and not missing:
+            hint = "; to remove none, use 'add'" if arguments.command == "replace" else ""
+            raise Failure(f"no member is missing, so name the member with --old{hint}")
         if not old and len(missing) != 1:
             raise Failure(
                 f"name the member with --old: {len(missing)} members are "
