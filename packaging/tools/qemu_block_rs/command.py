@@ -25,5 +25,9 @@ def main() -> int:
         print(f"usage: {sys.argv[0]} {'|'.join(MODULES)} ...", file=sys.stderr)
         return 2
     sys.stdout.reconfigure(errors="backslashreplace")  # type: ignore
-    status: int = importlib.import_module(f".{MODULES[words[0]]}", __package__).main(words)
+    try:
+        status: int = importlib.import_module(f".{MODULES[words[0]]}", __package__).main(words)
+    except KeyboardInterrupt:
+        print(f"qemu-block-rs: {words[0]} was interrupted", file=sys.stderr)
+        return 130
     return status

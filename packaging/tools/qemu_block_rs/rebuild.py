@@ -413,6 +413,10 @@ def main(words: list[str]) -> int:
         return stop()
     if arguments == ["--at-boot"]:
         return at_boot()
+    if sys.stdout.isatty():
+        # Each step collects its output, and can take minutes.
+        signal.signal(signal.SIGALRM, lambda *_: os.write(1, b"still running\n"))
+        signal.setitimer(signal.ITIMER_REAL, 30, 30)
     with updates.lock(LOCK, fcntl.lockf):
         done: Build | None = None
         succeeded = True
