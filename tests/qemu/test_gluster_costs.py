@@ -1,11 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Space and time that a user pays with our driver, beside QEMU's own driver."""
+"""Space that a user pays with our driver, beside QEMU's own driver."""
 
 import os
-import time
 
-from lib.cell import Tree
-from lib.harness import cases, check, check_equal, check_latency, test
+from lib.harness import check, check_equal, test
 from lib.nbd import NO_HOLE, ZEROES, Client
 from lib.qmp import Daemon
 
@@ -38,50 +36,6 @@ def mirror_of_unflushed_writes_is_complete_and_thin(t):
     with open(copies[0], "rb") as copy:
         for place in places:
             check_equal(os.pread(copy.fileno(), 4096, place), b"w" * 4096)
-
-
-def time_zeroes(t, cell, volume):
-    """Zeroes every second piece of a disk, at depth 16 and a round trip of 30 ms; the seconds."""
-    piece, count = 65536, 128
-    t.img("create", "-q", "-f", "raw", t.url(volume=volume), str(2 * count * piece))
-    t.io(t.url(volume=volume), f"write -P 1 0 {2 * count * piece}")
-    far = cell.behind("env", f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}", "LATENCY_US=30000")
-    with Daemon(far, t.work) as daemon:
-        daemon.add(t.node(volume=volume))
-        with Client(t.work, daemon.export()) as client:
-            client.read_all()
-            begun = time.monotonic()
-            for number in range(count + 16):
-                if number >= 16:
-                    check_equal(client.receive()[1], 0)
-                if number < count:
-                    client.submit(ZEROES, 2 * number * piece, piece, flags=NO_HOLE)
-            seconds = time.monotonic() - begun
-            client.flush()
-            check(client.read_all() == (bytes(piece) + b"\1" * piece) * count, "the bytes differ")
-            check_equal(t.gluster.descriptors(volume, t.image()), 1)
-    return seconds
-
-
-def concurrent_writes_of_zeroes_overlap(t, volume):
-    t.gluster.volume(volume, volume)
-    ours, theirs = (time_zeroes(t, cell, volume) for cell in (t.cell, t.stock))
-    t.note(f"{ours:.3f} s; with the C driver {theirs:.3f} s")
-    check_latency(ours < 2 * theirs, f"{ours:.3f} s; with the C driver {theirs:.3f} s")
-
-
-cases(
-    "gluster_costs",
-    [
-        (
-            f"concurrent writes of zeroes overlap on a {volume} volume",
-            concurrent_writes_of_zeroes_overlap,
-            volume,
-        )
-        for volume in ("plain", "replica3", "shard", "disperse")
-    ],
-    alone=True,
-)
 
 
 @test()

@@ -14,6 +14,8 @@ from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, Client, NbdError
 from lib.qmp import Daemon, QmpError
+from lib.virtio import FLUSH, WRITE, Disk, Request, pausing_options
+from test_gluster_outage import PausingGuest, call
 
 # Longer than a busy host takes for a request.
 PATIENCE = 60
@@ -136,6 +138,38 @@ def disk_continues_when_a_full_volume_has_space_again(t):
                 client.flush()
                 compare(b"a" * PIECE + b"b" * 2 * PIECE, client.read(0, 3 * PIECE), "the disk")
                 answers(daemon)
+
+
+@test(alone=True)
+def guest_that_fills_a_volume_with_zeroes_continues_when_it_has_space_again(t):
+    """Zeroes must not reach the client's write-behind, or the flush of the pause fails."""
+    size = 72 << 20
+    with small_volume(t) as (small, filler), PausingGuest(t.cell, t.work, 0) as guest:
+        t.img("create", "-q", "-f", "raw", small.url("tiny", t.image()), str(size))
+        with open(filler, "wb") as file:
+            os.posix_fallocate(file.fileno(), 0, 32 << 20)
+        file = small.node("tiny", t.image(), "file")
+        guest.add({"driver": "raw", "node-name": "g", "file": file, "detect-zeroes": "on"})
+        device = {"write-cache": "on", "werror": "stop", **pausing_options(t.cell)}
+        disk = Disk(guest, 0, "g", 1, 8, (), device)
+        # With gaps, so that the device doesn't merge the writes.
+        left = [Request(WRITE, offset, data=bytes(PIECE)) for offset in range(0, size, 2 * PIECE)]
+
+        def is_done():
+            for _, status, _ in disk.done(0):
+                check_equal(status, 0)
+            del left[: disk.submit(0, left)]
+            return not disk.in_flight()
+
+        wait_for(lambda: is_done() or guest.is_paused(), PATIENCE, "the pause", 0.001)
+        check(guest.is_paused(), "the volume is not full")
+        os.unlink(filler)
+        guest.command("cont")
+        wait_for(lambda: is_done() or guest.is_paused(), PATIENCE, "the end of the writes", 0.001)
+        check(not guest.is_paused(), f"the VM has paused again: {guest.output()}")
+        check_equal(call(disk, Request(FLUSH, 0, 512))[0], 0)
+        guest.unmap()
+        check_equal(guest.quit(), 0)
 
 
 def is_readable(client):

@@ -13,10 +13,6 @@ use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
-/// Up to this many bytes of zeroes are sent as data instead of waiting for the descriptor. At 10 Gbit/s,
-/// sending them to three replicas takes about one round trip.
-const MAX_ZEROES_AS_DATA: i64 = 256 << 10;
-
 impl Gluster {
     /// Reads a range. Bytes beyond the end of the file read as zeroes.
     ///
@@ -75,7 +71,7 @@ impl Gluster {
     ///
     /// # Errors
     /// The server's; `ENOMEDIUM` once acknowledged writes may be lost. `ENOTSUP` if a brick can't write
-    /// zeroes, or if a small request would have to wait: the block layer then writes a buffer.
+    /// zeroes: the block layer then writes a buffer.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, fua: bool) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
@@ -84,11 +80,7 @@ impl Gluster {
         // DIVERGES: one zerofill or search at a time. If a brick's file system can't zero a range, the brick
         // seeks on its descriptor and then writes. A concurrent zerofill or search would move the position in
         // between.
-        let guard = match self.data_after_hole.try_write() {
-            Some(guard) => guard,
-            None if range.bytes() <= MAX_ZEROES_AS_DATA => return Err(Errno::ENOTSUP.into()),
-            None => self.data_after_hole.write(rq).await?,
-        };
+        let guard = self.data_after_hole.write(rq).await?;
         let change = self.file.begin_change();
         self.file.zerofill(rq, range).await?;
         drop(guard);

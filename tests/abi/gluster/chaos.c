@@ -264,19 +264,7 @@ static void zero_sectors(struct node *node, unsigned sector, unsigned count)
     int64_t ret;
 
     if (node->is_write_through || chaos_one_in(2)) {
-        unsigned flags = write_flags(node);
-
-        ret = gluster.co_pwrite_zeroes(&node->bs, offset, count * SECTOR, flags);
-        /* As the block layer does. */
-        if (ret == -ENOTSUP) {
-            QEMUIOVector *qiov = chaos_memory(count * SECTOR);
-            unsigned char *zeroes = calloc(count, SECTOR);
-
-            qiov_copy_in(qiov, zeroes);
-            ret = gluster.co_pwritev(&node->bs, offset, count * SECTOR, qiov, flags);
-            free(zeroes);
-            qiov_free(qiov);
-        }
+        ret = gluster.co_pwrite_zeroes(&node->bs, offset, count * SECTOR, write_flags(node));
     } else {
         node->is_at_risk = true;
         ret = gluster.co_pdiscard(&node->bs, offset, count * SECTOR);

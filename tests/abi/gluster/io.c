@@ -259,22 +259,7 @@ static struct request *hold_zerofill(BlockDriverState *bs)
 }
 
 /* The fake library takes two concurrent zerofills on one descriptor for a violation. */
-TEST(small_write_zeroes_beside_a_zerofill_is_left_to_the_block_layer)
-{
-    BlockDriverState bs = { 0 };
-    struct request *first;
-
-    node_with_image(&bs, 1 << 20);
-    first = hold_zerofill(&bs);
-    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = 256 << 10 }),
-              -ENOTSUP);
-    CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), 1);
-    CHECK(fake_release(0));
-    CHECK_INT(request_finish(first), 0);
-    gluster.close(&bs);
-}
-
-TEST(large_write_zeroes_waits_for_a_zerofill_and_opens_no_descriptor)
+TEST(write_zeroes_waits_for_a_zerofill_and_opens_no_descriptor)
 {
     BlockDriverState bs = { 0 };
     struct request *first, *second;
@@ -282,7 +267,7 @@ TEST(large_write_zeroes_waits_for_a_zerofill_and_opens_no_descriptor)
     node_with_image(&bs, 1 << 20);
     first = hold_zerofill(&bs);
     second = request_start(loop_default(), (struct request) {
-        .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = (256 << 10) + 512 });
+        .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = 4096 });
     co_wait_parked(second->co, 1);
     CHECK(fake_release(0));
     CHECK_INT(request_finish(first), 0);
@@ -310,10 +295,10 @@ TEST(full_preallocation_waits_for_a_zerofill)
 }
 
 /* And so it takes one during a search. */
-TEST(small_write_zeroes_during_a_search_is_left_to_the_block_layer)
+TEST(write_zeroes_waits_for_a_search)
 {
     BlockDriverState bs = { 0 };
-    struct request *status;
+    struct request *status, *zero;
     int64_t pnum = -1;
     unsigned asked;
 
@@ -323,9 +308,12 @@ TEST(small_write_zeroes_during_a_search_is_left_to_the_block_layer)
     status = request_start(loop_default(), (struct request) {
         .op = OP_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = 4096, .pnum = &pnum });
     fake_wait_for(FAKE_LSEEK_ANSWER, asked + 1);
-    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 }), -ENOTSUP);
+    zero = request_start(loop_default(), (struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 });
+    co_wait_parked(zero->co, 1);
+    CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), 0);
     fake_open_gate(FAKE_LSEEK_ANSWER);
     CHECK_INT(request_finish(status), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
+    CHECK_INT(request_finish(zero), 0);
     gluster.close(&bs);
 }
 
