@@ -299,13 +299,7 @@ class GlusterStorage(Storage):
         return {"driver": "gluster", "volume": self._volume, "path": name, "server": [self._gluster.server()]}
 
     def operations(self):
-        profile = self._gluster.cli("volume", "profile", self._volume, "info", "cumulative", "--xml")
-        counts = collections.Counter()
-        for name, hits in re.findall(r"<name>(\w+)</name>\s*<hits>(\d+)", profile):
-            counts[name.lower()] += int(hits)
-        # No client sends it.
-        del counts["forget"]
-        return counts
+        return self._gluster.operations(self._volume)
 
     def space(self):
         return space_of(self._files("*") | self._files(".shard/*") - self._old_files)

@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The private Gluster that the tests use: volumes, bricks and daemons, through scripts/servers/gluster.sh."""
 
+import collections
 import contextlib
 import os
+import re
 import subprocess
 import threading
 
@@ -85,6 +87,16 @@ class Gluster:
             line.split(":")[1].strip() for line in found.splitlines() if line.startswith("Number of entries")
         ]
         return len(counts) == len(self.bricks(volume)) and all(count == "0" for count in counts)
+
+    def operations(self, volume):
+        """The operations at all bricks since `volume profile VOLUME start`, by kind."""
+        profile = self.cli("volume", "profile", volume, "info", "cumulative", "--xml")
+        counts = collections.Counter()
+        for name, hits in re.findall(r"<name>(\w+)</name>\s*<hits>(\d+)", profile):
+            counts[name.lower()] += int(hits)
+        # No client sends it.
+        del counts["forget"]
+        return counts
 
     def stop_glusterd(self):
         self._call("stop-glusterd")
