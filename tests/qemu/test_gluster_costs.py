@@ -1,11 +1,13 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Space that a user pays with our driver, beside QEMU's own driver."""
+"""Space and operations that a user pays with our driver, beside QEMU's own driver."""
 
 import os
 
+from lib.cell import Tree
 from lib.harness import check, check_equal, test
 from lib.nbd import NO_HOLE, ZEROES, Client
 from lib.qmp import Daemon
+from test_gluster_reboots import Volume
 
 MIB = 1 << 20
 
@@ -36,6 +38,34 @@ def mirror_of_unflushed_writes_is_complete_and_thin(t):
     with open(copies[0], "rb") as copy:
         for place in places:
             check_equal(os.pread(copy.fileno(), 4096, place), b"w" * 4096)
+
+
+def operations_of_backup(t, cell, volume):
+    """Copies an empty disk over an image with some data, with a round trip of 10 ms."""
+    name, size = "c" if cell is t.stock else "ours", 256 * MIB
+    url = t.url(name, volume)
+    for image in (t.path("empty"), url):
+        t.img("create", "-q", "-f", "raw", image, str(size))
+    t.io(url, *(f"write -P 1 {offset} 8k" for offset in range(MIB - 4096, size - MIB, 16 * MIB)))
+    far = cell.behind("env", f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}", "LATENCY_US=10000")
+    with Daemon(far, t.work) as daemon:
+        daemon.add({"driver": "file", "node-name": "empty", "filename": t.path("empty")})
+        daemon.add(t.node(name, volume))
+        before = t.gluster.operations(volume)
+        job = {"device": "empty", "target": "g", "sync": "full", "auto-dismiss": False}
+        check_equal(daemon.job("blockdev-backup", job), None)
+        counts = t.gluster.operations(volume) - before
+    t.img("compare", "-q", "-f", "raw", "-F", "raw", t.path("empty"), url)
+    return counts
+
+
+@test(alone=True)
+def backup_of_an_empty_disk_merges_its_zeroes(t):
+    with Volume(t, "replica3") as volume:
+        t.gluster.cli("volume", "profile", volume.name, "start")
+        ours, theirs = (operations_of_backup(t, cell, volume.name) for cell in (t.cell, t.stock))
+    t.note(f"{ours.total()} operations; with the C driver {theirs.total()}")
+    check(ours.total() <= 1.3 * theirs.total(), f"{ours}; with the C driver {theirs}")
 
 
 @test()

@@ -17,8 +17,9 @@ use once_cell::sync::OnceCell;
 use crate::errno::Errno;
 use crate::host::Mutex;
 
-/// A request in flight that changes the file: a write, a write of zeroes, a discard or a resize.
-#[derive(Debug)]
+/// A request in flight that changes the file: a write, a write of zeroes, a discard or a resize. Merged
+/// requests each have a clone.
+#[derive(Debug, Clone)]
 #[must_use]
 pub struct Change {
     /// [`Counts::failures`] when the request began.

@@ -77,13 +77,14 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
+        let zerofill = async |merged| {
+            let change = self.file.begin_change();
+            self.file.zerofill(rq, merged).await.map(|()| change)
+        };
         // DIVERGES: one zerofill or search at a time. If a brick's file system can't zero a range, the brick
         // seeks on its descriptor and then writes. A concurrent zerofill or search would move the position in
-        // between.
-        let guard = self.data_after_hole.write(rq).await?;
-        let change = self.file.begin_change();
-        self.file.zerofill(rq, range).await?;
-        drop(guard);
+        // between. Adjacent requests that wait share a zerofill, and its error.
+        let change = self.zeroes.write(rq, &self.data_after_hole, range, zerofill).await?;
         self.end_change(rq, &change, self.record_fua(fua)).await
     }
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::options::Options;
-use crate::backend::gfapi::File;
+use super::zeroes::Zeroes;
+use crate::backend::gfapi::{Change, File};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
 use crate::host::RwLock;
@@ -53,6 +54,8 @@ pub struct Gluster {
     /// The write lock also serialises block status queries and zerofills. So a server that doesn't answer
     /// ties up only one thread for a node's queries.
     pub(super) data_after_hole: RwLock<i64>,
+    /// The writes of zeroes that wait for that lock.
+    pub(super) zeroes: Zeroes<Change>,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,
     pub(super) stats: Stats,
@@ -87,6 +90,7 @@ impl Gluster {
             access,
             is_write_through: AtomicBool::new(false),
             data_after_hole: RwLock::new(-1),
+            zeroes: Zeroes::new(),
             is_loss_reported: AtomicBool::new(false),
             stats,
         }
