@@ -9,8 +9,11 @@ from pathlib import Path
 
 from lib.harness import LONG_PAUSE, Environment, cases, check, check_equal, wait_for
 from lib.model import Model, compare
-from lib.nbd import NO_HOLE, ZEROES, Client, StatusClient
+from lib.nbd import NO_HOLE, ZERO, ZEROES, Client, StatusClient
 from lib.qmp import Daemon
+from lib.virtio import FLUSH, UNIT, Mix, QueueGuest, Request, storm
+from lib.virtio import Disk as VirtioDisk
+from test_gluster_outage import call
 
 MIB = 1 << 20
 SIZE = 8 * MIB
@@ -52,6 +55,10 @@ class Volume:
         gluster.restart_bricks(self.name)
         idle = self._t.image("idle")
         wait_for(lambda: gluster.descriptors(self.name, idle, brick), 60, "the reconnection", LONG_PAUSE)
+        self.heal()
+
+    def heal(self):
+        gluster = self._t.gluster
 
         def is_healed():
             # The heal daemon's next round may be ten minutes away. It refuses until it has reconnected.
@@ -169,6 +176,50 @@ class Disk:
         compare(self.model.data, backup.read_bytes(), f"the backup of {self._name}")
 
 
+class ThreadedDisk:
+    """A raw image with a queue for each iothread of the guest. Adjacent units belong to different queues.
+    Each group of units ends with a unit that no request touches. `device` has options of the device."""
+
+    GROUP, GROUPS = 16, 3
+
+    def __init__(self, t, stack, guest, volume, device, is_direct=False):
+        self._t, self._volume = t, volume
+        volume.create("threaded")
+        self._untouched = [((self.GROUP + 1) * (group + 1) - 1) * UNIT for group in range(self.GROUPS)]
+        t.io(t.url("threaded", volume.name), *(f"write -P 1 {at} {UNIT}" for at in self._untouched))
+        guest.add(volume.node("threaded", "threaded") | {"cache": {"direct": is_direct}})
+        self._disk = VirtioDisk(guest, 0, "threaded", len(guest.iothreads), 8, guest.iothreads, device)
+        socket = guest.export("threaded", writable=False)
+        self._status = stack.enter_context(StatusClient(t.work, socket, "threaded"))
+        seed, units = os.environ.get("QBR_SEED", 1), self.GROUP * self.GROUPS
+        self.mix = Mix(seed, units, UNIT, lambda unit: (unit + unit // self.GROUP) * UNIT, "wwwrzZZZZZD")
+
+    def _query(self):
+        offset = 0
+        for length, bits in self._status.status(0, SIZE):
+            has_data = any(offset < at + UNIT and at < offset + length for at in self._untouched)
+            check(not (has_data and bits & ZERO), f"block status reports data as zeroes, from {offset} on")
+            offset += length
+
+    def burst(self, requests=200):
+        """Concurrent requests, beside queries of the block status."""
+        with ThreadPoolExecutor(1) as pool:
+            done = pool.submit(storm, {self._disk: self.mix}, requests)
+            while not done.done():
+                self._query()
+            done.result()
+
+    def check(self):
+        """Flushes, and compares the bricks with the guest's data."""
+        check_equal(call(self._disk, Request(FLUSH, 0, 512))[0], 0)
+        expected = bytearray(self.mix.image(SIZE))
+        for at in self._untouched:
+            expected[at : at + UNIT] = b"\1" * UNIT
+        for brick in self._volume.data_bricks:
+            found = self._t.gluster_bytes("threaded", self._volume.name, brick)
+            compare(expected, found, f"the image on brick {brick}")
+
+
 @contextlib.contextmanager
 def busy(disks, pause):
     """Bursts of requests during the block and once more at its end, `pause` seconds apart."""
@@ -191,9 +242,11 @@ def busy(disks, pause):
 
 def rolling_reboots(t, kind):
     rounds = int(os.environ.get("QBR_REBOOTS", 1))
-    with Volume(t, kind) as volume, Daemon(t.cell, t.work) as daemon, contextlib.ExitStack() as stack:
-        volume.watch(daemon)
-        disks = [Disk(t, stack, daemon, volume, image_format) for image_format in ("raw", "qcow2")]
+    with Volume(t, kind) as volume, QueueGuest(t.cell, t.work, 4) as guest, contextlib.ExitStack() as stack:
+        volume.watch(guest)
+        exported = [Disk(t, stack, guest, volume, image_format) for image_format in ("raw", "qcow2")]
+        threaded = ThreadedDisk(t, stack, guest, volume, {"write-cache": "on"}, is_direct=True)
+        disks = [*exported, threaded]
         for brick in list(volume.bricks) * rounds:
             with busy(disks, 0):
                 volume.kill(brick)
@@ -201,7 +254,8 @@ def rolling_reboots(t, kind):
                 volume.recover(brick)
             for disk in disks:
                 disk.check()
-        t.note(f"{rounds} rolling reboots; requests: {[disk.model.counts for disk in disks]}")
+        counts = [disk.model.counts for disk in exported]
+        t.note(f"{rounds} rolling reboots; requests: {counts}, and {threaded.mix.done} from four iothreads")
 
 
 cases(
