@@ -61,3 +61,9 @@ in_tree PYTHONDONTWRITEBYTECODE=1 GLUSTER_HOST="$GLUSTER_HOST" GLUSTER_PORT="$GL
     python3 "$QBR_TOP/benches/run.py" gluster --out "$out" --rounds "${BENCH_ROUNDS:-5}" --seconds \
     "${BENCH_SECONDS:-0.5}" \
     --only "${BENCH_ONLY:-}"
+
+# With a Gluster of its own.
+clean_up
+need_packages python3 e2fsprogs iproute2
+python3 -B "$QBR_TOP/benches/zeroes.py" --out "$out" --modules "$modules" --suite "$suite" \
+    --rounds "${BENCH_ROUNDS:-5}" --only "${BENCH_ONLY:-}"

@@ -1,0 +1,172 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+# Copyright (c) 2026 The qemu-block-rs authors
+"""Writes of zeroes to Gluster: backups and mirrors of a thin disk, and concurrent requests of a guest.
+
+    zeroes.py --out FOLDER --modules FOLDER --suite NAME [--rounds N] [--only PATTERN]
+
+Called by scripts/bench/gluster.sh. Writes zeroes.json and zeroes.txt. Operations are the sum of the bricks'
+counters. The bricks are on a disk, as tmpfs can't zero a range.
+"""
+
+import argparse
+import contextlib
+import functools
+import itertools
+import json
+import os
+import re
+import sys
+import tempfile
+import time
+
+from run import say, turned
+from stats import middle, ratio_text, ratios, table
+
+sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tests", "qemu"))
+
+from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all  # noqa: E402
+from lib.gluster import Gluster  # noqa: E402
+from lib.harness import check, check_equal  # noqa: E402
+from lib.nbd import NO_HOLE, ZEROES, Client  # noqa: E402
+from lib.qmp import Daemon  # noqa: E402
+
+SUBJECTS = ("c", "rust")
+IMAGE = "zeroes.img"
+MIB = 1 << 20
+DISK = 1 << 30
+# How many extents of data a job's source has, evenly spread, and their size.
+THIN, FRAGMENTED = (8, MIB), (256, 65536)
+SIZES = {"4k": 4096, "64k": 65536, "1m": MIB, "4m": 4 * MIB}
+REQUESTS, DEPTH = 64, 16
+# Name: the type of gluster.sh, and settings. The shards have the default size, 64 MiB.
+VOLUMES = {
+    "plain": ("plain", {}),
+    "replica3": ("replica3", {}),
+    "arbiter": ("arbiter", {}),
+    "shards": ("replica3", {"features.shard": "on"}),
+}
+
+
+@contextlib.contextmanager
+def job(command, extents, size, daemon):
+    """Yields a function that copies a sparse file to the node."""
+    with open(os.path.join(daemon.work, "thin"), "wb") as thin:
+        thin.truncate(DISK)
+        for offset in range(0, DISK, DISK // extents):
+            os.pwrite(thin.fileno(), os.urandom(size), offset)
+    daemon.add({"driver": "file", "node-name": "thin", "filename": thin.name})
+
+    def work():
+        daemon.command(command, job_id="j", device="thin", target="g", sync="full")
+        if command == "blockdev-mirror":
+            daemon.wait_event("BLOCK_JOB_READY")
+            daemon.command("block-job-cancel", device="j")
+        check_equal(daemon.wait_event("BLOCK_JOB_COMPLETED").get("error"), None)
+
+    yield work
+
+
+@contextlib.contextmanager
+def guest(size, step, daemon):
+    """Yields a function that zeroes `size` bytes of each `step`, and flushes."""
+
+    def work():
+        for number in range(REQUESTS + DEPTH):
+            if number >= DEPTH:
+                check_equal(client.receive()[1], 0)
+            if number < REQUESTS:
+                client.submit(ZEROES, number * step, size, flags=NO_HOLE)
+        client.flush()
+
+    with Client(daemon.work, daemon.export()) as client:
+        yield work
+
+
+def cells():
+    """Name; volume, round trip in microseconds, workload."""
+    for name in ("backup", "mirror"):
+        copy = functools.partial(job, f"blockdev-{name}")
+        for volume in ("replica3", "arbiter", "shards"):
+            yield f"zeroes-job-{name}-thin-{volume}", (volume, 1000, functools.partial(copy, *THIN))
+        fragmented = functools.partial(copy, *FRAGMENTED)
+        yield f"zeroes-job-{name}-fragmented-replica3", ("replica3", 1000, fragmented)
+    for volume, label, (order, step), (distance, delay) in itertools.product(
+        ("plain", "replica3"), SIZES, (("adjacent", 1), ("scattered", 2)), (("loopback", 0), ("rtt", 1000))
+    ):
+        workload = functools.partial(guest, SIZES[label], step * SIZES[label])
+        yield f"zeroes-guest-{volume}-{label}-{order}-{distance}", (volume, delay, workload)
+
+
+def measure(gluster, cell, volume, delay, workload):
+    """One sample."""
+    if delay:
+        library = Tree.get(cell.suite).library("latency")
+        cell = cell.behind("env", f"LD_PRELOAD={library}", f"LATENCY_US={delay}")
+    with tempfile.TemporaryDirectory(dir=BUILD) as work, Daemon(cell, work) as daemon:
+        file = gluster.node(volume, IMAGE, "file", cache={"direct": True})
+        daemon.add({"driver": "raw", "node-name": "g", "file": file})
+        with workload(daemon) as run:
+            before, begun = gluster.operations(volume), time.monotonic()
+            run()
+            seconds = time.monotonic() - begun
+            counts = gluster.operations(volume) - before
+    return {"seconds": seconds, "operations": counts.total(), "kinds": counts}
+
+
+def rows(results):
+    for name, samples in results.items():
+        row = [name]
+        for field, form in (("seconds", "{:.3f}"), ("operations", "{:.0f}")):
+            row += [form.format(middle(samples, subject, field)) for subject in SUBJECTS]
+            row.append(ratio_text(ratios(samples, "rust", "c", field)))
+        yield row
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    for name in ("--out", "--modules", "--suite"):
+        parser.add_argument(name, required=True)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--only", default="")
+    args = parser.parse_args()
+
+    wanted = {name: cell for name, cell in cells() if re.search(args.only, f"{name}-")}
+    if not wanted:
+        return
+    in_own_network()
+    ours = Cell({"bookworm": "debian12", "trixie": "debian13"}[args.suite])
+    ours.folder = os.path.abspath(args.modules)
+    check(not ours.missing(), ours.missing())
+    drivers = {"c": ours.stock(), "rust": ours}
+    results = {name: {subject: [] for subject in SUBJECTS} for name in wanted}
+    gluster = Gluster("bench-zeroes", args.suite)
+    try:
+        gluster.start()
+        for volume in sorted({volume for volume, _, _ in wanted.values()}):
+            kind, settings = VOLUMES[volume]
+            gluster.volume(volume, kind)
+            for setting in settings.items():
+                gluster.volume_set(volume, *setting)
+            gluster.cli("volume", "profile", volume, "start")
+        for number in range(args.rounds):
+            say(f"zeroes: round {number + 1} of {args.rounds}")
+            for (name, cell), subject in itertools.product(wanted.items(), turned(SUBJECTS, number)):
+                # A create truncates the last image.
+                done = ours.run("qemu-img", "create", "-f", "raw", gluster.url(cell[0], IMAGE), str(DISK))
+                check(done.status == 0, done)
+                results[name][subject].append(measure(gluster, drivers[subject], *cell))
+    finally:
+        kill_all()
+        Tree.close_all()
+        gluster.destroy()
+    head = ["zeroes", "seconds: c", "rust", "rust/c", "operations: c", "rust", "rust/c"]
+    text = "\n".join(table(head, rows(results))) + "\n"
+    for name, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
+        with open(os.path.join(args.out, f"zeroes.{name}"), "w", encoding="utf-8") as out:
+            out.write(content)
+    print(text, end="")
+
+
+if __name__ == "__main__":
+    main()
