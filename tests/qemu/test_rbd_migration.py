@@ -24,6 +24,8 @@ MORE = 25
 # How soon somebody goes on who has nobody to wait for. It is tens of milliseconds; the rest is for a machine
 # that is busy.
 SOON = 5
+# How long an owner without a watch gets to renew the watch.
+RENEWAL = 3
 INACTIVE = {"allow-inactive": True}
 
 
@@ -280,7 +282,7 @@ def source_killed_before_the_switch_over_keeps_the_lock_until_it_is_shut_out(t):
         scene.ceph.blocklist("add", owner[2])
         wait_for(lambda: owner[2] not in scene.watchers(), WATCH, "the end of the watch", LONG_PAUSE)
         t.note(f"the watch ends {time.monotonic() - begin:.2f} s after the source was shut out")
-        heir.write().wait_writes(1, SOON)
+        heir.write().wait_writes(1, RENEWAL + SOON)
         t.note(f"another one goes on {time.monotonic() - begin:.2f} s after the source was shut out")
         heir.wait_writes()
 

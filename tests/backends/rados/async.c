@@ -302,6 +302,16 @@ static bool is_data(const struct op *op)
            !strncmp(op->name, "journal_data.", 13);
 }
 
+/* A probe only asserts that its object exists. An exclusive creation may follow, which then fails. */
+static bool is_probe(const struct op *op)
+{
+    if (!op->count || op->count > 2 || op->member[0].kind != ASSERT_EXISTS) {
+        return false;
+    }
+    return op->count == 1 ||
+           (op->member[1].kind == CREATE && op->member[1].offset == LIBRADOS_CREATE_EXCLUSIVE);
+}
+
 /* What a thread of the library is doing already ends as if it had not been cancelled. */
 int rados_aio_cancel(rados_ioctx_t io, rados_completion_t completion)
 {
@@ -324,7 +334,7 @@ int rados_aio_cancel(rados_ioctx_t io, rados_completion_t completion)
     for (work = queue; work && work->op->completion != completion; work = work->next) {
     }
     if (work) {
-        if (operation_changes(work->op) && !is_data(work->op)) {
+        if (operation_changes(work->op) && !is_data(work->op) && !is_probe(work->op)) {
             ceph_violate("a change of metadata was cancelled");
         }
         work->performed = true;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use super::lookup::{Kind, Lookup};
 use super::readiness::{Readiness, Reason};
 use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, Space, Watchers, WriteOp};
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::error::{cancelled_as_full, is_full, Error};
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::features::{Features, OpFeatures};
 use crate::driver::rbd::format::header::{Identity, Snapshot, State};
@@ -173,6 +173,21 @@ impl Header {
         let waiting =
             (!self.pool.never_waits()).then(|| self.pool.in_namespace(self.pool.namespace())).transpose()?;
         self.send(rq, waiting.as_ref().unwrap_or(&self.pool), object, steps).await
+    }
+
+    /// Checks that the header's pool takes changes without `FULL_TRY`, as librbd sends them.
+    ///
+    /// # Errors
+    /// `ENOSPC` if the pool is full, at first after about two seconds; the librados error.
+    pub(crate) async fn check_space(&self, rq: &Request) -> Result<(), Errno> {
+        let pool = self.pool.in_namespace(self.pool.namespace())?.never_waiting(&self.space);
+        pool.check_space()?;
+        // This changes nothing, but is a write for the OSD, too. An OSD answers a mere assertion of a client
+        // that has not heard of the full pool yet.
+        match self.send(rq, &pool, &self.object, |op| op.assert_exists().create_exclusive()).await {
+            Err(errno) if errno != Errno::EEXIST => Err(cancelled_as_full(errno)),
+            _ => Ok(()),
+        }
     }
 
     async fn send(

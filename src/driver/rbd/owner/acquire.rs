@@ -107,7 +107,7 @@ impl Owner {
     /// # Errors
     /// For [`Step::Fail`], `EBUSY` beside a user and `EROFS` beside a client; `EROFS` if the owner refuses,
     /// or a newcomer is refused; `EACCES` without the permission to blocklist a dead owner; `ECANCELED` if a
-    /// claim has ended; the librados error.
+    /// claim has ended; `ENOSPC` unless [`Motive::waits_for_space`]; the librados error.
     pub(crate) async fn try_acquire(
         &self,
         rq: &Request,
@@ -120,6 +120,7 @@ impl Owner {
         if motive == Motive::Claim && !withholds_lock {
             return Err(Errno::ECANCELED.into());
         }
+        let waits_for_space = motive.waits_for_space(self.settings.config().aborts_on_full);
         if self.policy().is_newcomer() && !self.call_roll(rq).await? {
             return Ok(Next::Wait(RETRY));
         }
@@ -185,6 +186,11 @@ impl Owner {
                 false => Holder::Dead,
             }
         };
+        if holder == Holder::Dead && !is_own {
+            if let Some(pause) = self.doubt_watchers(rq, true, waits_for_space).await? {
+                return Ok(if pause.is_zero() { Next::Again } else { Next::Wait(pause) });
+            }
+        }
         match motive.step(holder) {
             Step::Skip | Step::Wait | Step::Request => Ok(Next::Wait(RETRY)),
             Step::Fail => {

@@ -4,6 +4,7 @@
 //! Coordination with the other clients of an open image: the watch, the exclusive lock, and the object map,
 //! which only the lock's owner updates.
 
+mod absence;
 pub(super) mod acquire;
 mod forward;
 pub(super) mod lock;
@@ -35,6 +36,17 @@ use super::format::notify::{ClientId, RequestId};
 use super::jobs::JobQueue;
 use crate::host::{Mutex, RwLock};
 
+/// What this client knows of the other clients' chance to renew their watches.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Renewal {
+    #[default]
+    Unknown,
+    /// The pool was full, and they have not had the time to renew since.
+    Blocked,
+    /// They had that time until this moment.
+    Done(Instant),
+}
+
 /// An open image as its other clients see it.
 #[derive(Debug)]
 pub(super) struct Owner {
@@ -49,6 +61,7 @@ pub(super) struct Owner {
     other_owner: Mutex<Option<String>>,
     /// The owner that refuses to release the lock, and since when.
     refused: Mutex<Option<(ClientId, Instant)>>,
+    renewal: Mutex<Renewal>,
     policy: Mutex<Policy>,
     /// The round trips that the lock has saved reads.
     saved: AtomicU64,
@@ -70,6 +83,7 @@ impl Owner {
             jobs: JobQueue::default(),
             other_owner: Mutex::default(),
             refused: Mutex::default(),
+            renewal: Mutex::default(),
             policy: Mutex::default(),
             saved: AtomicU64::new(0),
             turns: Turns::default(),

@@ -57,7 +57,7 @@ pub(super) enum Holder {
     Live,
     /// A client that has a watch and doesn't answer: it is frozen, or was killed in the last 30 s.
     Silent,
-    /// A client without a watch.
+    /// A client without a watch, although the pool has space for one.
     Dead,
 }
 
@@ -94,6 +94,13 @@ impl Motive {
             Holder::Silent => silent,
             Holder::Dead => dead,
         }
+    }
+
+    /// Whether the motive waits while a full pool hides who is alive. Otherwise the attempt fails.
+    pub(super) fn waits_for_space(self, aborts_on_full: bool) -> bool {
+        // No request waits for a claim.
+        self == Self::Claim
+            || !aborts_on_full && matches!(self.step(Holder::Silent), Step::Wait | Step::Request)
     }
 
     /// The motive beside an owner that is another node of this process, and so is the same tool.

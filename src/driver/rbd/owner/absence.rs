@@ -1,0 +1,68 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Whether a client without a watch is gone. Source: RBD format document, section 12.4.
+//!
+//! A watch is a change of the header object. So librbd can't renew a watch while the header's pool is full,
+//! although this client can. Nothing tells a client that the pool was full a moment ago, either. So a missing
+//! watch counts only after this client has seen the pool with space for some seconds.
+
+use std::mem;
+use std::time::{Duration, Instant};
+
+use super::{Owner, Renewal};
+use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::jobs::RETRY;
+use crate::host::Request;
+
+/// For how many seconds the pool must have space, so that each live client has renewed its watch.
+const RENEWAL_SECONDS: u32 = 3;
+/// How long those watches last at least. An OSD keeps a watch for 30 s after its last ping.
+const WATCH_LIFE: Duration = Duration::from_secs(20);
+
+impl Owner {
+    /// Judges a list of watchers that the caller has just got. `None` if each live client is in the list;
+    /// otherwise the pause before the caller gets a new list. Waits for renewals if the list `lacks_owner`,
+    /// or the pool was full.
+    ///
+    /// # Errors
+    /// `ENOSPC` in a full pool, unless the caller `waits_for_space`; the librados error.
+    // DIVERGES: a lock is broken only after its owner has had 3 s to renew its watch.
+    pub(super) async fn doubt_watchers(
+        &self,
+        rq: &Request,
+        lacks_owner: bool,
+        waits_for_space: bool,
+    ) -> Result<Option<Duration>, Error> {
+        match self.wait_for_renewals(rq, lacks_owner).await {
+            Err(Error::Errno(errno)) if is_full(errno) => {
+                if mem::replace(&mut *self.renewal.lock(), Renewal::Blocked) != Renewal::Blocked {
+                    self.header.stats.warning(&format!(
+                        "rbd image '{}': its pool is full, so a client without a watch may be alive. \
+                         Nothing that could harm that client is done before the pool has space",
+                        self.header.text()
+                    ));
+                }
+                waits_for_space.then_some(Some(RETRY)).ok_or_else(|| errno.into())
+            }
+            has_waited => Ok(has_waited?.then_some(Duration::ZERO)),
+        }
+    }
+
+    /// False if no wait was needed. Fails as soon as the pool is full.
+    async fn wait_for_renewals(&self, rq: &Request, lacks_owner: bool) -> Result<bool, Error> {
+        self.header.check_space(rq).await?;
+        let renewal = *self.renewal.lock();
+        let is_recent = matches!(renewal, Renewal::Done(at) if at.elapsed() < WATCH_LIFE);
+        if is_recent || !lacks_owner && renewal != Renewal::Blocked {
+            return Ok(false);
+        }
+        self.header.stats.event("other clients get time to renew their watches");
+        for _ in 0..RENEWAL_SECONDS {
+            rq.sleep(Duration::from_secs(1)).await?;
+            self.header.check_space(rq).await?;
+        }
+        *self.renewal.lock() = Renewal::Done(Instant::now());
+        Ok(true)
+    }
+}

@@ -1,0 +1,97 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* A client without a watch may be alive while the pool is full, and in the moments afterwards. */
+
+#include "map.h"
+
+#include "../host/thread.h"
+
+#define HANDLE 77
+#define WARNING "its pool is full, so a client without a watch may be alive"
+
+/* The other client owns the lock, and has no watch. */
+static void open_beside_an_absent_owner(BlockDriverState *bs, const char *map_options)
+{
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", map_options);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+}
+
+static void check_owner_is_untouched(void)
+{
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+}
+
+TEST(rbd_write_waits_for_space_before_it_breaks_a_lock)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *write;
+
+    open_beside_an_absent_owner(&bs, "rw");
+    ceph_full(EDQUOT);
+    write = rbd_start_write(&bs, 0, qiov);
+    CHECK_CONTAINS(warning_wait(), WARNING);
+    check_owner_is_untouched();
+    ceph_full(0);
+    CHECK_INT(rbd_finish(write), 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_write_with_abort_on_full_fails_instead_of_breaking_a_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    open_beside_an_absent_owner(&bs, "abort_on_full");
+    ceph_full(EDQUOT);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 0), -ENOSPC);
+    CHECK_INT(rbd_discard(&bs, 0, OBJECT), -ENOSPC);
+    CHECK_CONTAINS(warning_take(), WARNING);
+    check_owner_is_untouched();
+    rbd_close(&bs);
+}
+
+TEST(rbd_owner_that_renews_its_watch_after_the_first_look_keeps_its_lock)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *status;
+    int64_t pnum, map;
+    BlockDriverState *file;
+    unsigned probes;
+
+    ceph_configure("rbd_atime_update_interval", "0");
+    open_beside_an_absent_owner(&bs, "rw");
+    probes = ceph_count(CEPH_WRITE_OP);
+    status = rbd_start(loop_default(), (struct rbd_request){ .op = R_STATUS, .bs = &bs, .bytes = OBJECT,
+                                                             .pnum = &pnum, .map = &map, .file = &file });
+    ceph_wait_for(CEPH_WRITE_OP, probes + 1);
+    ceph_stranger(ceph_header(IMAGE), HANDLE, "", 0);
+    CHECK(rbd_finish(status) >= 0);
+    check_owner_is_untouched();
+    ceph_stranger(NULL, 0, NULL, 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_pool_that_fills_again_before_the_owner_has_had_its_time_keeps_the_lock)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *write;
+    unsigned probes;
+
+    ceph_configure("rbd_mtime_update_interval", "0");
+    open_beside_an_absent_owner(&bs, "abort_on_full");
+    probes = ceph_count(CEPH_WRITE_OP);
+    write = rbd_start_write(&bs, 0, qiov);
+    ceph_wait_for(CEPH_WRITE_OP, probes + 2);
+    ceph_full(ENOSPC);
+    CHECK_INT(rbd_finish(write), -ENOSPC);
+    CHECK_CONTAINS(warning_take(), WARNING);
+    check_owner_is_untouched();
+    rbd_close(&bs);
+    qiov_free(qiov);
+}

@@ -1,0 +1,164 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""A live VM with QEMU's driver can't renew its watch in a full pool. Our driver must not take it for dead."""
+
+import contextlib
+import os
+import signal
+
+from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
+from lib.nbd import WRITE
+from lib.rbd import MIB, Served, c_cell, exported, make, spec, url
+from lib.rbd_lock import BLOCK, DEFAULT
+from test_rbd_quota import is_full, make_full, more_space, wait_for_osds
+
+WARNING = "its pool is full, so a client without a watch may be alive"
+DIRECT = {"cache": {"direct": True}}
+
+
+class Scene:
+    """An image in a pool of its own. `vm` has QEMU's driver, and owns the lock. Our clients have only
+    `profile rbd`."""
+
+    def __init__(self, t, stack, *options):
+        self.t, self.stack, self.ceph, self.pool = t, stack, t.clusters.fragile(()), t.image("pool")
+        self.ceph.pool(self.pool)
+        self.where = {"pool": self.pool, "ceph": self.ceph}
+        self.spec, self.url = spec(t, pool=self.pool), url(t, id="vm", **self.where)
+        make(t, "a", 8 * MIB, *options, wanted=DEFAULT, **self.where)
+        self.ceph.rbd("snap", "create", "--no-progress", f"{self.spec}@old")
+        # A watch keeps the timeout with which it was registered.
+        self.ceph.command("config set", 0, var="osd_client_watch_timeout", val=["3"])
+        try:
+            conf = self.ceph.with_settings(t.path("vm.conf"), objecter_tick_interval=0.5)
+            self.vm = self.serve(cell=c_cell(t), conf=conf)
+        finally:
+            self.ceph.command("config set", 0, var="osd_client_watch_timeout", val=["30"])
+        self.vm.write(0, b"v" * BLOCK)
+        (self.lock,) = self.locks()
+
+    def serve(self, **options):
+        served = Served(self.t, **self.where, **DIRECT, user="vm", **options)
+        served.client.daemon = self.stack.enter_context(served.daemon)
+        return self.stack.enter_context(served.client)
+
+    def img(self, *words):
+        return self.t.cell.run("qemu-img", *words, self.url, cwd=self.t.work)
+
+    def locks(self):
+        return self.ceph.rbd_json("lock", "ls", self.spec)
+
+    def lose_watch(self):
+        """A new size makes the placement groups peer, and their clients have to renew their watches."""
+        self.ceph.set_pool(self.pool, "size", 2)
+        wait_for(
+            lambda: not self.ceph.rbd_json("status", self.spec)["watchers"], 60, "no watch", LONG_PAUSE
+        )
+
+    def is_blocklisted(self):
+        return self.lock["address"] in self.ceph.command("osd dump")["blocklist"]
+
+    def check_vm_continues(self):
+        check(not self.is_blocklisted(), "the VM is blocklisted")
+        self.vm.write(0, b"w" * BLOCK)
+        check_equal(exported(self.t, **self.where)[:BLOCK], b"w" * BLOCK)
+
+
+@contextlib.contextmanager
+def quota(ceph, pool):
+    make_full(ceph, pool)
+    try:
+        yield
+    finally:
+        more_space(ceph, pool)
+
+
+@contextlib.contextmanager
+def full_osd(ceph, pool):
+    def inject(state):
+        ceph.command("injectfull", 0, type=state, count=-1)
+        wait_for(lambda: is_full(ceph, pool) == (state == "full"), 60, f"the state {state}", LONG_PAUSE)
+        wait_for_osds(ceph)
+
+    try:
+        inject("full")
+        yield
+    finally:
+        inject("none")
+
+
+def wait_for_warning(client):
+    wait_for(lambda: WARNING in client.daemon.output() or client.has_reply(0), 60, "the warning")
+    check(not client.has_reply(0), f"the request has not waited: {client.daemon.output()}")
+
+
+def live_owner_keeps_its_lock(t, full):
+    with contextlib.ExitStack() as stack:
+        scene = Scene(t, stack)
+        with full(scene.ceph, scene.pool):
+            scene.lose_watch()
+            done = scene.img("map", "-U", "-f", "raw", "--output=json")
+            check(not scene.is_blocklisted(), "block status has blocklisted the VM")
+            check(done.status == 0 and '"data": true' in done.out, done)
+            done = scene.img("snapshot", "-a", "old")
+            check(done.status == 1 and WARNING in done.err, done)
+            writer = scene.serve()
+            writer.submit(WRITE, BLOCK, data=b"o" * BLOCK)
+            wait_for_warning(writer)
+            check_equal(scene.locks(), [scene.lock])
+        check_equal(writer.receive()[1], 0)
+        scene.check_vm_continues()
+
+
+cases(
+    "rbd_absence",
+    [
+        ("a live owner without a watch keeps its lock at a quota", live_owner_keeps_its_lock, quota),
+        ("a live owner without a watch keeps its lock on a full OSD", live_owner_keeps_its_lock, full_osd),
+    ],
+    alone=True,
+)
+
+
+@test(alone=True)
+def client_that_starts_after_a_full_pool_lets_the_owner_renew_its_watch(t):
+    """The VM learns of the space a second later than our client."""
+    with contextlib.ExitStack() as stack:
+        scene = Scene(t, stack)
+        with quota(scene.ceph, scene.pool):
+            scene.lose_watch()
+            os.kill(scene.vm.daemon.pid, signal.SIGSTOP)
+        writer = scene.serve()
+        writer.submit(WRITE, BLOCK, data=b"o" * BLOCK)
+        check(not writer.has_reply(1), "the lock was broken at once")
+        os.kill(scene.vm.daemon.pid, signal.SIGCONT)
+        check_equal(writer.receive()[1], 0)
+        scene.check_vm_continues()
+
+
+@test(alone=True)
+def lock_of_a_dead_owner_is_broken_when_the_pool_has_space(t):
+    with contextlib.ExitStack() as stack:
+        scene = Scene(t, stack)
+        with quota(scene.ceph, scene.pool):
+            scene.vm.daemon.kill()
+            scene.lose_watch()
+            writer = scene.serve()
+            writer.submit(WRITE, BLOCK, data=b"o" * BLOCK)
+            wait_for_warning(writer)
+            check(not scene.is_blocklisted(), "the owner is blocklisted")
+        check_equal(writer.receive()[1], 0)
+        check(scene.is_blocklisted(), "the owner is not blocklisted")
+
+
+@test(alone=True)
+def lock_of_a_dead_owner_is_broken_while_only_the_data_pool_is_full(t):
+    """The watch is in the pool of the header."""
+    ceph, data = t.clusters.fragile(()), t.image("data")
+    ceph.pool(data)
+    with contextlib.ExitStack() as stack:
+        scene = Scene(t, stack, "--data-pool", data)
+        with quota(ceph, data):
+            scene.vm.daemon.kill()
+            scene.lose_watch()
+            scene.serve().trim(0, 4 * MIB)
+            check(scene.is_blocklisted(), "the owner is not blocklisted")
