@@ -162,3 +162,17 @@ def lock_of_a_dead_owner_is_broken_while_only_the_data_pool_is_full(t):
             scene.lose_watch()
             scene.serve().trim(0, 4 * MIB)
             check(scene.is_blocklisted(), "the owner is not blocklisted")
+
+
+@test(alone=True)
+def one_writer_that_starts_in_a_full_pool_is_refused_when_the_owner_is_back(t):
+    with contextlib.ExitStack() as stack:
+        scene = Scene(t, stack)
+        conf = scene.ceph.with_settings(t.path("second.conf"), rbd_default_map_options="exclusive")
+        with quota(scene.ceph, scene.pool):
+            scene.lose_watch()
+            second = scene.serve(conf=conf)
+            second.submit(WRITE, 0, data=b"o" * BLOCK)
+            wait_for_warning(second)
+        check(second.receive()[1] and "is in use by" in second.daemon.output(), second.daemon.output())
+        scene.check_vm_continues()

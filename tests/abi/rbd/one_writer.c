@@ -296,8 +296,30 @@ TEST(rbd_one_writer_breaks_the_lock_of_a_dead_owner_at_its_start)
     exclusive_image(MAPPED);
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
     start_vm(&bs);
-    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) == ceph_last_client());
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    rbd_close(&bs);
+}
+
+/* An idle VM with librbd has lost its watch, and gets a new one a moment after the space. */
+TEST(rbd_newcomer_in_a_full_pool_finds_the_earlier_clients_when_there_is_space)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    ceph_image_setting(IMAGE, SETTING, "exclusive,abort_on_full");
+    ceph_full(EDQUOT);
+    start_vm(&bs);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 0), -ENOSPC);
+    CHECK_CONTAINS(warning_wait(), "a client without a watch may be alive");
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    ceph_log_clear();
+    ceph_full(0);
+    WAIT_UNTIL(ceph_log_count("notify"));
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    WAIT_UNTIL(rbd_write_at(&bs, 0, 512, 0) == 0);
+    CHECK_INT(answer_to_a_request(), 0);
+    ceph_stranger(NULL, 0, NULL, 0);
     rbd_close(&bs);
 }
 

@@ -244,7 +244,7 @@ impl ExclusiveLock {
         if is_due() && self.state.needs_replay() {
             journal::check_primary(rq, self.state.header()).await?;
         }
-        if self.owner().policy().withholds_lock() && !self.owner().call_roll(rq).await? {
+        if self.owner().policy().withholds_lock() && !self.owner().call_roll(rq, true).await? {
             self.owner().jobs.add_after(Job::Claim, RETRY);
             return Ok(());
         }

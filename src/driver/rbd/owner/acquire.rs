@@ -121,7 +121,7 @@ impl Owner {
             return Err(Errno::ECANCELED.into());
         }
         let waits_for_space = motive.waits_for_space(self.settings.config().aborts_on_full);
-        if self.policy().is_newcomer() && !self.call_roll(rq).await? {
+        if self.policy().is_newcomer() && !self.call_roll(rq, waits_for_space).await? {
             return Ok(Next::Wait(RETRY));
         }
         let may_wait = !motive.is_optional() || withholds_lock;

@@ -13,7 +13,7 @@ use super::lock::State;
 use super::policy::{Refusal, Role};
 use super::Owner;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::notify::{decode_response, Message, Reply};
+use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -40,11 +40,12 @@ impl Role {
 
 impl Owner {
     /// Makes the roll call, unless that was done for the node's writer. False if it has to be repeated: the
-    /// lock's owner has not answered a newcomer, and is either dead or slow; or this client has no watch.
+    /// lock's owner has not answered a newcomer, and is either dead or slow; a full pool may hide other
+    /// clients from a newcomer; or this client has no watch.
     ///
     /// # Errors
-    /// `EROFS` if a newcomer is refused; the librados error.
-    pub(crate) async fn call_roll(&self, rq: &Request) -> Result<bool, Error> {
+    /// `EROFS` if a newcomer is refused; as [`Owner::doubt_watchers`].
+    pub(crate) async fn call_roll(&self, rq: &Request, waits_for_space: bool) -> Result<bool, Error> {
         self.check_not_refused()?;
         if self.policy().has_called_roll() {
             return Ok(true);
@@ -81,6 +82,13 @@ impl Owner {
             }
             if let Some((name, _)) = owner {
                 *self.other_owner.lock() = Some(name);
+                return Ok(false);
+            }
+            let lacks_owner = info.auto_owner().is_some_and(|(owner, handle)| {
+                let instance = u64::try_from(owner.entity.number).unwrap_or(0);
+                !self.header.is_own(instance) && !reply.was_watching(ClientId { instance, handle })
+            });
+            if self.doubt_watchers(rq, lacks_owner, waits_for_space).await?.is_some() {
                 return Ok(false);
             }
         }
