@@ -4,10 +4,11 @@
 import contextlib
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.nbd import WRITE
-from lib.rbd import MIB, Served, c_cell, exported, make, spec, url
+from lib.rbd import MIB, Served, c_cell, exported, make, snapshots, spec, url
 from lib.rbd_lock import BLOCK, DEFAULT
 from test_rbd_quota import is_full, make_full, more_space, wait_for_osds
 
@@ -175,4 +176,21 @@ def one_writer_that_starts_in_a_full_pool_is_refused_when_the_owner_is_back(t):
             second.submit(WRITE, 0, data=b"o" * BLOCK)
             wait_for_warning(second)
         check(second.receive()[1] and "is in use by" in second.daemon.output(), second.daemon.output())
+        scene.check_vm_continues()
+
+
+@test(alone=True)
+def snapshot_in_a_full_pool_is_left_to_the_owner(t):
+    """The VM keeps its lock, which protects it from a rollback."""
+    with ThreadPoolExecutor(1) as monitor, contextlib.ExitStack() as stack:
+        scene = Scene(t, stack)
+        with quota(scene.ceph, scene.pool):
+            scene.lose_watch()
+            daemon = scene.serve().daemon
+            arguments = {"device": "r", "name": "new"}
+            done = monitor.submit(daemon.raw, "blockdev-snapshot-internal-sync", arguments)
+            wait_for(lambda: WARNING in daemon.output() or scene.is_blocklisted(), 60, "the warning")
+        done.result()
+        check_equal([lock["locker"] for lock in scene.locks()], [scene.lock["locker"]])
+        check_equal(snapshots(t, **scene.where), ["old", "new"])
         scene.check_vm_continues()

@@ -23,11 +23,11 @@ const TIMEOUT: u64 = 5000;
 const REPEAT: Duration = Duration::from_secs(10);
 
 impl Owner {
-    /// Has the owner of the lock run an operation, and waits as long as the owner lives. Returns false if
-    /// this client has to run the operation itself.
+    /// Has the owner of the lock run an operation, and waits as long as the owner may be alive. Returns false
+    /// if this client has to run the operation itself.
     ///
     /// # Errors
-    /// The owner's result; `EBUSY` for a lock that a user has set; the librados error.
+    /// The owner's result; `EBUSY` for a lock that a user has set; as [`Owner::doubt_watchers`].
     pub(crate) async fn forward(&self, rq: &Request, operation: &Operation) -> Result<bool, Error> {
         let request = self.new_request();
         let Some(message) = encode_operation(request, operation) else { return Ok(false) };
@@ -64,7 +64,14 @@ impl Owner {
                         self.header.pool.notify(rq, &self.header.object, message.to_vec(), TIMEOUT).await;
                     let reply = Reply::decode(answers.bytes())?;
                     match reply.owner_answer().map(decode_response).transpose()?.flatten() {
-                        None if !reply.was_watching(owner) => return Ok(false),
+                        None if !reply.was_watching(owner) => {
+                            let waits_for_space = !self.settings.config().aborts_on_full;
+                            match self.doubt_watchers(rq, true, waits_for_space).await? {
+                                Some(pause) => rq.sleep(pause).await?,
+                                None => return Ok(false),
+                            }
+                            continue;
+                        }
                         answer => answer,
                     }
                 }
