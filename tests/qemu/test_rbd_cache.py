@@ -1,16 +1,15 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The write-back cache: what Ceph's settings mean for it, and its memory."""
 
-from lib.harness import cases, check, test, wait_for
-from lib.rbd import MIB, Served, exported, make, url
+from lib.harness import LONG_PAUSE, cases, check, test, wait_for
+from lib.rbd import LAZY_CACHE, MIB, Served, exported, make, plain, some_bytes, url
 
 BLOCK = 4096
-# Settings in the file name, whether a flush comes first, and whether a write then stays in memory.
+# Settings beside LAZY_CACHE, whether a flush comes first, and whether a write then stays in memory.
 SETTINGS = [
     ({}, False, False),
     ({"rbd_cache_writethrough_until_flush": "false"}, False, True),
     ({"rbd_cache_policy": "writeback"}, True, True),
-    ({"rbd_cache_policy": "writearound"}, True, True),
     ({"rbd_cache_policy": "writethrough"}, True, False),
     ({"rbd_cache_size": "0"}, True, False),
     ({"rbd_cache_max_dirty": "0K"}, True, False),
@@ -33,7 +32,7 @@ def write_and_die(t, case):
         "-t",
         "writeback",
         *(word for command in commands for word in ("-c", command)),
-        url(t, rbd_cache_max_dirty_age=1000, **settings),
+        url(t, **LAZY_CACHE | settings),
         cwd=t.work,
     )
     check(done.out.count("wrote") == 2, done)
@@ -52,6 +51,20 @@ def title(settings, flushes, is_cached):
 
 
 cases("rbd_cache", [(title(*case), write_and_die, case) for case in SETTINGS])
+
+
+@test()
+def dirty_age_of_a_tuning_guide_delays_no_write(t):
+    """librbd ignores the setting with its default policy."""
+    make(t, "a", MIB)
+    data = some_bytes(200 * BLOCK)
+    with Served(t, conf=plain(t).with_settings(t.path("conf"), rbd_cache_max_dirty_age=1000)) as client:
+        client.write(0, bytes(BLOCK))
+        client.flush()
+        for offset in range(0, len(data), BLOCK):
+            client.write(offset, data[offset : offset + BLOCK])
+        wait_for(lambda: exported(t)[: len(data)] == data, 20, "the writes", LONG_PAUSE)
+        check("needs rbd_cache_policy=writeback" in client.daemon.output(), client.daemon.output())
 
 
 @test()

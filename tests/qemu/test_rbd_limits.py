@@ -11,7 +11,20 @@ from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, test, wait_
 from lib.limits import leave_descriptors, leave_threads, limited_cell
 from lib.model import compare
 from lib.nbd import FLUSH, FUA, WRITE
-from lib.rbd import MIB, Served, c_cell, exported, features, make, node, plain, snapshots, some_bytes, spec
+from lib.rbd import (
+    LAZY_CACHE,
+    MIB,
+    Served,
+    c_cell,
+    exported,
+    features,
+    make,
+    node,
+    plain,
+    snapshots,
+    some_bytes,
+    spec,
+)
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, Guest, Tool, librbd
 from test_rbd_quota import wait_for_osds
 
@@ -175,7 +188,7 @@ def copyup_that_waits_for_the_data_pool_of_the_parent_holds_no_other_copyup(t):
     # The parent's object map says that the second object is a hole, so its copyup reads nothing.
     ceph, content, pool = plain(t), bytearray(some_bytes(4 * MIB) + bytes(4 * MIB)), t.image("pool")
     clone_with_a_parent_in(t, pool, bytes(content))
-    with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_cache_max_dirty_age="1000")) as client:
+    with Served(t, conf=ceph.with_settings(t.path("conf"), **LAZY_CACHE)) as client:
         client.write(16 * MIB, bytes(BLOCK))
         client.flush()
         ceph.set_pool(pool, "min_size", 2)

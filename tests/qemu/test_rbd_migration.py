@@ -15,7 +15,7 @@ from lib.migration import Move, wait_status
 from lib.model import compare
 from lib.nbd import Client
 from lib.qmp import Machine
-from lib.rbd import MIB, Served, exported, make, node, plain, snapshots, spec
+from lib.rbd import LAZY_CACHE, MIB, Served, exported, make, node, plain, snapshots, spec
 from lib.rbd_lock import EPERM, WATCH, Party, Scene, free_place
 from lib.virtio import Mix, QueueGuest, storm
 
@@ -145,7 +145,7 @@ def node_that_becomes_inactive_writes_its_cache_back(t):
     if t.cell.version < (10, 0):
         raise Skip("no node of this QEMU can be made inactive")
     make(t, "a", MIB)
-    conf = plain(t).with_settings(t.path("lazy.conf"), rbd_cache_max_dirty_age=1000)
+    conf = plain(t).with_settings(t.path("lazy.conf"), **LAZY_CACHE)
     with Served(t, conf=conf, export=INACTIVE) as client:
         client.write(0, bytes(4096))
         client.flush()

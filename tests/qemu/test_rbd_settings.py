@@ -10,6 +10,7 @@ from lib.model import compare
 from lib.nbd import READ, WRITE, Client
 from lib.qmp import Daemon
 from lib.rbd import (
+    LAZY_CACHE,
     MIB,
     POOL,
     Served,
@@ -167,7 +168,7 @@ def limit_holds_up_neither_the_monitor_nor_a_drain_of_the_node_above(t):
 def cache_is_off(t, level, key, value):
     pool = own_pool(t) if level == "pool" else POOL
     make(t, size=MIB, pool=pool, wanted=["layering"])
-    conf = plain(t).with_settings(t.path("patient.conf"), rbd_cache_max_dirty_age=1000)
+    conf = plain(t).with_settings(t.path("patient.conf"), **LAZY_CACHE)
     with configured(t, level, key, value, pool):
         for seed, (name, cell) in enumerate(drivers(t)):
             data = some_bytes(20 * BLOCK, seed)

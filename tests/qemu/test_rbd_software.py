@@ -8,7 +8,7 @@ from lib.harness import Failure, cases
 from lib.software import GROWTH, SIZE, Damage, Vm, prepare, survive
 
 # All acknowledged writes are only in QEMU's memory until a flush, or until the cache is full.
-VOLATILE = {"rbd_cache_writethrough_until_flush": "false", "rbd_cache_max_dirty_age": 3600}
+VOLATILE = {"rbd_cache_writethrough_until_flush": "false", **rbd.LAZY_CACHE}
 
 
 class Image:

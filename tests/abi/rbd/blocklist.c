@@ -15,7 +15,7 @@
  */
 static uint64_t blocklist_with_cached_writes(BlockDriverState *bs)
 {
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_write_at(bs, 0, 2 * OBJECT, 0), 0);
     CHECK_INT(rbd_flush(bs), 0);
@@ -157,7 +157,7 @@ TEST(rbd_paused_owner_whose_watch_has_outlasted_the_blocklisting_hands_the_lock_
     BlockDriverState bs = { 0 }, other = { 0 };
 
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_flush(&bs), 0);
     CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);

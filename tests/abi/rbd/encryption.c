@@ -44,7 +44,7 @@ static void open_encrypted(BlockDriverState *bs)
     CHECK(!is_encrypted(plain, BLOCK));
     ceph_inspect(is_encrypted);
     /* What is cached waits for as long as the test likes. */
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     rbd_open_ok(bs, IMAGE_OPTIONS "," LUKS_OPTIONS, QBR_O_RDWR);
     ceph_log_clear();
 }

@@ -261,7 +261,7 @@ TEST(rbd_journal_lets_a_flush_write_many_objects_together)
 
     ceph_image(IMAGE, COUNT * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
     ceph_journal(IMAGE, 24, 1);
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     check_hole(&bs, 0, BLOCK);
     ceph_wait_for_log("notify " HEADER, 1);
@@ -591,7 +591,7 @@ TEST(rbd_journal_with_space_lets_a_discard_pass_between_writes_that_wait_for_spa
     BlockDriverState bs = { 0 };
     struct rbd_request flush = { .op = R_FLUSH, .bs = &bs }, *started;
 
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     journaled_image();
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_run(flush), 0);

@@ -436,7 +436,7 @@ TEST(rbd_snapshot_of_another_client_has_the_cached_writes)
     BlockDriverState bs = { 0 };
     size_t length;
 
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     owner_of(&bs, FAST);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
     CHECK_INT(write_object(&bs, 3), 0);

@@ -18,7 +18,7 @@
 static void make_image(void)
 {
     ceph_configure("rbd_readahead_max_bytes", "49152");
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, LOCKED);
     fill_image();
 }

@@ -22,7 +22,7 @@ static void write_block(BlockDriverState *bs, uint64_t position)
 static void dirty_node(BlockDriverState *bs, uint64_t features)
 {
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, features);
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
     write_block(bs, 1);
     CHECK_INT(rbd_flush(bs), 0);

@@ -173,6 +173,12 @@ void rbd_open_fails(const char *options, int flags, int error, const char *messa
     ceph_wait_for_no_client();
 }
 
+void rbd_set_dirty_age(const char *seconds)
+{
+    ceph_configure("rbd_cache_policy", "writeback");
+    ceph_configure("rbd_cache_max_dirty_age", seconds);
+}
+
 void rbd_node(BlockDriverState *bs)
 {
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, 0);

@@ -85,6 +85,8 @@ int rbd_open(BlockDriverState *bs, const char *options, int flags, Error **errp)
 void rbd_open_ok(BlockDriverState *bs, const char *options, int flags);
 /* Opening has to fail with that number, and with a message that has that part. */
 void rbd_open_fails(const char *options, int flags, int error, const char *message);
+/* Nodes that are opened later keep cached writes for that many seconds. */
+void rbd_set_dirty_age(const char *seconds);
 /* Makes the image, and opens it for reading and writing. */
 void rbd_node(BlockDriverState *bs);
 /* Closes it, and waits for threads that may still know its cluster. */

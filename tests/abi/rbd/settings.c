@@ -236,7 +236,7 @@ TEST(rbd_settings_of_the_cache_that_change_later_give_a_warning)
     BlockDriverState bs = { 0 };
 
     make_image();
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     ceph_image_setting(IMAGE, "rbd_cache", "false");
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);

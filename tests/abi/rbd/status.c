@@ -97,7 +97,7 @@ TEST(rbd_status_reports_cached_writes_as_data_without_writing_them_back)
 {
     BlockDriverState bs = { 0 };
 
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     open_mapped(&bs);
     CHECK_INT(rbd_discard(&bs, 0, OBJECT), 0);
     CHECK_INT(rbd_flush(&bs), 0);
@@ -118,7 +118,7 @@ TEST(rbd_status_of_a_striped_image_reports_the_set_of_a_cached_write_as_data)
 {
     BlockDriverState bs = { 0 };
 
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     ceph_striped_image_with(IMAGE, OBJECTS * OBJECT, ORDER, 4096, 4, MAPPED);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_flush(&bs), 0);

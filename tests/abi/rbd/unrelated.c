@@ -40,7 +40,7 @@ static void open_clone(BlockDriverState *bs, const char *age)
     /* Only a write-back may be held. */
     ceph_configure("rbd_mtime_update_interval", "0");
     ceph_configure("rbd_cache_max_dirty", "32768");
-    ceph_configure("rbd_cache_max_dirty_age", age);
+    rbd_set_dirty_age(age);
     ceph_without_sparse_reads();
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
     write_at(bs, OWN * OBJECT, 1, 0);

@@ -27,7 +27,7 @@ static void cached_node(BlockDriverState *bs, uint64_t features)
 {
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, features);
     fill_image();
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_flush(bs), 0);
     /* Takes the lock, so that the next write can be early. */

@@ -24,7 +24,7 @@ static int64_t write_at(BlockDriverState *bs, int64_t offset, uint64_t position,
  */
 static void open_cached(BlockDriverState *bs)
 {
-    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_set_dirty_age("1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_flush(bs), 0);
 }

@@ -26,6 +26,8 @@ BITS = {
 }
 POOL, DATA_POOL, ERASURE_POOL, SPACE, MIRRORED_POOL = "rbd", "data", "erasure", "space", "both"
 MIB = 1 << 20
+# Settings with which cached writes wait for a flush.
+LAZY_CACHE = {"rbd_cache_policy": "writeback", "rbd_cache_max_dirty_age": 3600}
 # Bytes. A memstore keeps the images of all earlier tests, which take more than 10 GiB in the table of costs.
 CLUSTER_MEMORY = 2048 * MIB
 

@@ -42,9 +42,9 @@ fn of_image(settings: &str) -> Config {
 }
 
 #[test]
-fn defaults_are_those_of_ceph() {
+fn defaults_are_those_of_ceph_except_for_the_dirty_age() {
     let config = of_image("");
-    assert_eq!((config.cache.max_dirty, config.cache.max_age), (24 << 20, Duration::from_secs(1)));
+    assert_eq!((config.cache.max_dirty, config.cache.max_age), (24 << 20, Duration::from_millis(20)));
     assert!(config.cache.writethrough_until_flush);
     assert_eq!((config.discard_granularity, config.blocklist_expire_seconds), (64 << 10, 0));
     assert_eq!((config.concurrent_management_ops, config.quiesce_notification_attempts), (10, 10));
@@ -87,6 +87,17 @@ fn each_setting_that_forbids_dirty_bytes_does_so() {
         assert_eq!(of_image(setting).cache.max_dirty, 0, "{setting}");
     }
     assert_eq!(of_image("rbd_cache_size=1M").cache.max_dirty, 1 << 20);
+}
+
+#[test]
+fn dirty_age_is_raised_only_with_the_policy_writeback() {
+    let age = |levels| {
+        let (config, warnings) = resolve(levels);
+        (config.cache.max_age.as_millis(), warnings.len())
+    };
+    assert_eq!(age(["rbd_cache_max_dirty_age=5", "", ""]), (20, 1));
+    assert_eq!(age(["rbd_cache_max_dirty_age=5", "rbd_cache_policy=writeback", ""]), (5000, 0));
+    assert_eq!(age(["rbd_cache_max_dirty_age=0.001", "", ""]), (1, 0));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 //! The settings that the driver follows, with their types and Ceph's defaults. No I/O.
 
+use std::ffi::CStr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,13 @@ const COMPRESSION_HINTS: [(&str, Option<Compression>); 3] = [
     ("compressible", Some(Compression::Compressible)),
     ("incompressible", Some(Compression::Incompressible)),
 ];
+const CACHE_POLICIES: [(&str, CachePolicy); 3] = [
+    ("writethrough", CachePolicy::Through),
+    ("writeback", CachePolicy::Back),
+    ("writearound", CachePolicy::Around),
+];
+/// The driver's default of `rbd_cache_max_dirty_age`.
+const DIRTY_AGE: Duration = Duration::from_millis(20);
 /// The least [`Config::stall_threshold`].
 const MIN_STALL: Duration = Duration::from_millis(100);
 
@@ -78,6 +86,34 @@ pub(crate) struct CacheConfig {
     pub(crate) writethrough_until_flush: bool,
 }
 
+/// The value of `rbd_cache_policy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CachePolicy {
+    Through,
+    Back,
+    Around,
+}
+
+impl CachePolicy {
+    /// Looks up a setting that librbd ignores with its default policy. With that policy the setting can only
+    /// be lowered: a higher value was never in effect, and would cost data or memory.
+    fn get<T: PartialOrd>(
+        self,
+        resolver: &mut Resolver<'_>,
+        key: &'static CStr,
+        parse: impl Fn(&str) -> Option<T>,
+        default: T,
+    ) -> T {
+        match resolver.find(key, parse) {
+            Some(found) if self == Self::Around && found.value > default => {
+                resolver.refuse(&found, "as with librbd, it needs rbd_cache_policy=writeback");
+                default
+            }
+            found => found.map_or(default, |found| found.value),
+        }
+    }
+}
+
 /// The settings of a journal that exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct JournalConfig {
@@ -126,8 +162,9 @@ impl Config {
     /// Looks up all settings, also those that only give a warning.
     pub(super) fn new(resolver: &mut Resolver<'_>, circumstances: Circumstances) -> Self {
         let is_cache_allowed = is_cache_allowed(resolver, circumstances.is_cached);
+        let policy = resolver.get(c"rbd_cache_policy", one_of(&CACHE_POLICIES), CachePolicy::Around);
         let config = Self {
-            cache: CacheConfig::new(resolver, is_cache_allowed),
+            cache: CacheConfig::new(resolver, policy, is_cache_allowed),
             qos: Qos::new(resolver),
             journal: JournalConfig {
                 commit_age: resolver.get(c"rbd_journal_commit_age", seconds, Duration::from_secs(5)),
@@ -208,14 +245,12 @@ impl ReadPolicy {
 }
 
 impl CacheConfig {
-    fn new(resolver: &mut Resolver<'_>, is_allowed: bool) -> Self {
-        let policies = [("writethrough", false), ("writeback", true), ("writearound", true)];
-        let is_write_back = resolver.get(c"rbd_cache_policy", one_of(&policies), true);
+    fn new(resolver: &mut Resolver<'_>, policy: CachePolicy, is_allowed: bool) -> Self {
         let max_dirty = resolver.get_at_most(c"rbd_cache_max_dirty", size, 24 << 20, 1 << 30);
         let max_dirty = max_dirty.min(resolver.get(c"rbd_cache_size", size, 32 << 20));
         Self {
-            max_dirty: if is_allowed && is_write_back { as_len(max_dirty) } else { 0 },
-            max_age: resolver.get(c"rbd_cache_max_dirty_age", seconds, Duration::from_secs(1)),
+            max_dirty: if is_allowed && policy != CachePolicy::Through { as_len(max_dirty) } else { 0 },
+            max_age: policy.get(resolver, c"rbd_cache_max_dirty_age", seconds, DIRTY_AGE),
             writethrough_until_flush: resolver.get(c"rbd_cache_writethrough_until_flush", boolean, true),
         }
     }
