@@ -836,6 +836,7 @@ TEST(rbd_no_setting_lifts_the_bound_on_what_is_fetched_in_vain)
     BlockDriverState bs = { 0 };
     uint64_t page = 0;
 
+    ceph_pool_setting("rbd_cache_policy", "writeback");
     ceph_pool_setting("rbd_readahead_max_bytes", "4M");
     open_large(&bs);
     for (uint64_t i = 0; i < rounds * 64; i++) {

@@ -101,6 +101,14 @@ fn dirty_age_is_raised_only_with_the_policy_writeback() {
 }
 
 #[test]
+fn read_ahead_is_not_raised_with_the_default_policy() {
+    let (config, warnings) = resolve(["rbd_readahead_max_bytes=4M", "", ""]);
+    assert_eq!((config.read_ahead_block, warnings.len()), (256 << 10, 1));
+    assert_eq!(of_image("rbd_readahead_max_bytes=4M rbd_cache_policy=writeback").read_ahead_block, 2 << 20);
+    assert_eq!(of_image("rbd_readahead_max_bytes=0").read_ahead_block, 0);
+}
+
+#[test]
 fn rbd_cache_that_the_node_overrules_gives_a_warning() {
     let outcome = |is_cached, levels| {
         let (config, warnings) = resolve_in(Circumstances { is_cached, ..Circumstances::default() }, levels);

@@ -163,6 +163,7 @@ impl Config {
     pub(super) fn new(resolver: &mut Resolver<'_>, circumstances: Circumstances) -> Self {
         let is_cache_allowed = is_cache_allowed(resolver, circumstances.is_cached);
         let policy = resolver.get(c"rbd_cache_policy", one_of(&CACHE_POLICIES), CachePolicy::Around);
+        let read_ahead = policy.get(resolver, c"rbd_readahead_max_bytes", size, 512 << 10);
         let config = Self {
             cache: CacheConfig::new(resolver, policy, is_cache_allowed),
             qos: Qos::new(resolver),
@@ -178,7 +179,7 @@ impl Config {
             enable_alloc_hint: resolver.get(c"rbd_enable_alloc_hint", boolean, true),
             compression_hint: resolver.get(c"rbd_compression_hint", one_of(&COMPRESSION_HINTS), None),
             read_policy: ReadPolicy::new(resolver, circumstances.has_replica_reads),
-            read_ahead_block: read_ahead_block(resolver.get(c"rbd_readahead_max_bytes", size, 512 << 10)),
+            read_ahead_block: read_ahead_block(read_ahead),
             reads_own_data_ahead: is_cache_allowed,
             parent_cache: parent_cache(resolver),
             atime_update_interval: Duration::from_secs(resolver.get(c"rbd_atime_update_interval", uint, 60)),
