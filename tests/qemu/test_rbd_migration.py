@@ -7,6 +7,8 @@ time, allowed or not: harder than a guest, which stops before its disk becomes i
 """
 
 import contextlib
+import errno
+import os
 import time
 
 from lib.guest import Guest
@@ -16,7 +18,7 @@ from lib.model import compare
 from lib.nbd import Client
 from lib.qmp import Machine
 from lib.rbd import LAZY_CACHE, MIB, Served, exported, make, node, plain, snapshots, spec
-from lib.rbd_lock import EPERM, WATCH, Party, Scene, free_place
+from lib.rbd_lock import DEFAULT, EPERM, WATCH, Party, Scene, free_place
 from lib.virtio import Mix, QueueGuest, storm
 
 # The most that a takeover may take beyond the time that the cluster keeps a watch.
@@ -257,6 +259,21 @@ def target_with_a_journal_leaves_the_lock_to_the_source(t):
         target.add(node(t))
         target.raw("device_add", {"driver": "virtio-blk-pci", "drive": "r"})
         check_equal(plain(t).rbd_json("lock", "ls", spec(t)), owner)
+
+
+@test()
+def vm_that_continues_after_a_save_and_a_snapshot_takes_its_lock_back(t):
+    """QEMU passes no flush on before the next write, so only the activation can take the lock."""
+    ceph, image = plain(t), make(t, "a", MIB, wanted=DEFAULT)
+    with Machine(t.cell, t.work) as vm:
+        vm.add(node(t))
+        vm.io("r", "write 0 4k")
+        vm.raw("migrate", {"uri": "exec:cat > state"})
+        wait_for(lambda: vm.command("query-status")["status"] == "postmigrate", 60, "the migration")
+        ceph.rbd("snap", "create", "--no-progress", f"{spec(t)}@saved")
+        vm.command("cont")
+        wait_for(lambda: ceph.rbd_json("lock", "ls", spec(t)), 20, "the lock", LONG_PAUSE)
+        t.fails("qemu-img", "snapshot", "-a", "saved", image, names=(os.strerror(errno.EROFS),))
 
 
 # --- the source is killed ---

@@ -426,15 +426,15 @@ impl Policy {
         self.give_up();
     }
 
-    /// Records that the node is active. True if it takes its lock back, as the migration has failed and the
-    /// image `is_unchanged`. With librbd the lock would have protected the disk from a rollback all along.
-    pub(crate) fn activate(&mut self, is_unchanged: bool) -> bool {
+    /// Records that the node is active. True if it takes its lock back, as its VM continues here. With librbd
+    /// the lock would have protected the disk from a rollback all along.
+    pub(crate) fn activate(&mut self) -> bool {
         let Activity::Inactive { had_lock } = self.activity else { return false };
         self.activity = Activity::Activated;
-        if had_lock && is_unchanged {
+        if had_lock {
             self.want(Motive::Return);
         }
-        had_lock && is_unchanged
+        had_lock
     }
 
     /// Whether another process may run the VM now.

@@ -179,13 +179,13 @@ impl Image {
             released.recv_timeout(TIMEOUT).unwrap_or_default();
             switchover::wait_for_earlier_releases();
         }
-        self.check_settled().inspect_err(|_| self.activate(false))
+        self.check_settled().inspect_err(|_| self.activate())
     }
 
     /// See [`Policy::activate`](crate::driver::rbd::owner::policy::Policy::activate).
-    fn activate(&self, is_unchanged: bool) {
+    fn activate(&self) {
         self.operations.replay().set_waived(false);
-        if self.state.owner().policy().activate(is_unchanged) {
+        if self.state.owner().policy().activate() {
             self.state.owner().jobs.add(Job::AcquireOptional);
         }
     }
@@ -224,7 +224,7 @@ impl Image {
     // DIVERGES: after an activation writes wait for the header. The previous process may have changed it.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
         self.state.stats().event("the node is activated");
-        self.activate(self.node.was_active.load(Ordering::Acquire));
+        self.activate();
         // A notification may arrive during the probe.
         if self.can_resume() && self.is_header_away() && self.can_resume() {
             return Ok(());
