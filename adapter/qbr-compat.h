@@ -140,21 +140,27 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define QBR_SNAPSHOT_DELETE(driver) qbr_##driver##_snapshot_delete
 #define QBR_DEFINE_SNAPSHOT_DELETE(driver)
 #else
+/* A missing option counts as an empty one. */
+static inline bool qbr_has_same_option(BlockDriverState *one, BlockDriverState *other, const char *key)
+{
+    return !strcmp(qdict_get_try_str(one->options, key) ?: "", qdict_get_try_str(other->options, key) ?: "");
+}
+
 /*
  * Drains the other nodes that may have the same rbd image, and whose requests can't run while the caller
- * blocks. Such a request may keep the image's exclusive lock.
+ * blocks. Such a request may keep the image's exclusive lock. Different options may name one cluster, so
+ * the cluster is not compared.
  */
 static inline GSList *qbr_same_image_drained_begin(BlockDriverState *bs)
 {
-    const char *image = qdict_get_try_str(bs->options, "image");
     BlockDriverState *other = NULL;
     GSList *nodes = NULL, *node;
 
     while ((other = bdrv_next_all_states(other))) {
         AioContext *context = bdrv_get_aio_context(other);
 
-        if (other != bs && other->drv == bs->drv &&
-            !g_strcmp0(qdict_get_try_str(other->options, "image"), image) &&
+        if (other != bs && other->drv == bs->drv && qbr_has_same_option(bs, other, "pool") &&
+            qbr_has_same_option(bs, other, "namespace") && qbr_has_same_option(bs, other, "image") &&
             (context == qemu_get_aio_context() || context == bdrv_get_aio_context(bs))) {
             bdrv_ref(other);
             nodes = g_slist_prepend(nodes, other);

@@ -14,6 +14,7 @@ from lib.nbd import FLUSH, FUA, WRITE
 from lib.rbd import (
     LAZY_CACHE,
     MIB,
+    POOL,
     Served,
     c_cell,
     exported,
@@ -124,6 +125,29 @@ def deleting_the_last_snapshot_of_a_clone_does_not_stall_the_writer_of_its_paren
             check(client.receive()[1] == 0, "a write fails")
         wait_for(lambda: not all_snapshots(t, "parent"), 25, "the removal from the trash", LONG_PAUSE)
         compare(content, client.read_all(), "the parent")
+
+
+@test()
+def deleting_a_snapshot_does_not_wait_for_an_image_of_that_name_in_another_pool(t):
+    ceph, pool = plain(t), t.image("pool")
+    ceph.pool(pool, size=2)
+    for where in (POOL, pool):
+        make(t, pool=where)
+    ceph.rbd("snap", "create", "--no-progress", spec(t) + "@s")
+    with Served(t, pool=pool, cache={"direct": True}) as client:
+        daemon = client.daemon
+        daemon.add(node(t, "a", "healthy"))
+        client.write(0, bytes(BLOCK))
+        ceph.set_pool(pool, "min_size", 2)
+        try:
+            wait_for_osds(ceph)
+            client.submit(WRITE, 0, data=bytes(BLOCK))
+            check(not client.has_reply(0.5), "the write has not waited")
+            arguments = {"device": "healthy", "name": "s"}
+            daemon.raw("blockdev-snapshot-delete-internal-sync", arguments, timeout=20)
+        finally:
+            ceph.set_pool(pool, "min_size", 1)
+        check_equal(client.receive()[1], 0)
 
 
 def clone_with_a_parent_in(t, pool, content):
