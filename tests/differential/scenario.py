@@ -6,7 +6,7 @@ import random
 
 from content import MIB
 from steps import KINDS
-from storage import FAILURES, LARGE, STORAGES
+from storage import DOUBLE_FAULTS, FAILURES, LARGE, STORAGES
 from vm import DEPTH
 
 # Below and above the timeouts of the drivers and the libraries: 3, 5, 15, 30, 42 and 60 s.
@@ -36,6 +36,10 @@ BURST = {
     "then": ("", "flush"),
 }
 
+# The work that meets full storage and a second fault. A second writer would ruin a qcow2 image.
+READERS, WRITERS = ("img_inspect", "img_copy", "img_copy"), ("img_write", "img_snapshot", "img_resize")
+BESIDE = {"qcow2": (*READERS, "migrate", "requests"), "raw": (*READERS, *WRITERS, "migrate", "requests")}
+
 # `start` is "early" (a second or two before its step), "before" or "midway".
 Fault = collections.namedtuple("Fault", "kind servers seconds start")
 
@@ -56,7 +60,7 @@ INSPECT = Step(0, "inspect")
 
 
 class Scenario(collections.namedtuple("Scenario", "driver seed disk steps")):
-    """`disk` has a value for each key of CHOICES."""
+    """`disk` has a value for each key of CHOICES. For `beside_c` see Generator.full_storage."""
 
     # Every run ends with these steps, also if it has left out others.
     ENDING = (
@@ -197,10 +201,27 @@ class Generator:
             # Zeroes and discards need data to change.
             self._add(self._step("requests", kind=("write",), then=("", "flush")), *work, INSPECT)
 
+    def full_storage(self):
+        """Some work meets full storage and a second fault, beside a VM that has written. In the mixed run
+        that VM has QEMU's driver, and the other processes have ours."""
+        chance, self.disk["beside_c"] = self._chance, True
+        servers = dict(self._storage.faults(self.disk))["full"]
+        possible = features(self._driver, self.disk)
+        names = [name for name in BESIDE[self.disk["format"]] if KINDS[name].feature in possible]
+        write = self._step("requests", kind=("write",), then=("", "flush"))
+        for name in chance.choices(names, k=2):
+            # A guest notices a reset only with requests in flight.
+            kind = DOUBLE_FAULTS[name == "requests" or chance.random() < 0.25]
+            seconds = 38 if self._driver == "gluster" else chance.choice((2, 8, 20))
+            step = self._step(name, **BURST) if name == "requests" else self._step(name)
+            self._add(write, step._replace(fault=Fault(kind, servers, seconds, "before")), write, INSPECT)
+
 
 def generate(driver, seed):
     generator = Generator(driver, seed)
-    if seed % 3:
+    if seed % 8 == 5 and driver in ("rbd", "gluster"):
+        generator.full_storage()
+    elif seed % 3:
         generator.history()
     else:
         generator.walk()

@@ -16,6 +16,7 @@ from lib.ceph import Ceph, quick_keys
 from lib.costs import operations
 from lib.gluster import Gluster
 from lib.replication import free_port
+from steps import EXPIRY
 from world import Image
 
 # The commands of commands.sh before a step, and beside the step. Requests are in flight at a reset or a
@@ -31,6 +32,15 @@ FAULTS = {
     "crashed": ("each freeze {servers}", "sleep {seconds}; each crash {servers}; each start {servers}"),
     "down": ("each crash {servers}", "sleep {seconds}; each start {servers}"),
     "full": ("each fill {servers}", "sleep {seconds}; each free_space {servers}"),
+    # The first of the full servers loses its connections: before the step, or with requests in flight.
+    "full after a reset": (
+        f"each fill {{servers}}; reset_connections {{servers}}; sleep {EXPIRY}",
+        "sleep {seconds}; each free_space {servers}",
+    ),
+    "full until a reset": (
+        "each fill {servers}",
+        "sleep {seconds}; reset_connections {servers}; each free_space {servers}",
+    ),
     "frozen": ("freeze {vm} || true", "sleep {seconds}; thaw {vm} || true"),
     "locked": (
         "c rbd lock add disk script || true",
@@ -38,8 +48,9 @@ FAULTS = {
     ),
 }
 OUTAGES = ("slow", "very slow", "silent", "silent", "silent", "reset", "crashed", "down", "down")
+DOUBLE_FAULTS = ("full after a reset", "full until a reset")
 # The faults that make requests fail.
-FAILURES = ("reset", "crashed", "down", "full")
+FAILURES = ("reset", "crashed", "down", "full", *DOUBLE_FAULTS)
 # The size of a disk that is nearly all holes. A job that copies the holes shows in the costs.
 LARGE = 384 * MIB
 

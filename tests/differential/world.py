@@ -116,6 +116,8 @@ class World:
             pause = min(1.5 * pause, 0.2)
 
     def next_side(self):
+        if self._sides == "mixed" and self.disk.get("beside_c"):
+            return "ours" if self.vm else "c"
         return self._side_chance.choice(("c", "ours")) if self._sides == "mixed" else self._sides
 
     def prepare_retry(self, message):
