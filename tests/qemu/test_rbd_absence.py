@@ -194,3 +194,23 @@ def snapshot_in_a_full_pool_is_left_to_the_owner(t):
         check_equal([lock["locker"] for lock in scene.locks()], [scene.lock["locker"]])
         check_equal(snapshots(t, **scene.where), ["old", "new"])
         scene.check_vm_continues()
+
+
+@test(alone=True)
+def snapshot_of_an_image_without_a_lock_is_not_changed_by_a_write_that_waits_for_space(t):
+    ceph, pool = t.clusters.fragile(()), t.image("pool")
+    ceph.pool(pool)
+    where = {"pool": pool, "ceph": ceph}
+    make(t, "a", MIB, wanted=("layering",), **where)
+    with ThreadPoolExecutor(1) as monitor, Served(t, cell=c_cell(t), **where, **DIRECT) as vm:
+        vm.write(0, b"v" * BLOCK)
+        with Served(t, **where) as ours:
+            with quota(ceph, pool):
+                vm.submit(WRITE, 0, data=b"w" * BLOCK)
+                arguments = {"device": "r", "name": "s"}
+                done = monitor.submit(ours.daemon.raw, "blockdev-snapshot-internal-sync", arguments)
+                wait_for(lambda: WARNING in ours.daemon.output() or done.done(), 60, "the warning")
+                check(not done.done(), "the snapshot has not waited")
+            done.result()
+        check_equal(vm.receive()[1], 0)
+    check_equal(exported(t, "a@s", **where)[:BLOCK], b"w" * BLOCK)

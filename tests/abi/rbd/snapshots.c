@@ -7,6 +7,9 @@
 #include "../host/thread.h"
 #include "rbd.h"
 
+/* The changes of the header that precede a snapshot of an image without a lock. */
+#define SPACE_CHECK 1
+
 static int delete(BlockDriverState *bs, const char *id, const char *name, const char *message)
 {
     Error *error = NULL;
@@ -531,7 +534,7 @@ TEST(rbd_snapshot_whose_answer_was_lost_is_known_to_the_next_write)
     QEMUIOVector *qiov = qiov_bytes(4096, 0);
 
     rbd_node(&bs);
-    ceph_fail_object_late(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
+    ceph_fail_object_late(ceph_header(IMAGE), CEPH_WRITE_OP, SPACE_CHECK, 1, ETIMEDOUT);
     CHECK_INT(rbd_snapshot(&bs, "one"), -ETIMEDOUT);
     CHECK_INT(rbd_write(&bs, 0, qiov), 0);
     CHECK_CONTAINS(ceph_log(), "0+4096 [1:1]");
@@ -546,7 +549,7 @@ TEST(rbd_snapshot_that_is_made_late_is_known_to_the_next_write)
     QEMUIOVector *qiov = qiov_bytes(4096, 0);
 
     rbd_node(&bs);
-    ceph_delay_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
+    ceph_delay_object(ceph_header(IMAGE), CEPH_WRITE_OP, SPACE_CHECK, 1, ETIMEDOUT);
     CHECK_INT(rbd_snapshot(&bs, "one"), -ETIMEDOUT);
     CHECK_INT(ceph_image_snapshots(IMAGE), 0);
     CHECK_INT(rbd_write(&bs, 0, qiov), 0);
@@ -561,7 +564,7 @@ TEST(rbd_snapshot_whose_answer_was_lost_keeps_its_number)
     BlockDriverState bs = { 0 };
 
     rbd_node(&bs);
-    ceph_fail_object_late(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
+    ceph_fail_object_late(ceph_header(IMAGE), CEPH_WRITE_OP, SPACE_CHECK, 1, ETIMEDOUT);
     CHECK_INT(rbd_snapshot(&bs, "one"), -ETIMEDOUT);
     CHECK_INT(ceph_image_snapshots(IMAGE), 1);
     CHECK_INT(ceph_count(CEPH_SNAP_REMOVE), 0);
@@ -574,7 +577,7 @@ TEST(rbd_snapshot_that_the_cluster_refuses_gives_its_number_back)
 
     rbd_node(&bs);
     /* The limit of snapshots. The first answer could also be that of a full pool. */
-    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 2, EDQUOT);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, SPACE_CHECK, 2, EDQUOT);
     CHECK_INT(rbd_snapshot(&bs, "one"), -EDQUOT);
     CHECK_INT(ceph_count(CEPH_SNAP_REMOVE), 1);
     ceph_fail(CEPH_SNAP_CREATE, 0);
@@ -586,12 +589,12 @@ TEST(rbd_snapshot_number_that_another_client_has_overtaken_is_tried_again)
     BlockDriverState bs = { 0 };
 
     rbd_node(&bs);
-    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 3, ESTALE);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, SPACE_CHECK, 3, ESTALE);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     CHECK_INT(ceph_count(CEPH_SNAP_CREATE), 4);
     CHECK_INT(ceph_count(CEPH_SNAP_REMOVE), 3);
     CHECK_INT(ceph_image_snapshots(IMAGE), 1);
-    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, ESTALE);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, SPACE_CHECK, CEPH_FOR_EVER, ESTALE);
     CHECK_INT(rbd_snapshot(&bs, "two"), -ESTALE);
     CHECK(ceph_count(CEPH_SNAP_CREATE) < 40);
     rbd_close(&bs);

@@ -6,6 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::lock::State;
 use super::Owner;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{decode_response, Message, Reply, RequestId};
@@ -27,8 +28,16 @@ impl Owner {
     /// to follow, also after an error.
     ///
     /// # Errors
-    /// The answer of a client that refuses; `ETIMEDOUT` if a client does not answer.
+    /// The answer of a client that refuses; `ETIMEDOUT` if a client does not answer; as
+    /// [`Owner::doubt_watchers`].
     pub(crate) async fn notify_quiesce(&self, rq: &Request, request: RequestId) -> Result<(), Error> {
+        if self.lock.state() == State::Disabled {
+            // librbd's writes that wait for space would land in the snapshot, whether or not it has a watch.
+            let waits_for_space = !self.settings.config().aborts_on_full;
+            while let Some(pause) = self.doubt_watchers(rq, false, waits_for_space).await? {
+                rq.sleep(pause).await?;
+            }
+        }
         // With the default, the watch of a dead client expires before the last attempt.
         for _ in 0..self.settings.config().quiesce_notification_attempts {
             let answers = self.header.notify(rq, &Message::Quiesce(request), TIMEOUT).await;
