@@ -153,6 +153,8 @@ TEST(rbd_data_is_not_sent_before_the_map_has_answered)
     struct rbd_request *write;
     unsigned writes;
 
+    /* A write-back would be held, too. */
+    rbd_set_dirty_age("1000");
     mapped_node(&bs);
     writes = ceph_count(CEPH_WRITE);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
