@@ -263,8 +263,11 @@ make_stores() {
         status=0
         for pid in "${pids[@]}"; do wait "$pid" || status=$?; done
         rm keys.initial
-        exit "$status"' bash "$dir" "$fsid" "$osds" "$(mon_addresses)" "$key_type" "$ciphers" ||
+        exit "$status"' bash "$dir" "$fsid" "$osds" "$(mon_addresses)" "$key_type" "$ciphers" || {
+        ! grep -q 'unexpected error from io_getevents' "$QBR_LOG/ceph-$name.log" ||
+            cannot "BlueStore needs the system call io_pgetevents, which Podman's seccomp profile forbids"
         die "the cluster could not be made; see $dir/log"
+    }
     # Whoever asked for it with sudo may use it.
     chown "${SUDO_UID:-0}:${SUDO_GID:-0}" "$dir/keyring" "$dir/log/clients.log"
     rm -f "$dir/known"

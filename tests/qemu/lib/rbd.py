@@ -46,9 +46,14 @@ class Clusters:
                 ceph = Ceph(f"{self._name}-{kind}", self._suite, **how)
                 # What an earlier run left behind may have been killed in the middle of something.
                 ceph.destroy()
-                # Also one whose start fails is to be destroyed.
+                # Listed first, so that an interrupted start is cleaned up too.
                 self._running[kind] = ceph
-                ceph.start()
+                try:
+                    ceph.start()
+                except Exception:
+                    # The next test starts a new cluster.
+                    self._running.pop(kind).destroy()
+                    raise
                 if FEATURES is not None:
                     path = os.path.join(os.path.dirname(ceph.env["CEPH_CONF"]), "clients.conf")
                     ceph.conf = ceph.with_settings(
