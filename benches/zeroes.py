@@ -16,6 +16,7 @@ import itertools
 import json
 import os
 import re
+import signal
 import sys
 import tempfile
 import time
@@ -141,6 +142,8 @@ def main():
     drivers = {"c": ours.stock(), "rust": ours}
     results = {name: {subject: [] for subject in SUBJECTS} for name in wanted}
     gluster = Gluster("bench-zeroes", args.suite)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
     try:
         gluster.start()
         for volume in sorted({volume for volume, _, _ in wanted.values()}):

@@ -25,6 +25,8 @@ if ! may_mount; then
 fi
 [[ -n ${QBR_HOST_NETWORK:-} ]] || exec "$QBR_TOP/scripts/servers/in-network" bash "$0" "$@"
 
+# qemu-io would set the modes of the terminal, which stops a job in the background.
+exec < /dev/null
 PATH=$PATH:/usr/sbin:/sbin
 FILES=3000
 DEMO=$QBR_BUILD/demo

@@ -39,6 +39,7 @@ clean_up() {
 clean_up
 at_exit clean_up
 memory_bricks
+say "Only for a host without untrusted users: if glusterd crashes, any user can become root (SECURITY.md)."
 gluster start
 gluster volume vol plain
 # As Gluster's own settings for virtual machines have it: with cache=none a write is acknowledged by the
