@@ -180,6 +180,24 @@ def one_writer_that_starts_in_a_full_pool_is_refused_when_the_owner_is_back(t):
 
 
 @test(alone=True)
+def one_writer_that_starts_in_a_full_pool_is_not_refused_by_a_later_owner(t):
+    """librbd takes the lock after the VM's start, as it does when an administrator removes snapshots."""
+    ceph, pool = t.clusters.fragile(()), t.image("pool")
+    ceph.pool(pool)
+    where = {"pool": pool, "ceph": ceph}
+    make(t, "a", 8 * MIB, wanted=DEFAULT, **where)
+    conf = ceph.with_settings(t.path("vm.conf"), rbd_default_map_options="exclusive")
+    with contextlib.ExitStack() as stack:
+        later = stack.enter_context(Served(t, cell=c_cell(t), **where, **DIRECT))
+        with quota(ceph, pool):
+            vm = stack.enter_context(Served(t, conf=conf, **where, **DIRECT))
+            wait_for(lambda: WARNING in vm.daemon.output(), 60, "the warning")
+            later.submit(WRITE, 0, data=b"l" * BLOCK)
+        check_equal(later.receive()[1], 0)
+        vm.write(0, b"v" * BLOCK)
+
+
+@test(alone=True)
 def snapshot_in_a_full_pool_is_left_to_the_owner(t):
     """The VM keeps its lock, which protects it from a rollback."""
     with ThreadPoolExecutor(1) as monitor, contextlib.ExitStack() as stack:

@@ -216,6 +216,8 @@ pub(crate) struct Policy {
     is_claimed: bool,
     /// No guest has run on the node, here or on the source of a migration.
     is_new: bool,
+    /// See [`Policy::has_found_no_owner`].
+    has_found_no_owner: bool,
     /// The instance ids of the clients that were there before this one began to keep the lock, and may write.
     /// `None` before the roll call.
     earlier: Option<HashSet<u64>>,
@@ -530,7 +532,7 @@ impl Policy {
     /// Forgets all roll calls and refusals. The node is new, unless it takes part in a migration.
     pub(crate) fn arrive(&mut self) {
         (self.earlier, self.promised_to, self.refusal) = (None, None, None);
-        self.is_new = !self.has_been_inactive();
+        (self.is_new, self.has_found_no_owner) = (!self.has_been_inactive(), false);
     }
 
     /// Whether this client needs a roll call before it may request the lock. Another writer refuses it.
@@ -541,6 +543,16 @@ impl Policy {
     /// Whether the roll call for the node's writer is done.
     pub(super) fn has_called_roll(&self) -> bool {
         self.earlier.is_some()
+    }
+
+    /// Records that a roll call for the node's writer has found no other writer with the lock.
+    pub(super) fn find_no_owner(&mut self) {
+        self.has_found_no_owner = self.withholds_lock();
+    }
+
+    /// Whether a present owner of the lock has taken it after the newcomer's arrival.
+    pub(super) fn has_found_no_owner(&self) -> bool {
+        self.has_found_no_owner
     }
 
     /// Records the clients that a roll call has found. They get the lock whenever they ask.

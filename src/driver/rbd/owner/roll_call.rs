@@ -74,13 +74,16 @@ impl Owner {
             });
             let writer = others.iter().find(|(_, role)| matches!(role, Some(Role::Writer | Role::Keeper)));
             let writer = writer.map(|(instance, role)| (format!("client.{instance}"), *role));
+            // librbd may have taken the lock while this client waited for space, as `rbd snap purge` does.
+            let is_later = self.policy().has_found_no_owner();
+            let refuses = |role: Role| !is_later || role != Role::Unknown;
             // The owner comes first, as the lock has its address.
-            match owner.clone().filter(|(_, role)| role.is_some()).or(writer) {
+            match owner.clone().filter(|(_, role)| role.is_some_and(refuses)).or(writer) {
                 Some((name, Some(Role::Keeper))) => return Err(self.refuse(Refusal::Kept(name))),
                 Some((name, _)) => return Err(self.refuse(Refusal::InUse(name))),
                 None => {}
             }
-            if let Some((name, _)) = owner {
+            if let Some((name, None)) = owner {
                 *self.other_owner.lock() = Some(name);
                 return Ok(false);
             }
@@ -88,6 +91,9 @@ impl Owner {
                 let instance = u64::try_from(owner.entity.number).unwrap_or(0);
                 !self.header.is_own(instance) && !reply.was_watching(ClientId { instance, handle })
             });
+            if !lacks_owner {
+                self.policy().find_no_owner();
+            }
             if self.doubt_watchers(rq, lacks_owner, waits_for_space).await?.is_some() {
                 return Ok(false);
             }
