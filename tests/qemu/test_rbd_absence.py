@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.nbd import WRITE
+from lib.qmp import QmpError
 from lib.rbd import MIB, Served, c_cell, exported, make, snapshots, spec, url
 from lib.rbd_lock import BLOCK, DEFAULT
 from test_rbd_quota import is_full, make_full, more_space, wait_for_osds
@@ -232,3 +233,19 @@ def snapshot_of_an_image_without_a_lock_is_not_changed_by_a_write_that_waits_for
             done.result()
         check_equal(vm.receive()[1], 0)
     check_equal(exported(t, "a@s", **where)[:BLOCK], b"w" * BLOCK)
+
+
+@test(alone=True)
+def snapshot_that_waits_for_space_fails_after_the_timeout_for_operations(t):
+    ceph, pool = t.clusters.fragile(()), t.image("pool")
+    ceph.pool(pool)
+    where = {"pool": pool, "ceph": ceph}
+    make(t, "a", MIB, wanted=("layering",), **where)
+    conf = ceph.with_settings(t.path("vm.conf"), rados_osd_op_timeout=5)
+    with Served(t, conf=conf, **where) as ours, quota(ceph, pool):
+        try:
+            ours.daemon.raw("blockdev-snapshot-internal-sync", {"device": "r", "name": "s"}, timeout=60)
+        except QmpError as error:
+            check("timed out" in str(error), error)
+        else:
+            check(False, "the snapshot was created")

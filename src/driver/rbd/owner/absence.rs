@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use super::{Owner, Renewal};
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::jobs::RETRY;
+use crate::errno::Errno;
 use crate::host::Request;
 
 /// For how many seconds the pool must have space, so that each live client has renewed its watch.
@@ -47,6 +48,18 @@ impl Owner {
             }
             has_waited => Ok(has_waited?.then_some(Duration::ZERO)),
         }
+    }
+
+    /// Pauses as [`Owner::doubt_watchers`] has said, for a command that has `begun` to wait.
+    ///
+    /// # Errors
+    /// `ETIMEDOUT` in a full pool after the user's timeout for operations, if there is one.
+    pub(super) async fn pause(&self, rq: &Request, pause: Duration, begun: Instant) -> Result<(), Errno> {
+        let timeout = self.header.pool.cluster().op_timeout();
+        if !pause.is_zero() && timeout.is_some_and(|timeout| begun.elapsed() >= timeout) {
+            return Err(Errno::from_code(libc::ETIMEDOUT));
+        }
+        rq.sleep(pause).await
     }
 
     /// False if no wait was needed. Fails as soon as the pool is full.

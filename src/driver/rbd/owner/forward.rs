@@ -27,7 +27,8 @@ impl Owner {
     /// if this client has to run the operation itself.
     ///
     /// # Errors
-    /// The owner's result; `EBUSY` for a lock that a user has set; as [`Owner::doubt_watchers`].
+    /// The owner's result; `EBUSY` for a lock that a user has set; as [`Owner::doubt_watchers`] and
+    /// [`Owner::pause`].
     pub(crate) async fn forward(&self, rq: &Request, operation: &Operation) -> Result<bool, Error> {
         let request = self.new_request();
         let Some(message) = encode_operation(request, operation) else { return Ok(false) };
@@ -51,6 +52,7 @@ impl Owner {
         request: RequestId,
         message: &[u8],
     ) -> Result<bool, Error> {
+        let mut last_seen_alive = Instant::now();
         loop {
             let seen = self.watcher.lock_notifications();
             let owner = self.owner_to_ask(rq).await?;
@@ -67,7 +69,7 @@ impl Owner {
                         None if !reply.was_watching(owner) => {
                             let waits_for_space = !self.settings.config().aborts_on_full;
                             match self.doubt_watchers(rq, true, waits_for_space).await? {
-                                Some(pause) => rq.sleep(pause).await?,
+                                Some(pause) => self.pause(rq, pause, last_seen_alive).await?,
                                 None => return Ok(false),
                             }
                             continue;
@@ -85,6 +87,7 @@ impl Owner {
                 }
                 _ => self.watcher.wait_for_lock_notification(rq, seen, RETRY).await?,
             }
+            last_seen_alive = Instant::now();
         }
     }
 

@@ -5,6 +5,7 @@
 //! section 11.7.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use super::lock::State;
 use super::Owner;
@@ -29,13 +30,13 @@ impl Owner {
     ///
     /// # Errors
     /// The answer of a client that refuses; `ETIMEDOUT` if a client does not answer; as
-    /// [`Owner::doubt_watchers`].
+    /// [`Owner::doubt_watchers`] and [`Owner::pause`].
     pub(crate) async fn notify_quiesce(&self, rq: &Request, request: RequestId) -> Result<(), Error> {
         if self.lock.state() == State::Disabled {
             // librbd's writes that wait for space would land in the snapshot, whether or not it has a watch.
-            let waits_for_space = !self.settings.config().aborts_on_full;
+            let (waits_for_space, begun) = (!self.settings.config().aborts_on_full, Instant::now());
             while let Some(pause) = self.doubt_watchers(rq, false, waits_for_space).await? {
-                rq.sleep(pause).await?;
+                self.pause(rq, pause, begun).await?;
             }
         }
         // With the default, the watch of a dead client expires before the last attempt.
