@@ -7,6 +7,7 @@
 
 #include "map.h"
 #include "operator.h"
+#include "../stats.h"
 
 #define WRITE_THROUGH (QBR_O_RDWR | QBR_O_NOCACHE)
 #define ENTRIES "journal_data."
@@ -1020,6 +1021,21 @@ TEST(rbd_journal_of_an_image_that_is_not_primary_is_only_opened_for_reading)
     check_image(&bs, 0, BLOCK, 0);
     rbd_close(&bs);
     CHECK_INT(ceph_log_count(" lock ["), 0);
+}
+
+TEST(rbd_journal_activation_takes_no_lock_of_an_image_that_was_demoted_meanwhile)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 9), 0);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    ceph_journal_tag(false);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) || stats_has_event("not primary"));
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    rbd_close(&bs);
 }
 
 TEST(rbd_journal_of_an_image_that_is_demoted_while_it_is_open_stops_only_writes)

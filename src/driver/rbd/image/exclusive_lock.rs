@@ -478,6 +478,10 @@ impl ExclusiveLock {
         if owner.policy().missed().is_none() {
             return Ok(());
         }
+        // The image may have been demoted while the node was inactive.
+        if self.state.needs_replay() {
+            journal::check_primary(rq, self.state.header()).await?;
+        }
         let mut guard = self.state.context().block_writes(rq).await?;
         let mut cookie = owner.cookie.write(rq).await?;
         let Some(watch) = owner.watcher.working_handle() else { return Ok(()) };
