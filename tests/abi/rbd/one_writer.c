@@ -289,6 +289,20 @@ TEST(rbd_outage_does_not_fail_the_activation_of_one_writer)
     rbd_close(&bs);
 }
 
+TEST(rbd_claim_that_has_timed_out_is_repeated)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_INACTIVE);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    ceph_fail_object(ceph_header(IMAGE), CEPH_READ_OP, 0, 2, ETIMEDOUT);
+    CHECK_INT(attach(&bs, NULL), 0);
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) == ceph_last_client());
+    CHECK_INT(answer_to_a_request(), -EROFS);
+    rbd_close(&bs);
+}
+
 TEST(rbd_one_writer_breaks_the_lock_of_a_dead_owner_at_its_start)
 {
     BlockDriverState bs = { 0 };

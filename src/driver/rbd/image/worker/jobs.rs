@@ -186,6 +186,10 @@ impl Worker {
     /// Passes the result to the main loop. If that has stopped waiting, the log gets a failure.
     async fn claim(&self, rq: &Request, done: Option<Sender<Result<(), Error>>>) {
         let result = self.image.lock.claim(rq).await;
+        if matches!(&result, Err(Error::Errno(errno)) if errno.code() == libc::ETIMEDOUT) {
+            // An idle VM would stay without the lock, and lock nobody out.
+            self.image.state.owner().jobs.add_after(Job::Claim, RETRY);
+        }
         let unheard = match done {
             Some(done) => done.send(result).err().map(|unsent| unsent.0),
             None => Some(result),
