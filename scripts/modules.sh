@@ -81,6 +81,7 @@ if [[ -z ${QBR_ARCHIVE:-} ]]; then
     QBR_ARCHIVE=$QBR_BUILD/lib${dev:+/dev}/libqemu_block_rs.a
 fi
 
+step "compiling the adapters, and linking the modules"
 drivers=$(IFS=, && echo "${DRIVERS[*]}")
 key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIVE" "$drivers" \
     "${QBR_PACKAGE_VERSION:-}")
@@ -97,6 +98,7 @@ if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$ke
 fi
 run_logged modules ninja -C "$WORK/build" || die "the modules could not be built"
 
+step "trying the modules with the installed QEMU"
 for driver in "${DRIVERS[@]}"; do
     verify "$WORK/build/block-$driver.so"
 done

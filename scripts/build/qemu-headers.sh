@@ -67,6 +67,7 @@ flock 8
 qemu_configure "$src" "$folder" "${options[@]}"
 
 # Everything that QEMU generates before it compiles a block module, and nothing more.
+step "generating QEMU's headers"
 object=$(python3 "$QBR_TOP/scripts/build/qemu-cflags.py" --object "$folder")
 mapfile -t headers < <(ninja -C "$folder" -t query "$object" | sed -n 's/^ *||* *\([^ ].*\.h\)$/\1/p')
 run_logged "headers-$(basename "$folder")" ninja -C "$folder" "${headers[@]}" ||
