@@ -629,9 +629,11 @@ TEST(rbd_snapshot_never_reads_what_its_former_parent_gets)
     unsigned i;
 
     make_chain(MAPPED);
-    /* The lock changes hands now, as that makes the reader drop its map. */
+    /* The lock is announced before the reader opens, as the announcement would make it drop its map. */
+    ceph_log_clear();
     rbd_open_ok(&writer, "pool=rbd,image=" PARENT, QBR_O_RDWR);
     CHECK_INT(write_object(&writer, FILLED), 0);
+    ceph_wait_for_log("notify ", 1);
     rbd_open_ok(&bs, "pool=rbd,image=" PARENT ",snapshot=s", 0);
     check_image(&bs, 0, FILLED * OBJECT, 0);
     for (i = 0; i < FILLED; i++) {

@@ -27,13 +27,18 @@ static void cached_node(BlockDriverState *bs, uint64_t features)
 {
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, features);
     fill_image();
+    ceph_log_clear();
     rbd_set_dirty_age("1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_flush(bs), 0);
     /* Takes the lock, so that the next write can be early. */
     CHECK_INT(write_object(bs, OBJECTS - 1, 0), 0);
     CHECK_INT(rbd_flush(bs), 0);
-    /* The image's thread reads the header, and announces the lock before that. */
+    if (features & CEPH_EXCLUSIVE_LOCK) {
+        /* A thread announces the lock. */
+        ceph_wait_for_log("notify ", 1);
+    }
+    /* Waits until the image's thread has read the header. */
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = bs });
     ceph_log_clear();
 }
