@@ -103,6 +103,7 @@ int main(int argc, char **argv)
     }
     qemu_init_exec_dir(argv[0]);
     qemu_init_main_loop(&error_fatal);
+    module_call_init(MODULE_INIT_QOM);
     bdrv_init();
     qemu_add_opts(&image_options);
 
