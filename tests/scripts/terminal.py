@@ -73,6 +73,13 @@ class Terminal:
         assert self.type("stty -g") == self.modes, "the modes of the terminal have changed"
 
 
+def modules_are_built_and_tried(terminal):
+    """As by make modules, but with the unoptimised archive. The demo would hide the terminal from them."""
+    release = 12 if "bookworm" in terminal.type("cat /etc/os-release") else 13
+    said = terminal.type(f"scripts/test/cell.sh --prepare-only debian{release}-dev")
+    assert "fit the installed QEMU" in said, said[-3000:]
+
+
 def demo_succeeds(terminal):
     said = terminal.type("make demo")
     assert "Onto Gluster" in said and "Done in" in said, said[-3000:]
@@ -123,7 +130,7 @@ def qemu_tests_have_a_real_ceph(terminal):
 
 
 TESTS = {
-    "host": (demo_succeeds, ctrl_c_stops_the_demo_and_its_servers),
+    "host": (modules_are_built_and_tried, demo_succeeds, ctrl_c_stops_the_demo_and_its_servers),
     "sudo": (
         demo_succeeds,
         sudo_has_asked_for_the_password,
