@@ -3,8 +3,9 @@
 /*
  * Shows which options the name of an rbd image stands for, as QEMU gets them from the driver:
  *
- *   $ cc rbd-name.c $(pkg-config --cflags --libs qemu-block-rs) -Wl,--unresolved-symbols=ignore-all -o
- *   rbd-name $ ./rbd-name rbd:vms/disk@monday:id=alice
+ *   $ cc rbd-name.c $(pkg-config --cflags --libs qemu-block-rs) -Wl,--unresolved-symbols=ignore-all \
+ *       -o rbd-name
+ *   $ ./rbd-name rbd:vms/disk@monday:id=alice
  *   pool=vms
  *   namespace=
  *   image=disk

@@ -69,7 +69,7 @@ sed 's/^/# /' "$out/imports.diff"
 example() {
     run_logged abi-example gcc -Wall -Werror -I "$QBR_TOP/include" -I "$QBR_TOP/adapter" \
         "$QBR_TOP/examples/rbd-name.c" "$archive" \
-        -lgfapi -lrados -lpthread -ldl -lm -Wl,--unresolved-symbols=ignore-all -o "$out/rbd-name" || return 1
+        -lgfapi -lrados -lm -Wl,--unresolved-symbols=ignore-all -o "$out/rbd-name" || return 1
     diff <(sed -n 's/^ \*   \([a-z]*=\)/\1/p' "$QBR_TOP/examples/rbd-name.c") <("$out/rbd-name" \
         rbd:vms/disk@monday:id=alice)
 }
