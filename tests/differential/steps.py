@@ -719,7 +719,8 @@ def gluster_maintenance(w, command):
 def replace_child(w, writes):
     """Removes the last child, and adds it again."""
     last, name = w.disk["layout"][2] - 1, f"disk-child{w.step.number}"
-    w.vm.add({**w.storage.child(last), "node-name": name})
+    # As docs/quorum.md has it. Only a child that is defined inline has `discard` by default.
+    w.vm.add({**w.storage.child(last), "node-name": name, "discard": "unmap"})
     w.vm.qmp("x-blockdev-change", {"parent": "disk-file", "child": f"children.{last}"})
     try:
         if writes:
