@@ -15,6 +15,10 @@ from verdict import FACTOR, SECONDS, SPACE, excess_operations
 ERRORS = ("retried", "failed")
 YANKED = "its NBD connection was ended"
 LEFT_LOCK = "is not closed after 60 s"
+NO_VOTERS = "too few members can store their superblock"
+FULL_POOL = "its pool is full, so a client without a watch may be alive"
+# The steps in which only the guest acts.
+GUEST_STEPS = ("requests", "wipe", "read_back")
 
 
 class Evidence:
@@ -217,7 +221,7 @@ def is_failed_read_or_write(e):
     return (
         e.format == "raw"
         and not any(one.step.kind in overlays for one in e.past)
-        and e.now.step.kind in ("requests", "wipe", "read_back")
+        and e.now.step.kind in GUEST_STEPS
         and bool(re.match("the guest's (read|write|discard) ", e.now.message))
     )
 
@@ -263,6 +267,33 @@ def member_yank(e):
     return e.has_members() and e.has_logged_so_far(YANKED) and is_cost
 
 
+def member_disconnect(e):
+    """An operator's command has waited for the timeout, and too few members were not silent."""
+    _, threshold, count = e.layout
+    return (
+        e.has_members()
+        and e.rule in ERRORS
+        and e.now.step.kind not in GUEST_STEPS
+        and has_fault(e.now, "silent", seconds=15)
+        and count - len(e.now.step.fault.servers.split()) < threshold
+        # An early fault begins before the step's clock.
+        and e.now.seconds > 10
+    )
+
+
+def member_voters(e):
+    """With a threshold of 1, an earlier step has left a member stale, and all other members have failed."""
+    _, threshold, count = e.layout
+    replaced = {f"nbd{count - 1}" for one in e.past if one.step.kind == "replace_child"}
+    return (
+        e.rule in ERRORS
+        and threshold == 1
+        and has_fault(e.now, *FAILURES)
+        and len(e.now.step.fault.servers.split()) < len(replaced | failed_servers(e)) == count
+        and e.has_logged_so_far(NO_VOTERS)
+    )
+
+
 RBD, GLUSTER, QUORUM, COLO = ("rbd",), ("gluster",), ("quorum",), ("quorum", "replication")
 # For each trade: its drivers, and whether it admits a cost other than operations.
 COSTS = {
@@ -285,10 +316,14 @@ COSTS = {
     "member-chunks": (QUORUM, space_of_chunks),
     "member-growth": (QUORUM, space_of_growth),
     "member-yank": (QUORUM, member_yank),
+    "member-disconnect": (QUORUM, member_disconnect),
+    "member-voters": (QUORUM, member_voters),
 }
 # For each trade: its drivers, and how many more operations it admits in a run. These numbers add up.
 OPERATIONS = {
     "blocklist-checks": (RBD, blocklist_checks),
+    # Each second: the lock's owner, the watchers, and the pool's space.
+    "full-pool-checks": (RBD, lambda e: e.has_logged(FULL_POOL) * 3 * e.fault_seconds),
     "hole-searches": (GLUSTER, lambda e: min(extra(e, "seek"), 2 * e.c.cost.operations["seek"])),
     "serial-zeroes": (GLUSTER, serial_zeroes),
     "backing-reads": (GLUSTER, lambda e: e.has_logged("takes no more requests") * extra(e, "read")),

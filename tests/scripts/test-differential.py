@@ -16,7 +16,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(TOP, "tests", "differential"))
 import run  # noqa: E402
 from content import MIB, SECTOR, Content, data_of  # noqa: E402
-from exceptions import COSTS, OPERATIONS, YANKED, trades_of  # noqa: E402
+from exceptions import COSTS, FULL_POOL, NO_VOTERS, OPERATIONS, YANKED, trades_of  # noqa: E402
 from scenario import Fault, Step, generate  # noqa: E402
 from steps import KINDS  # noqa: E402
 from storage import FAULTS, STORAGES  # noqa: E402
@@ -188,6 +188,26 @@ def exceptions():
     )
     yield "an error after a yank is admitted", admitted_after_yank(9), ["member-yank"]
     yield "an error before a yank is not", admitted_after_yank(10), []
+
+    def in_stall(servers, kind):
+        ours = {**FAILED, "seconds": 15, "log": MEMBERS}
+        return admitted("quorum", ("silent", servers, 20), {}, ours, kind=kind)
+
+    yield "a drain without enough members may fail", in_stall("nbd0 nbd1", "mirror"), ["member-disconnect"]
+    yield "a drain with enough members may not", in_stall("nbd0", "mirror"), []
+    yield "a guest's request has to wait for them", in_stall("nbd0 nbd1", "requests"), []
+
+    def without_voters(server, kind):
+        return admitted("quorum", ("down", server, 8), {}, {**FAILED, "log": NO_VOTERS}, kind=kind)
+
+    yield "a stale member alone may fail a write", without_voters("nbd0", "replace_child"), ["member-voters"]
+    yield "a current member alone may not", without_voters("nbd1", "replace_child"), []
+    full = ("full", "osd", 70)
+    yield (
+        "a wait in a full pool admits three operations a second",
+        [admitted("rbd", full, {}, {"operations": count, "log": FULL_POOL}) for count in (1610, 1611)],
+        [["full-pool-checks"], []],
+    )
     final = {"step": SCENARIO.ENDING[-1], "log": YANKED}
     yield "no trade admits a damaged final image", reported([final], [final | FAILED]), "damaged image"
 
