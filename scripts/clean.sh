@@ -102,11 +102,10 @@ done
 
 step "removing what was built in $QBR_BUILD"
 mapfile -t paths < <(ours)
-for path in "${paths[@]}"; do
-    may_remove "$path" || continue
-    # The logs go too, so a failure is repeated to show its reason.
-    with_progress /dev/null rm -rf --one-file-system -- "$path" || rm -rf --one-file-system -- "$path"
-done
+remove=(rm -rf --one-file-system --)
+for path in "${paths[@]}"; do ! may_remove "$path" || remove+=("$path"); done
+# The logs go too, so a failure is repeated to show its reason.
+with_progress /dev/null "${remove[@]}" || "${remove[@]}"
 for path in archive bench cache headers lib/dev lib log modules roots servers{/ceph,/gluster,} src tests \
     tools; do
     ! may_remove "$path" 2> /dev/null || rmdir "$path" 2> /dev/null || true
