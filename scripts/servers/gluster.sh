@@ -277,7 +277,8 @@ brick_pid() {
 
 # Whether process $1 listens on a TCP port. `ss -p` would read the file descriptors of all processes.
 process_listens() {
-    grep -qFxf <(awk '$4 == "0A" { print "socket:[" $10 "]" }' /proc/net/tcp) <(readlink "/proc/$1"/fd/*)
+    grep -qFxf <(awk '$4 == "0A" { print "socket:[" $10 "]" }' /proc/net/tcp) \
+        <(readlink "/proc/$1"/fd/* 2> /dev/null)
 }
 
 # A brick is ready when it listens and glusterd knows its port.
