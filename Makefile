@@ -31,7 +31,7 @@ help:
 	@echo 'make bench         compare with the C drivers and the bare library, into build/bench/DRIVER/; BENCH_DRIVER=quorum: that one only'
 	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, with their source packages, into build/deb/'
 	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/installing.md)'
-	@echo 'make audit         check the licences of the Rust dependencies, and look for security advisories'
+	@echo 'make audit         check the licences and security advisories of the crates; needs cargo-deny, or the newest Rust'
 	@echo 'make release       VERSION=X.Y.Z: make check-all, then commit the version and the changelog (docs/releasing.md)'
 	@echo 'make clean         stop the private servers, and remove what these commands have put into build/'
 	@echo 'make help          this table'
