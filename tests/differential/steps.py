@@ -437,7 +437,12 @@ def save_and_load(w):
         {"tag": f"vm{w.step.number}", "vmstate": w.top.name, "devices": [w.top.name]},
         w.content,
     )
-    w.vm.job("snapshot-save", arguments)
+    try:
+        w.vm.job("snapshot-save", arguments)
+    except Failed:
+        # With any driver, QEMU leaks the node if its flush has failed here, and aborts at the exit.
+        w.forget_vm()
+        raise
     write_some(w)
     try:
         with w.changing(content.flushed()):
