@@ -294,6 +294,18 @@ def member_voters(e):
     )
 
 
+def member_full(e):
+    """A full server still takes zeroes and discards, but not the superblock that has to precede them."""
+    _, threshold, count = e.layout
+    return (
+        e.rule in ERRORS
+        and has_fault(e.now, "full")
+        and count - len(e.now.step.fault.servers.split()) < threshold
+        and not e.now.message.startswith("the guest's read ")
+        and e.has_logged_so_far(NO_VOTERS)
+    )
+
+
 RBD, GLUSTER, QUORUM, COLO = ("rbd",), ("gluster",), ("quorum",), ("quorum", "replication")
 # For each trade: its drivers, and whether it admits a cost other than operations.
 COSTS = {
@@ -318,6 +330,7 @@ COSTS = {
     "member-yank": (QUORUM, member_yank),
     "member-disconnect": (QUORUM, member_disconnect),
     "member-voters": (QUORUM, member_voters),
+    "member-full": (QUORUM, member_full),
 }
 # For each trade: its drivers, and how many more operations it admits in a run. These numbers add up.
 OPERATIONS = {

@@ -202,6 +202,14 @@ def exceptions():
 
     yield "a stale member alone may fail a write", without_voters("nbd0", "replace_child"), ["member-voters"]
     yield "a current member alone may not", without_voters("nbd1", "replace_child"), []
+
+    def on_full(servers, request):
+        ours = {**FAILED, "message": f"the guest's {request} 0 4096 fails", "log": NO_VOTERS}
+        return admitted("quorum", ("full", servers, 8), {}, ours, kind="requests")
+
+    yield "zeroes may fail without superblocks", on_full("nbd0 nbd1", "write -z"), ["member-full"]
+    yield "a read may not", on_full("nbd0 nbd1", "read"), []
+    yield "zeroes with enough superblocks may not", on_full("nbd0", "write -z"), []
     full = ("full", "osd", 70)
     yield (
         "a wait in a full pool admits three operations a second",
