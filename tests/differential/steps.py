@@ -221,7 +221,7 @@ def query(w, command):
 
 @step(3, has_middle=True, writes=BOTH, is_cancelled=(False, False, True))
 def migrate(w, writes, is_cancelled):
-    source, target = w.vm, w.boot("-incoming", "defer")
+    source, target = w.vm, boot_target(w, w.vm)
     target.plug(open_chain(w, target), source)
     if writes:
         write_some(w)
@@ -250,7 +250,7 @@ def save(w, is_restored):
     send_state(w, "file:state")
     if is_restored:
         quit_(w, "quit")
-        target = w.boot("-incoming", "defer")
+        target = boot_target(w, source)
         target.plug(open_chain(w, target), source)
         target.qmp("stop")
         target.qmp("migrate-incoming", {"uri": "file:state"})
@@ -258,6 +258,11 @@ def save(w, is_restored):
         w.vm, target.disk = target, source.disk
         target.disk.move_to(target.machine)
     resume(w)
+
+
+def boot_target(w, source):
+    """With rewrite-corrupted, QEMU's driver can neither send nor receive a VM."""
+    return w.boot("-incoming", "defer", side=source.side if w.disk.get("rewrite") else None)
 
 
 def send_state(w, uri):

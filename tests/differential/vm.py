@@ -26,8 +26,8 @@ class Write(Request):
 
 
 class Vm:
-    def __init__(self, world, name, *options):
-        self.side = side = world.next_side()
+    def __init__(self, world, name, *options, side=None):
+        self.side = side = side or world.next_side()
         self._world, self.name, self.nodes, self.disk, self._logged = world, name, [], None, 0
         world.log(" ".join(("boot", side, name, "-object iothread,id=io0", *options)))
         self.machine = QueueGuest(

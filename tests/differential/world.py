@@ -257,9 +257,9 @@ class World:
             },
         ]
 
-    def boot(self, *options):
+    def boot(self, *options, side=None):
         options += ("-object", SECRET) * (self.disk["layout"] == "encrypted")
-        self.vms.append(Vm(self, f"vm{len(self.vms) + 1}", *options))
+        self.vms.append(Vm(self, f"vm{len(self.vms) + 1}", *options, side=side))
         return self.vms[-1]
 
     def forget_vm(self):
