@@ -90,6 +90,9 @@ def play_step(w, step):
     except TimeoutError:
         outcome.worsen(Status.BLOCKED)
     outcome.is_overloaded = min(os.getloadavg()[:2]) > os.cpu_count()
+    # A second writer that has failed may have written a part. That shows only in a later read.
+    w.is_corrupt |= w.has_failed_writer and bool(outcome.wrong)
+    outcome.is_corrupt = w.is_corrupt
     outcome.leaves_watch = w.driver == "rbd" and step.is_kill()
     if steps.KINDS[step.kind].feature == "guest":
         outcome.changes_data |= not w.content.keeps(content)
@@ -154,6 +157,7 @@ def play_steps(w, scenario, judge, outcomes):
             and not re.search("not support|Unsupported", outcome.message)
         )
         w.is_corrupt |= bool(may_corrupt and outcome.vm and outcome.changes_data)
+        w.has_failed_writer |= bool(may_corrupt and outcome.vm and outcome.status == Status.FAILED)
         theirs = judge.outcomes[step.number] if judge else outcome
         worst, best = max(outcome.status, theirs.status), min(outcome.status, theirs.status)
         if worst > Status.FAILED or worst == Status.FAILED > best:
