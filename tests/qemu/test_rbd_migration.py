@@ -59,6 +59,12 @@ class Host(Party):
     def wait_status(self, wanted):
         wait_status(self.daemon, wanted)
 
+    def wait_failure(self, seconds=60):
+        """After a migration, the main loop of QEMU 11.1 may sleep until a monitor command wakes it, with any
+        driver. The export answers no request meanwhile."""
+        self.daemon.command("query-status")
+        return super().wait_failure(seconds)
+
 
 @contextlib.contextmanager
 def moving(t):
