@@ -177,8 +177,12 @@ class Disk:
 
 
 class ThreadedDisk:
-    """A raw image with a queue for each iothread of the guest. Adjacent units belong to different queues.
-    Each group of units ends with a unit that no request touches. `device` has options of the device."""
+    """A raw image with four queues in the iothreads of the guest. Adjacent units belong to different queues.
+    Each group of units ends with a unit that no request touches. `device` has options of the device.
+
+    End the guest before `stack`: with any driver, QEMU 7.2 aborts when an NBD client leaves an export that
+    is in an iothread.
+    """
 
     GROUP, GROUPS = 16, 3
 
@@ -188,7 +192,7 @@ class ThreadedDisk:
         self._untouched = [((self.GROUP + 1) * (group + 1) - 1) * UNIT for group in range(self.GROUPS)]
         t.io(t.url("threaded", volume.name), *(f"write -P 1 {at} {UNIT}" for at in self._untouched))
         guest.add(volume.node("threaded", "threaded") | {"cache": {"direct": is_direct}})
-        self._disk = VirtioDisk(guest, 0, "threaded", len(guest.iothreads), 8, guest.iothreads, device)
+        self._disk = VirtioDisk(guest, 0, "threaded", 4, 8, guest.iothreads, device)
         socket = guest.export("threaded", writable=False)
         self._status = stack.enter_context(StatusClient(t.work, socket, "threaded"))
         seed, units = os.environ.get("QBR_SEED", 1), self.GROUP * self.GROUPS
@@ -242,7 +246,7 @@ def busy(disks, pause):
 
 def rolling_reboots(t, kind):
     rounds = int(os.environ.get("QBR_REBOOTS", 1))
-    with Volume(t, kind) as volume, QueueGuest(t.cell, t.work, 4) as guest, contextlib.ExitStack() as stack:
+    with Volume(t, kind) as volume, contextlib.ExitStack() as stack, QueueGuest(t.cell, t.work, 4) as guest:
         volume.watch(guest)
         exported = [Disk(t, stack, guest, volume, image_format) for image_format in ("raw", "qcow2")]
         threaded = ThreadedDisk(t, stack, guest, volume, {"write-cache": "on"}, is_direct=True)

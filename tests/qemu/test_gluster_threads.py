@@ -88,8 +88,8 @@ def slow_seeks(pid):
 def mixed_requests(t, has_slow_seeks=False):
     with (
         Volume(t, "replica3") as volume,
-        QueueGuest(t.cell, t.work, 4) as guest,
         contextlib.ExitStack() as stack,
+        QueueGuest(t.cell, t.work, 4) as guest,
     ):
         t.gluster.cli("volume", "profile", volume.name, "start")
         disk = ThreadedDisk(t, stack, guest, volume, {"write-cache": "on"})
@@ -139,15 +139,17 @@ def zeroes_of_four_iothreads_leave_the_right_bytes_on_tmpfs(t):
 @test(alone=True)
 def zeroes_of_four_iothreads_leave_the_right_bytes_on_a_volume_that_fills_up(t):
     """The disk has no write cache, so it survives a failed flush."""
+    device = {"werror": "stop", **pausing_options(t.cell)}
     with (
         on_tmpfs(t) as (own, bricks),
         Volume(own, "replica3") as volume,
         contextlib.ExitStack() as stack,
+        # An iothread needs ioeventfd.
+        PausingGuest(t.cell, t.work, 4 if device["ioeventfd"] else 0) as guest,
         ThreadPoolExecutor(1) as pool,
     ):
         own.gluster.volume_set(volume.name, "storage.reserve", "0")
-        guest = stack.enter_context(PausingGuest(t.cell, t.work, 4))
-        disk = ThreadedDisk(own, stack, guest, volume, {"werror": "stop", **pausing_options(t.cell)})
+        disk = ThreadedDisk(own, stack, guest, volume, device)
         room = os.statvfs(bricks)
         with open(os.path.join(bricks, "filler"), "wb") as filler:
             os.posix_fallocate(filler.fileno(), 0, room.f_bavail * room.f_frsize - (1 << 20))
