@@ -6,8 +6,9 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
-from lib.harness import LONG_PAUSE, Environment, cases, check, check_equal, wait_for
+from lib.harness import LONG_PAUSE, Environment, cases, check, check_equal, test, wait_for
 from lib.model import Model, compare
 from lib.nbd import NO_HOLE, ZERO, ZEROES, Client, StatusClient
 from lib.qmp import Daemon
@@ -139,6 +140,24 @@ cases(
     ],
     alone=True,
 )
+
+
+@test(alone=True)
+def busy_guest_reads_no_old_data_from_a_returning_brick_without_the_post_op_delay(t):
+    """The advice of docs/gluster.md. With the default delay, most runs fail."""
+    with Volume(t, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
+        volume.watch(daemon)
+        volume.create()
+        daemon.add(volume.node())
+        t.gluster.volume_set(volume.name, "cluster.post-op-delay-secs", "0")
+        model = Model(SIZE, os.environ.get("QBR_SEED", 1))
+        model.weights = (1, 1, 0, 0, 0)
+        with Client(t.work, daemon.export()) as client:
+            guest = SimpleNamespace(burst=lambda: model.run(client, 1))
+            for brick in volume.bricks:
+                volume.kill(brick)
+                with busy([guest], 0.005):
+                    volume.recover(brick)
 
 
 class Disk:

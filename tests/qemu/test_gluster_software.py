@@ -21,6 +21,8 @@ class Image:
         self.t, self.gluster, self._bricks = t, t.gluster, itertools.cycle(range(3))
         self.gluster.volume(VOLUME, "replica3")
         self.gluster.volume_set(VOLUME, "group", "virt")
+        # Otherwise either driver may read old data from a brick that returns; see docs/gluster.md.
+        self.gluster.volume_set(VOLUME, "cluster.post-op-delay-secs", "0")
         t.img("create", "-q", "-f", "raw", t.url(volume=VOLUME), str(SIZE))
 
     def node(self):
