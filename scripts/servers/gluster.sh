@@ -6,7 +6,7 @@
 #   scripts/servers/gluster.sh start                       start glusterd (and the bricks of the volumes there
 #                                                          are)
 #   scripts/servers/gluster.sh volume NAME TYPE            make and start a volume; TYPE: plain, distribute (2
-#                                                          bricks), replica2, replica3, arbiter (2+1),
+#                                                          bricks), replica2, replica3[x2], arbiter (2+1),
 #                                                          disperse (2+1), shard (one brick, 4 MiB shards)
 #   scripts/servers/gluster.sh volume-set NAME KEY VALUE   set an option of a volume
 #   scripts/servers/gluster.sh volume-delete NAME          stop and remove a volume with its data
@@ -308,10 +308,11 @@ volume() {
     distribute) count=2 ;;
     replica2) count=2 words=(replica 2) ;;
     replica3) count=3 words=(replica 3) ;;
+    replica3x2) count=6 words=(replica 3) ;;
     arbiter) count=3 words=(replica 2 arbiter 1) ;;
     disperse) count=3 words=(disperse 3 redundancy 1) ;;
-    *) die "unknown type of volume '$type': plain, distribute, replica2, replica3, arbiter, disperse or" \
-        "shard" ;;
+    *) die "unknown type of volume '$type': plain, distribute, replica2, replica3, replica3x2, arbiter," \
+        "disperse or shard" ;;
     esac
     if ! volume_exists "$volume"; then
         rm -rf "${dir:?}/bricks/$volume"

@@ -51,7 +51,8 @@ PRINTING = threading.Lock()
 
 def label(cell):
     """The cell's name, and that of the servers' tree if the programs are of another one."""
-    return cell.name if cell.suite in (None, cell.servers) else f"{cell.name}-{cell.servers}"
+    name = cell.name if cell.suite in (None, cell.servers) else f"{cell.name}-{cell.servers}"
+    return f"{name}-fix" if cell.has_gluster_fix else name
 
 
 def part_of(function):

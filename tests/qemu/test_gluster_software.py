@@ -21,8 +21,9 @@ class Image:
         self.t, self.gluster, self._bricks = t, t.gluster, itertools.cycle(range(3))
         self.gluster.volume(VOLUME, "replica3")
         self.gluster.volume_set(VOLUME, "group", "virt")
-        # Otherwise either driver may read old data from a brick that returns; see docs/gluster.md.
-        self.gluster.volume_set(VOLUME, "cluster.post-op-delay-secs", "0")
+        if not t.cell.has_gluster_fix:
+            # Otherwise either driver may lose data when a brick returns; see docs/gluster.md.
+            self.gluster.volume_set(VOLUME, "cluster.post-op-delay-secs", "0")
         t.img("create", "-q", "-f", "raw", t.url(volume=VOLUME), str(SIZE))
 
     def node(self):

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import glob
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -103,18 +104,27 @@ class Result:
         )
 
 
+def fixed_gluster(suite):
+    """The package with Gluster's fixed client."""
+    found = glob.glob(os.path.join(BUILD, "deb", "gluster", suite, "glusterfs-common_*.deb"))
+    if not found:
+        raise RuntimeError(f"Gluster's fixed client is not built: scripts/gluster-deb.sh {suite}")
+    return found[0]
+
+
 class Tree:
-    """A private Debian tree that stays mounted, so that a program starts in it within milliseconds."""
+    """A private Debian tree that stays mounted, so that a program starts in it within milliseconds.
+    `has_gluster_fix`: its programs get the translators of fixed_gluster(). The servers keep Debian's."""
 
     _open = {}
     _lock = threading.Lock()
 
     @classmethod
-    def get(cls, suite):
+    def get(cls, suite, has_gluster_fix=False):
         with cls._lock:
-            if suite not in cls._open:
-                cls._open[suite] = cls(suite)
-            return cls._open[suite]
+            if (suite, has_gluster_fix) not in cls._open:
+                cls._open[suite, has_gluster_fix] = cls(suite, has_gluster_fix)
+            return cls._open[suite, has_gluster_fix]
 
     @classmethod
     def close_all(cls):
@@ -124,11 +134,17 @@ class Tree:
                 tree.holder.wait()
             cls._open.clear()
 
-    def __init__(self, suite):
+    def __init__(self, suite, has_gluster_fix):
         self._suite, self._libraries = suite, {}
         in_root = os.path.join(TOP, "scripts", "servers", "in-root")
+        script = "echo ready; exec cat > /dev/null"
+        if has_gluster_fix:
+            script = f"""fix=/run/gluster-fix; mount --mkdir -t tmpfs fix $fix
+                dpkg-deb -x {shlex.quote(fixed_gluster(suite))} $fix
+                for path in /usr/lib/*/glusterfs/*/xlator; do mount --bind "$fix$path" "$path"; done
+                {script}"""
         self.holder = subprocess.Popen(
-            [in_root, suite, "sh", "-c", "echo ready; exec cat > /dev/null"],
+            [in_root, suite, "sh", "-ec", script],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,
@@ -184,7 +200,7 @@ class Cell:
         self.folder, self.driver = os.path.join(BUILD, folder), driver
         self.emulator, native = EMULATED.get(suite, (None, suite))
         self.suite, self.servers = suite, servers or native or host_suite()
-        self._started = []
+        self._started, self.has_gluster_fix = [], bool(os.environ.get("QBR_GLUSTER_FIX"))
         if is_stock and suite is None:
             # An integrated build has no C driver; the distribution's programs are the reference.
             self.suite = self.servers
@@ -206,6 +222,12 @@ class Cell:
         """The same cell, whose programs are started by these words."""
         cell = copy.copy(self)
         cell.prefix = words
+        return cell
+
+    def with_gluster_fix(self, has_fix):
+        """The same cell, whose programs have Gluster's fixed client or Debian's."""
+        cell = copy.copy(self)
+        cell.has_gluster_fix = has_fix
         return cell
 
     def c_modules(self):
@@ -258,7 +280,7 @@ class Cell:
             if self.loader():
                 variables.setdefault("LD_PRELOAD", self.loader())
             words = [*self.prefix, program, *args]
-            return Tree.get(self.suite).argv(
+            return Tree.get(self.suite, self.has_gluster_fix).argv(
                 cwd, *(self._emulated(variables, words) if self.emulator else (variables, words))
             )
         path = os.path.join(self.folder, program)

@@ -151,15 +151,15 @@ class Load:
     """A random mix from a thread of its own for as long as the block runs; a reply that is wrong or an error
     fails the block."""
 
-    def __init__(self, model, client):
-        self._model, self._client = model, client
+    def __init__(self, model, client, depth=8):
+        self._model, self._client, self._depth = model, client, depth
         self._done, self._error = threading.Event(), None
         self.slowest = 0.0
         self._thread = threading.Thread(target=self._run)
 
     def _run(self):
         try:
-            self.slowest = self._model.run(self._client, 200, until=self._done.is_set)
+            self.slowest = self._model.run(self._client, 200, self._depth, until=self._done.is_set)
         except Exception as error:
             self._error = error
 
