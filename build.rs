@@ -126,14 +126,6 @@ fn rados_cxx(out: &std::path::Path) {
     const SOURCE: &str = "src/backend/rados/cxx.cc";
     println!("cargo:rerun-if-changed={SOURCE}\ncargo:rerun-if-changed=src/backend/rados/cxx.h");
     let object = out.join("cxx.o");
-    let tool = |variable, default: &str| {
-        println!("cargo:rerun-if-env-changed={variable}");
-        let words = env::var(variable).unwrap_or_else(|_| default.to_owned());
-        let mut words = words.split_whitespace();
-        let mut command = Command::new(words.next().unwrap_or(default));
-        command.args(words);
-        command
-    };
     let run = |command: &mut Command| match command.output() {
         Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into_owned(),
         failed => {
@@ -149,24 +141,37 @@ fn rados_cxx(out: &std::path::Path) {
             )
         }
     };
+    let mut build = cc::Build::new();
+    build.cpp(true).opt_level(2).debug(false).warnings(false);
+    let compiler = build.get_compiler();
+    // The compiler knows the binutils of its target.
+    let tool = |name: &str| {
+        let variable = name.to_uppercase();
+        println!("cargo:rerun-if-env-changed={variable}");
+        let words = env::var(variable)
+            .unwrap_or_else(|_| run(compiler.to_command().arg(format!("-print-prog-name={name}"))));
+        let mut words = words.split_whitespace();
+        let mut command = Command::new(words.next().unwrap_or(name));
+        command.args(words);
+        command
+    };
     let compile = |imports: &str| {
-        let flags = env::var("CXXFLAGS").unwrap_or_else(|_| "-O2".to_owned());
-        run(tool("CXX", "c++")
-            .args(flags.split_whitespace())
+        run(compiler
+            .to_command()
             .args(["-std=c++20", "-fPIC", "-fno-lto", "-ffunction-sections", "-c", SOURCE, "-o"])
             .arg(&object)
             .arg(format!("-DQBR_IMPORTS={imports}")));
     };
     compile("");
-    let symbols = run(tool("NM", "nm").arg("-u").arg(&object));
+    let symbols = run(tool("nm").arg("-u").arg(&object));
     let imports = symbols.lines().filter_map(|line| line.trim().strip_prefix("U "));
     let imports =
         imports.filter(|name| ["_Z", "__cxa_", "__gxx_"].iter().any(|prefix| name.starts_with(prefix)));
     compile(&imports.map(|name| ["X(", name, ")"].concat()).collect::<String>());
     // The headers define a static string that nobody uses. Its constructor would run in every program,
     // without the check of the imports.
-    run(tool("OBJCOPY", "objcopy").arg("--remove-section=.init_array").arg(&object));
-    run(tool("AR", "ar").arg("crsD").arg(out.join("librados_cxx.a")).arg(&object));
+    run(tool("objcopy").arg("--remove-section=.init_array").arg(&object));
+    run(build.get_archiver().arg("crsD").arg(out.join("librados_cxx.a")).arg(&object));
     println!("cargo:rustc-link-search=native={}\ncargo:rustc-link-lib=static=rados_cxx", out.display());
 }
 
