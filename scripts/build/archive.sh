@@ -35,9 +35,7 @@ fi
 take_lock "archive-$profile"
 step "Rust archive ($profile); the first build downloads the crates of Cargo.lock"
 if [[ $profile == debug ]]; then
-    # With a test among the targets, dependencies get the features that they have in `cargo test`, so both
-    # share one build.
-    run_logged cargo-archive-dev dev_cargo build --test structure "${options[@]}"
+    run_logged cargo-archive-dev dev_cargo build "${options[@]}"
 else
     say "after a change of the source, this takes 5 to 13 minutes on one core"
     # Messages of panics name source files. Wherever the archive is built, it has the same bytes.
