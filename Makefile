@@ -2,6 +2,7 @@
 # The commands of this project. Each is a script in scripts/; all state goes to one folder, build/ (or QBR_BUILD).
 
 top := $(patsubst %/,%,$(dir $(abspath $(lastword $(MAKEFILE_LIST)))))
+$(if $(word 2,$(top)),$(error The path of this checkout has a space. Move the checkout to a path without one))
 
 # Variables given on make's command line or in the environment reach the scripts.
 $(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS VERSION $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
@@ -33,11 +34,11 @@ help:
 	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/installing.md)'
 	@echo 'make audit         check the licences and security advisories of the crates; needs cargo-deny, or the newest Rust'
 	@echo 'make release       VERSION=X.Y.Z: make check-all, then commit the version and the changelog (docs/releasing.md)'
-	@echo 'make clean         stop the private servers, and remove what these commands have put into build/'
+	@echo 'make clean         stop the private servers, and remove build/ with all that is in it'
 	@echo 'make help          this table'
 	@echo
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'
-	@echo 'stays is in build/ (or the folder that QBR_BUILD names). Other variables: docs/testing.md.'
+	@echo 'stays is in build/ (or the new or empty directory that QBR_BUILD names). Other variables: docs/testing.md.'
 	@echo
 	@echo 'Rights: demo, differential, servers, bench and deb need root, or sudo, and mount file systems; a container may do so with'
 	@echo '--privileged. In an ordinary container, demo and check run all but Gluster. quick, lint, modules and qemu need root only to'

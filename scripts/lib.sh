@@ -41,13 +41,12 @@
 #   at_exit CMD                            run CMD when the script ends, however it ends; last added runs
 #                                          first
 #   start_daemon PIDFILE LOG CMD...        start CMD in the background, in a session of its own, and record it
-#   record_pid PIDFILE PID                 record a process that somebody else started
 #   daemon_pid PIDFILE                     print its process id when that very process still runs, else fail
 #   stop_daemon PIDFILE [SECONDS]          end it, and wait until it is gone
 #   pid_alive PID, wait_gone SECONDS PID...
 #
 # Variables set here: QBR_TOP (the checkout), QBR_BUILD (where all state goes; default QBR_TOP/build),
-# QBR_LOG.
+# QBR_LOG. A script that sources this file ends at once if QBR_BUILD is not ours (claim_build).
 # In a cross build, which `dpkg-architecture -a ARCH -c` and dpkg-buildpackage announce: CROSS, the prefix of
 # the compiler and of binutils, and EMULATOR, the words that run a binary of the target. Both are empty
 # otherwise.
@@ -86,6 +85,9 @@ cannot() {
     exit 77
 }
 
+# show_logs FILE...: the ends of those that exist.
+show_logs() { tail -qn 20 "$@" 2> /dev/null | sed 's/^/    | /' >&2 || true; }
+
 with_progress() {
     local status=0 began=$SECONDS ticker line shown=''
     # The ticker ends when its input is closed, also if this script is killed.
@@ -119,29 +121,33 @@ run_logged() {
 # Whether root's rights are there, or can be had by sudo. QBR_NO_ROOT=1: don't ask for them.
 may_be_root() { ((EUID == 0)) || { [[ -z ${QBR_NO_ROOT:-} ]] && command -v sudo > /dev/null; }; }
 
-# The build directory belongs to the caller of sudo, so commands without root can follow. It may have other
-# files from the start, which `make clean` must leave.
-prepare_build() {
+# All in a build directory is ours to replace and to remove, so it must not have had anybody's files. It
+# belongs to the caller of sudo, so commands without root can follow. Only root may be able to create it.
+claim_build() {
+    local mark=$QBR_BUILD/.qbr-build
+    [[ $QBR_BUILD != *[[:space:]]* ]] ||
+        die "the path '$QBR_BUILD' has a space; QBR_BUILD=DIRECTORY names another one for what is built"
     if [[ ! -d $QBR_BUILD ]]; then
-        mkdir -p "$QBR_BUILD"
+        mkdir -p "$QBR_BUILD" 2> /dev/null || return 0
         ((EUID)) || [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID${SUDO_GID:+:$SUDO_GID}" "$QBR_BUILD"
     fi
-    if [[ ! -e $QBR_BUILD/.not-ours ]]; then
-        find "$QBR_BUILD/" -mindepth 1 -maxdepth 1 -printf '%P\n' > "$QBR_BUILD/.not-ours.$$"
-        mv -n "$QBR_BUILD/.not-ours.$$" "$QBR_BUILD/.not-ours" || true
-        rm -f "$QBR_BUILD/.not-ours.$$"
-    fi
-    # Trees have set-user-ID programs, servers have keys and their clients' files, and logs and apt's settings
-    # may have passwords. Each command closes these directories, as version 0.5.0 has left them open.
-    mkdir -p "$QBR_BUILD/log"
-    chmod -f go= "$QBR_BUILD"/{log,in-*/log,roots,packages,servers/*/*} "${QBR_SRC:-$QBR_BUILD/src}/.apt" ||
-        true
-    ((EUID)) || [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID" "$QBR_BUILD/log"
+    # A tree builds in a subdirectory.
+    [[ -z $(ls -A "$QBR_BUILD/") || -e $mark || -e $QBR_BUILD/../.qbr-build ]] || is_in_checkout ||
+        die "$QBR_BUILD has files that are not ours; QBR_BUILD has to name a new or an empty directory"
+    [[ -e $mark || ! -w $QBR_BUILD ]] || : > "$mark"
+}
+
+is_in_checkout() { [[ $(realpath "$QBR_BUILD") == "$QBR_TOP/build" ]]; }
+
+# Logs may have passwords.
+close_logs() {
+    install -d -m 700 "$QBR_LOG"
+    ((EUID)) || [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID" "$QBR_LOG"
 }
 
 # The script calls it first thing, with its own arguments.
 need_root() {
-    ((EUID)) || { prepare_build; return; }
+    ((EUID)) || { close_logs; return; }
     may_be_root || cannot "this needs root, as it mounts file systems and starts servers in them"
     local name file keep=("PATH=$PATH")
     for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE DRIVER STEPS CI TERM DEBUG SSL_CERT_FILE \
@@ -165,12 +171,12 @@ need_root() {
 # The script calls it first thing, with its own arguments.
 need_build() {
     local foreign
-    ((EUID)) || { prepare_build; return; }
-    mkdir -p "$QBR_BUILD" 2> /dev/null ||
+    ((EUID)) || { close_logs; return; }
+    [[ -d $QBR_BUILD ]] ||
         die "you may not create $QBR_BUILD; QBR_BUILD=FOLDER names another folder for what is built"
     # Commands that need root leave such files.
     foreign=$(find "$QBR_BUILD/" -maxdepth 2 ! -user "$EUID" -print -quit 2> /dev/null) || true
-    [[ -n $foreign ]] || { prepare_build; return; }
+    [[ -n $foreign ]] || { close_logs; return; }
     may_be_root ||
         cannot "$foreign belongs to another user; QBR_BUILD=FOLDER names another folder for what is built"
     need_root "$@"
@@ -422,7 +428,6 @@ dev_cargo() { CARGO_TARGET_DIR=$QBR_BUILD/cargo CARGO_PROFILE_DEV_DEBUG=line-tab
 take_lock() {
     local name=$1 fd file=$QBR_BUILD/.lock-$1
     case " $QBR_LOCKS " in *" $name "*) return ;; esac
-    mkdir -p "$QBR_BUILD"
     exec {fd}>> "$file"
     if ! flock -n "$fd"; then
         say "waiting for another command to finish (it holds $file)"
@@ -482,26 +487,18 @@ wait_gone() {
     done
 }
 
-record_pid() {
-    local birth
-    birth=$(pid_birth "$2")
-    [[ -n $birth ]] || return 1
-    mkdir -p "$(dirname "$1")"
-    printf '%s %s\n' "$2" "$birth" > "$1.tmp"
-    mv "$1.tmp" "$1"
-}
-
+# The file has its own path, as a copy of the build directory must not stop the daemons of the original.
 daemon_pid() {
-    local pid='' birth=''
-    { read -r pid birth < "$1"; } 2> /dev/null || return 1
-    [[ -n $birth && $(pid_birth "$pid") == "$birth" ]] || return 1
+    local pid='' birth='' path=''
+    { read -r pid birth path < "$1"; } 2> /dev/null || return 1
+    [[ $path -ef $1 && $(pid_birth "$pid") == "$birth" ]] || return 1
     echo "$pid"
 }
 
 start_daemon() {
-    local pidfile=$1 log=$2 fd pid
+    local pidfile=$1 log=$2 fd pid birth
     shift 2
-    mkdir -p "$(dirname "$log")"
+    mkdir -p "$(dirname "$log")" "$(dirname "$pidfile")"
     (
         trap - EXIT INT TERM HUP
         # A daemon outlives the commands above it, so it must not hold their locks.
@@ -510,10 +507,10 @@ start_daemon() {
     ) >> "$log" 2>&1 < /dev/null &
     pid=$!
     disown "$pid"
-    record_pid "$pidfile" "$pid" || {
-        tail -n 20 "$log" | sed 's/^/    | /' >&2
-        return 1
-    }
+    birth=$(pid_birth "$pid")
+    [[ -n $birth ]] || { show_logs "$log"; return 1; }
+    echo "$pid $birth $(realpath "$pidfile")" > "$pidfile.tmp"
+    mv "$pidfile.tmp" "$pidfile"
 }
 
 stop_daemon() {
@@ -527,3 +524,5 @@ stop_daemon() {
     fi
     rm -f "$pidfile"
 }
+
+claim_build

@@ -84,7 +84,7 @@ shown_mirror() { debian_mirror main | sed 's|//.*@|//|'; }
 
 # fail_with_log NAME TEXT
 fail_with_log() {
-    tail -n 20 "$QBR_LOG/$1.log" | sed 's/^/    | /' >&2
+    show_logs "$QBR_LOG/$1.log"
     cannot "${*:2}; see $QBR_LOG/$1.log"
 }
 
@@ -132,6 +132,7 @@ newest() {
 # Unpack source version $1 (with epoch) as folder $2; fails when the archive lists it but does not have it.
 fetch() {
     local version=$1 folder=$2 tmp files
+    [[ ! -e $folder || -f $folder/$MARK ]] || die "$folder is not ours; QBR_SRC names another directory"
     tmp=$(mktemp -d "$SRC/.tmp.XXXXXX")
     at_exit "rm -rf '$tmp'"
     step "fetching QEMU source $version"
@@ -148,10 +149,9 @@ fetch() {
     [[ ! -f $tmp/tree/pythondeps.toml ]] ||
         sed -i '/^pycotap *=/d; /^\[tooling\]/,/^$/{/^"/d}' "$tmp/tree/pythondeps.toml"
     printf '%s\n' "$version" > "$tmp/tree/$MARK"
-    rm -rf "$folder.old"
-    [[ ! -e $folder ]] || mv "$folder" "$folder.old" || die "$folder is in the way"
+    [[ ! -e $folder ]] || mv "$folder" "$tmp/old" || die "$folder is in the way"
     mv "$tmp/tree" "$folder" || die "$folder could not be made"
-    rm -rf "$folder.old" "$tmp"
+    rm -rf "$tmp"
 }
 
 prepare() {

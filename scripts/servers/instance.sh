@@ -35,8 +35,6 @@ usage() {
 # Read the settings of the instance; fails if it does not exist.
 load() {
     [[ -f $dir/conf ]] || return 1
-    # Version 0.5.0 has saved a directory in /dev/shm.
-    local run
     # shellcheck source=/dev/null
     source "$dir/conf"
     [[ ! -f $dir/port ]] || port=$(< "$dir/port")
@@ -113,9 +111,6 @@ choose_ports() {
     )
     port=$(< "$dir/port")
 }
-
-# show_logs FILE...: the ends of those that exist.
-show_logs() { tail -qn 20 "$@" 2> /dev/null | sed 's/^/    | /' >&2 || true; }
 
 # kill_processes PID...: SIGKILL, and wait until they are gone.
 kill_processes() {

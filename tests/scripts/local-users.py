@@ -176,16 +176,13 @@ def no_other_user_can_create_the_directory_of_the_sockets():
     assert sh(f"mkdir {directory} && rmdir {directory}", OTHER)[0], f"another user can create {directory}"
 
 
-def next_command_closes_an_old_build_directory():
-    old = "roots/old", "packages/old", "servers/gluster/old", "log", "in-trixie/log", "src/.apt"
-    secrets = [f"build/{directory}/secret" for directory in old]
+def only_root_and_the_caller_read_the_logs():
     for function in ("need_root", "need_build"):
-        for path in secrets:
-            write(path, "")
-        must(f"cd build; chmod 755 roots packages {' '.join(old)}")
-        assert len(readable_files(OTHER, *secrets)) == len(secrets)
+        write("build/log/secret", "")
+        must("chmod 755 build/log")
+        assert readable_files(OTHER, "build/log/secret")
         must(f"source scripts/lib.sh; {function}", SUDO_UID=str(CALLER))
-        assert not (files := readable_files(OTHER, *secrets)), files[:5]
+        assert not readable_files(OTHER, "build/log/secret")
     must("cat build/log/secret", CALLER)
 
 
@@ -267,7 +264,7 @@ TESTS = [
     no_brick_talks_to_a_user_who_takes_the_port_of_glusterd,
     only_root_and_the_caller_read_the_files_of_servers,
     no_other_user_can_create_the_directory_of_the_sockets,
-    next_command_closes_an_old_build_directory,
+    only_root_and_the_caller_read_the_logs,
     servers_of_tests_are_out_of_reach,
     downloads_have_the_network_of_the_host,
     proxy_passes_sudo_outside_of_its_command_line,

@@ -165,7 +165,7 @@ def bare_debian(place, directory):
         }}
         overlay {build}/roots/trixie-bare root bare
         overlay {build}/roots/trixie trixie tree
-        mkdir -p {source}/build/{{src,roots/trixie}}; : > {source}/build/.not-ours
+        mkdir -p {source}/build/{{src,roots/trixie}}
         tar -c -C {top} --exclude=./{{.git,build,target}} {excluded} . | tar -x -C {source}
         cp {build}/in-trixie/tested.a {source}/
         rm -f root/.complete root/sbin/init; chmod 755 root/etc/apt

@@ -1,10 +1,8 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""make clean removes what the commands have built, and nothing else."""
+"""A build directory is all ours, or no command touches it. make clean removes nothing outside of it."""
 
-import glob
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -44,8 +42,8 @@ def build_directory_of_the_checkout_is_removed():
     assert not os.path.exists("build"), files("build")
 
 
-def build_directory_of_an_older_version_is_removed():
-    sh("mkdir -p build/cargo-home/registry build/demo build/log; touch build/.lock-demo; scripts/clean.sh")
+def build_directory_of_the_checkout_needs_no_mark():
+    sh("mkdir -p build/cargo-home/registry build/demo build/log; scripts/clean.sh")
     assert not os.path.exists("build"), files("build")
 
 
@@ -54,36 +52,58 @@ def second_run_does_nothing():
     assert not os.path.exists("build")
 
 
-def older_files_of_the_user_stay():
-    sh(f"export QBR_BUILD=$PWD/own; mkdir -p own/cargo-home; {COMMAND}; mkdir own/in-trixie")
-    sh("QBR_BUILD=own scripts/clean.sh")
-    assert files("own") == ["cargo-home"], files("own")
+def new_or_empty_directory_is_used_and_emptied():
+    for first in ("true", "mkdir own"):
+        sh(f"export QBR_BUILD=$PWD/own; {first}; {COMMAND}; mkdir own/demo; {COMMAND}; scripts/clean.sh")
+        os.rmdir("own")
 
 
-def newer_files_of_the_user_stay():
-    own = "audit bench/a cargo deb/a demo lib/a log/a packages/a qemu-10.0 src/qemu-10.0/a tools/a".split()
-    sh(
-        f"""export QBR_BUILD=$PWD/own; {COMMAND}; cd own; mkdir -p src/.apt; touch lib.a
-        for path in {" ".join(own)}; do install -D lib.a $path; done; mv lib.a lib/libqemu_block_rs.a
-        ../scripts/clean.sh"""
-    )
-    assert sorted(sh("find own -type f -printf '%P '").split()) == own, files("own")
+def directory_with_files_of_the_user_is_refused_and_unchanged():
+    sh("mkdir -p own/{demo,log,src/qemu-10.0}; touch own/{demo/a,log/a.log,src/qemu-10.0/a,.lock-other}")
+    before = sh("ls -lAR --full-time own")
+    for command in (COMMAND, "scripts/clean.sh", "scripts/demo.sh", "scripts/qemu.sh", "scripts/check.sh"):
+        said = sh(f"export QBR_BUILD=own; {command}", status=1)
+        assert "own has files that are not ours" in said and sh("ls -lAR --full-time own") == before, said
 
 
-def other_directory_of_an_older_version_stays():
-    said = sh("mkdir -p old/cargo-home; touch old/.lock-demo; QBR_BUILD=old scripts/clean.sh", status=1)
-    assert "an older version" in said and os.path.exists("old/cargo-home"), said
+def link_in_place_of_the_build_directory_is_not_the_checkouts_own():
+    sh("mkdir own; touch own/a; ln -s own build; scripts/clean.sh", status=1)
+    assert files("own") == ["a"], files("own")
+
+
+def tree_builds_in_a_subdirectory():
+    sh(f"{COMMAND}; mkdir -p build/in-trixie/modules; QBR_BUILD=build/in-trixie; {COMMAND}")
+
+
+def path_with_a_space_is_refused():
+    assert "has a space" in sh(f"export QBR_BUILD='My Build'; {COMMAND}", status=1)
+    said = sh(f"mkdir 'My Code'; cp '{TOP}/Makefile' 'My Code'; make -C 'My Code' demo", status=2)
+    assert "has a space" in said, said
 
 
 def file_of_the_user_is_not_taken_for_a_server():
-    sh(f"{COMMAND}; mkdir -p build/servers/ceph/a; echo touch ran > build/servers/ceph/a/conf")
-    sh("scripts/clean.sh")
-    assert os.listdir("build") == ["servers"] and os.listdir("build/servers/ceph/a") == ["conf"]
+    sh(f"{COMMAND}; mkdir -p build/servers/ceph/a; echo touch $PWD/ran > build/servers/ceph/a/conf")
+    sh("scripts/clean.sh; test ! -e ran")
 
 
-def directory_that_no_command_has_used_is_not_touched():
-    sh("mkdir -p home/lib home/log; QBR_BUILD=home scripts/clean.sh")
-    assert files("home") == ["lib", "log"], files("home")
+def interruption_leaves_no_part_of_a_tree():
+    sh(
+        f"""{COMMAND}; mkdir -p tools build/roots/trixie/usr; touch build/roots/trixie/.complete
+        echo 'find . -name usr -delete; exit 130' > tools/rm; chmod +x tools/rm
+        PATH=$PWD/tools:$PATH scripts/clean.sh""",
+        status=130,
+    )
+    assert not os.path.exists("build/roots/trixie/.complete"), files("build")
+    sh(f"{COMMAND}; scripts/clean.sh; test ! -e build")
+
+
+def copy_of_a_checkout_does_not_stop_the_daemons_of_the_original():
+    try:
+        sh("source scripts/lib.sh; start_daemon build/pid log sleep 600")
+        sh("mkdir copy; cp -a scripts build copy; cd copy; source scripts/lib.sh; stop_daemon build/pid")
+        sh("source scripts/lib.sh; daemon_pid build/pid")
+    finally:
+        sh("source scripts/lib.sh; stop_daemon build/pid")
 
 
 def no_link_is_followed():
@@ -91,7 +111,7 @@ def no_link_is_followed():
         f"""{COMMAND}; mkdir -p other/mypy build/in-trixie; ln -s ../../other build/in-trixie/link
         ln -s ../other build/cargo-home; ln -s ../other build/tools; scripts/clean.sh"""
     )
-    assert files("other") == ["mypy"] and files("build") == ["cargo-home", "tools"], files("build")
+    assert files("other") == ["mypy"] and not os.path.exists("build"), files("other")
 
 
 def no_mount_is_entered():
@@ -106,7 +126,6 @@ def no_mount_is_entered():
         status=1,
     )
     assert files("other") == ["mypy"] and "trixie/a b is mounted" in said, said
-    assert not os.path.exists("build/in-trixie")
 
 
 def running_command_keeps_its_files():
@@ -123,32 +142,22 @@ def daemon_holds_no_lock_of_the_commands_above_it():
         sh("source scripts/lib.sh; stop_daemon pid")
 
 
-def table_has_every_directory_that_a_script_names():
-    names = set()
-    for pattern in ("scripts/**/*.sh", "tests/**/*.sh", "tests/**/*.py"):
-        for path in glob.glob(os.path.join(TOP, pattern), recursive=True):
-            with open(path, encoding="utf-8") as file:
-                names.update(re.findall(r'(?:\$QBR_BUILD/|join\(BUILD, ")([a-z][a-z-]*)["/\s]', file.read()))
-    with open("scripts/clean.sh", encoding="utf-8") as file:
-        words = set(re.findall("[a-z]+", file.read()))
-    unknown = {name for name in names if {*name.split("-")} - words}
-    assert "roots" in names and not unknown, unknown
-
-
 TESTS = [
     build_directory_of_the_checkout_is_removed,
-    build_directory_of_an_older_version_is_removed,
+    build_directory_of_the_checkout_needs_no_mark,
     second_run_does_nothing,
-    older_files_of_the_user_stay,
-    newer_files_of_the_user_stay,
-    other_directory_of_an_older_version_stays,
+    new_or_empty_directory_is_used_and_emptied,
+    directory_with_files_of_the_user_is_refused_and_unchanged,
+    link_in_place_of_the_build_directory_is_not_the_checkouts_own,
+    tree_builds_in_a_subdirectory,
+    path_with_a_space_is_refused,
     file_of_the_user_is_not_taken_for_a_server,
-    directory_that_no_command_has_used_is_not_touched,
+    interruption_leaves_no_part_of_a_tree,
+    copy_of_a_checkout_does_not_stop_the_daemons_of_the_original,
     no_link_is_followed,
     no_mount_is_entered,
     running_command_keeps_its_files,
     daemon_holds_no_lock_of_the_commands_above_it,
-    table_has_every_directory_that_a_script_names,
 ]
 
 

@@ -146,12 +146,12 @@ def installation_says_where_it_installs(bench):
 
 
 def user_writes_to_a_build_directory_that_sudo_has_created(bench):
-    bench.function((), f"SUDO_UID={NOBODY}; need_root")
+    bench.run((), "env", f"SUDO_UID={NOBODY}", "bash", "-c", "source scripts/lib.sh; need_root")
     assert bench.run(USER, "touch", "build/rbd-name")[0] == 0
 
 
 def build_directory_of_root_leads_to_sudo(bench):
-    bench.function((), "SUDO_UID=; need_root")
+    bench.run((), "env", "SUDO_UID=", "bash", "-c", "source scripts/lib.sh; need_root")
     bench.write("tools/sudo", '#!/bin/sh\nrm "$5"; echo "sudo was called"\n')
     _, said = bench.function(USER, "QBR_NO_ROOT=; need_build")
     assert "sudo was called" in said, said

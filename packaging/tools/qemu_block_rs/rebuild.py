@@ -202,6 +202,8 @@ def prepare(build: Build) -> None:
     os.makedirs(STAGING)
     os.makedirs(WORK, 0o700, exist_ok=True)
     shutil.chown(WORK, USER, pwd.getpwnam(USER).pw_gid)
+    # Without their mark, the scripts refuse a directory that has downloads.
+    unprivileged("touch", f"{WORK}/.qbr-build")
 
 
 def fetch(build: Build, settings: dict[str, str]) -> str:
