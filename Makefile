@@ -30,7 +30,7 @@ help:
 	@echo '                   Only on a host without untrusted users (SECURITY.md)'
 	@echo 'make servers-stop  stop them'
 	@echo 'make bench         compare with the C drivers and the bare library, into build/bench/DRIVER/; BENCH_DRIVER=quorum: that one only'
-	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, with their source packages, into build/deb/'
+	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, into build/deb/; all but the modules have a source package'
 	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/installing.md)'
 	@echo 'make audit         check the licences and security advisories of the crates; needs cargo-deny, or the newest Rust'
 	@echo 'make release       VERSION=X.Y.Z: make check-all, then commit the version and the changelog (docs/releasing.md)'

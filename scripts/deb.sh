@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/, source packages
-# included.
+# make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/. All but the
+# modules have a source package.
 #
 # Usage: deb.sh [--tree|--current] [SUITE...]      bookworm, trixie, trixie-arm64 (a cross build); default:
 #                                                  the first two
@@ -54,8 +54,8 @@ vendor() {
     if [[ -f $folder.lock ]] && cmp -s "$QBR_TOP/Cargo.lock" "$folder.lock"; then return; fi
     step "downloading the crates of Cargo.lock into $folder"
     rm -rf "$folder" "$folder.lock"
-    run_logged deb-vendor "$QBR_TOP/scripts/servers/in-root" "$1" cargo vendor --locked --versioned-dirs \
-        --manifest-path "$QBR_TOP/Cargo.toml" "$folder" ||
+    run_logged deb-vendor "$QBR_TOP/scripts/servers/in-root" "$1" env -C "$QBR_TOP" bash -ec \
+        "source scripts/lib.sh; need_rust; cargo vendor --locked --versioned-dirs ${folder@Q}" ||
         die "the crates could not be fetched"
     python3 - "$folder" << 'END'
 import glob, json, os, sys
@@ -135,8 +135,8 @@ END
     # shellcheck disable=SC2016
     run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive \
         "cross=$cross" env -C "${work#"$tree"}" \
-        sh -ec 'apt="apt-get -q -y -o DPkg::Lock::Timeout=600"; $apt update || true;
-            $apt build-dep $cross ./*.dsc; $apt install lintian' ||
+        flock /.complete sh -ec 'apt-get -q update || true
+            apt-get -q -y build-dep $cross ./*.dsc; apt-get -q -y install lintian' ||
         die "what the packages are built with could not be installed in the $suite tree"
 
     step "building the packages for Debian $number (10 to 20 minutes of CPU time)"

@@ -13,21 +13,20 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 # sudo hands on what begins with QBR_.
 export QBR_DEMO_SUITE=${QBR_DEMO_SUITE:-${DEMO_SUITE:-}}
-is_debian || QBR_DEMO_SUITE=${QBR_DEMO_SUITE:-trixie}
 need_debian "$@"
 need_root "$@"
-has_gluster=1
-if ! may_mount; then
-    container_is_tree "$QBR_DEMO_SUITE" ||
-        cannot "this needs to mount file systems, and may not do so here. A container needs --privileged," \
-            "unless it has no init system and runs the demo's release of Debian"
-    has_gluster=''
-fi
+suite=${QBR_DEMO_SUITE:-$(host_suite)}
+case $suite in
+bookworm) release=12 series=7.2 ;;
+trixie) release=13 series=10.0 ;;
+*) die "DEMO_SUITE must be bookworm (Debian 12) or trixie (Debian 13), not '$suite'" ;;
+esac
+need_tree "$suite"
+may_mount && has_gluster=1 || has_gluster=''
 [[ -n ${QBR_HOST_NETWORK:-} ]] || exec "$QBR_TOP/scripts/servers/in-network" bash "$0" "$@"
 
 # qemu-io would set the modes of the terminal, which stops a job in the background.
 exec < /dev/null
-PATH=$PATH:/usr/sbin:/sbin
 FILES=3000
 DEMO=$QBR_BUILD/demo
 export QBR_GLUSTER=demo QBR_CEPH=demo
@@ -47,25 +46,18 @@ result() { printf '    %s%s%s\n' "$green" "$*" "$plain"; }
 
 # --- where the commands run ---------------------------------------------------------------------------------
 
-suite=${QBR_DEMO_SUITE:-$(host_suite)}
-case $suite in
-bookworm) release=12 series=7.2 ;;
-trixie) release=13 series=10.0 ;;
-*) die "DEMO_SUITE must be bookworm (Debian 12) or trixie (Debian 13), not '$suite'" ;;
-esac
-
 # Why the installed QEMU is not the one to show; nothing when it is.
 why_not_installed() {
-    local version
+    local package version
     [[ -n $has_gluster ]] || { echo "the container is the tree"; return; }
-    [[ -z $QBR_DEMO_SUITE ]] || { echo "DEMO_SUITE asks for it, or this is another distribution"; return; }
-    package_installed qemu-utils || { echo "no QEMU is installed on this machine"; return; }
+    [[ -z $QBR_DEMO_SUITE ]] || { echo "DEMO_SUITE asks for it"; return; }
+    ! is_private_tree || { echo "everything runs there"; return; }
+    for package in qemu-utils qemu-block-extra qemu-system-x86; do
+        package_installed "$package" || { echo "$package is not installed on this host"; return; }
+    done
     version=$(dpkg-query -W -f '${Version}' qemu-utils)
     [[ $version == 1:${series}[.+]* && $version != *~bpo* ]] ||
         { echo "the installed QEMU ($version) is not Debian $release's own"; return; }
-    package_installed qemu-block-extra ||
-        { echo "qemu-block-extra is not installed on this machine"; return; }
-    package_installed qemu-system-x86 || { echo "qemu-system-x86 is not installed on this machine"; return; }
     [[ $(command -v qemu-img) == /usr/bin/qemu-img ]] ||
         echo "the first qemu-img in PATH is not the distribution's"
 }
@@ -190,10 +182,10 @@ clean_up() {
     stop_daemon "$DEMO/primary.pid" 1
     stop_daemon "$DEMO/secondary.pid" 1
     stop_daemon "$DEMO/web.pid" 1
-    gluster destroy > /dev/null 2>&1 ||
-        say "the servers could not be stopped: scripts/servers/gluster.sh destroy, with QBR_GLUSTER=demo"
-    ceph destroy > /dev/null 2>&1 ||
-        say "the servers could not be stopped: scripts/servers/ceph.sh destroy, with QBR_CEPH=demo"
+    for server in gluster ceph; do
+        "$server" destroy > /dev/null 2>&1 ||
+            say "$server could not be stopped: QBR_${server^^}=demo scripts/servers/$server.sh destroy"
+    done
     rm -rf "$DEMO"
 }
 
@@ -204,17 +196,20 @@ printf '%sDebian %s, its own QEMU%s and a Ceph pool: %s%s\n\n' "$bold" "$release
     "${has_gluster:+, a Gluster volume}" 'our block drivers instead of the C ones' "$plain"
 announce_container
 take_lock demo
-at_exit clean_up
-gluster destroy > /dev/null 2>&1 || true
-ceph destroy > /dev/null 2>&1 || true
-rm -rf "$DEMO"
-mkdir -p "$DEMO"
-cd "$DEMO"
-
-need_packages e2fsprogs python3 procps iproute2
-reason=$(why_not_installed)
 # The servers run from a private tree in any case: their packages would start services on this machine.
 "$QBR_TOP/scripts/servers/root.sh" create "$suite" > /dev/null
+reason=$(why_not_installed)
+# All that this host needs, while the demo can still do without it.
+packages='e2fsprogs python3 procps iproute2'
+[[ -n $reason ]] || packages+=" strace $(qemu_packages "$series")"
+! builds_archive_for "$suite" || packages+=" $(archive_packages) $(rust_packages)"
+# shellcheck disable=SC2086
+try_packages $packages || continue_in_tree "$suite" "$harm"
+
+at_exit clean_up
+clean_up
+mkdir -p "$DEMO"
+cd "$DEMO"
 if [[ -n $reason ]]; then
     tree=$suite
     [[ -z $has_gluster ]] || step "Debian $release's QEMU from a private tree, as $reason"
@@ -222,7 +217,6 @@ if [[ -n $reason ]]; then
     modules=$QBR_BUILD/in-$suite/modules-dev
 else
     tree=''
-    need_packages strace
     step "Debian $release's QEMU, as installed"
     "${ONLINE[@]}" "$QBR_TOP/scripts/modules.sh" --dev > /dev/null
     modules=$QBR_BUILD/modules-dev
@@ -309,19 +303,12 @@ if [[ -n $has_gluster ]]; then
     title "Together with QEMU's C driver on the same volume, both ways"
     on_debian stock qemu-img convert -f raw -O raw "$url/disk.img" theirs.img
     same_hash theirs.img
-    result "the C driver reads what ours wrote: same SHA-256 ($took)"
+    result "the C driver reads what ours wrote: same SHA-256 ($took, as it waits for the library's shutdown)"
     on_debian qemu-img create -f raw "$url/theirs.img" 256M
     on_debian stock qemu-img convert -n -f raw -O raw disk.img "$url/theirs.img"
     on_debian qemu-img convert -f raw -O raw "$url/theirs.img" back.img
     same_hash back.img
     result "ours reads what the C driver wrote: same SHA-256 ($took)"
-
-    title "The same command twice: QEMU's C driver, then ours"
-    on_debian stock qemu-img info -f raw "$url/disk.img"
-    stock_took=$took
-    result "$stock_took (nearly all of it the library's shutdown, which the C driver waits for)"
-    on_debian qemu-img info -f raw "$url/disk.img"
-    result "$took"
 fi
 
 title "Onto Ceph, without librbd"

@@ -16,10 +16,12 @@
 #                                          tree of Debian 13
 #   need_mounts                            end with a clear message where file systems can't be mounted
 #   container_is_tree [SUITE]              whether this container takes the place of the private tree
+#   need_tree SUITE                        end with the reason unless one of these two holds
 #   hand_to_builder DIRECTORY              give it to a user id that nothing else has; "${AS_BUILDER[@]}" CMD
 #                                          runs CMD with that id
 #   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with
-#                                          QBR_NO_INSTALL=1
+#                                          QBR_NO_INSTALL=1. End if that would harm the host's servers or VMs
+#   try_packages PACKAGE...                the same, but fail then, with the reason in $harm
 #   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or
 #                                          QBR_SECURITY_MIRROR, else apt's; or nothing
 #   apt_transport_settings                 print the part of apt's configuration that says how to reach a
@@ -59,6 +61,7 @@ QBR_BUILD=${QBR_BUILD:-$QBR_TOP/build}
 case $QBR_BUILD in /*) ;; *) QBR_BUILD=$PWD/$QBR_BUILD ;; esac
 QBR_LOG=$QBR_BUILD/log
 export QBR_BUILD
+PATH=$PATH:/usr/sbin:/sbin
 # A list in the environment does not survive, so nested commands read the names of the locks their caller
 # holds.
 export QBR_LOCKS=${QBR_LOCKS:-}
@@ -191,14 +194,31 @@ need_mounts() {
 
 # A container that may not mount can't enter a tree. It is as disposable as one, so it gets the tree's
 # packages and runs the servers itself. That is wrong wherever an init system could start them as
-# services.
-# shellcheck disable=SC2120
-container_is_tree() {
-    ((EUID == 0)) && ! may_mount && is_debian && [[ ${1:-$(host_suite)} == "$(host_suite)" ]] || return 1
+# services, now or after a boot. Prints nothing if all is well.
+why_container_is_no_tree() {
+    local signs=0 needed=1
     # Linux gives the host's namespace this number.
-    [[ -e /.dockerenv || -e /run/.containerenv || $(readlink /proc/self/ns/pid) != 'pid:[4026531836]' ]] &&
-        [[ -r /proc/1/comm && ! -e /sbin/init && ! -d /run/systemd/system ]] &&
-        [[ $(< /proc/1/comm) != @(systemd|init|openrc-init|runit|runsvdir|s6-svscan|supervisord) ]]
+    [[ $(readlink /proc/self/ns/pid) == 'pid:[4026531836]' ]] || signs=1
+    [[ ! -e /.dockerenv && ! -e /run/.containerenv ]] || ((++signs))
+    # Many images have this link. But a VM that was made from an image has the engine's file too.
+    [[ ! -e /sbin/init ]] || needed=2
+    if ((EUID)) || ! is_debian || [[ $1 != "$(host_suite)" ]]; then
+        echo "this is not root in Debian $1"
+    elif [[ ! -r /proc/1/comm || -d /run/systemd/system || /proc/1/exe -ef /sbin/init ||
+        $(< /proc/1/comm) == @(systemd|init|openrc-init|runit|runsvdir|s6-svscan|supervisord) ]]; then
+        echo "an init system runs"
+    elif ((signs < needed)); then
+        echo "these may be a host's files: there is no /.dockerenv or /run/.containerenv, or no PID namespace"
+    fi
+}
+
+# shellcheck disable=SC2120
+container_is_tree() { ! may_mount && [[ -z $(why_container_is_no_tree "${1:-$(host_suite)}") ]]; }
+
+need_tree() {
+    may_mount || container_is_tree "$1" ||
+        cannot "this needs to mount file systems, and may not do so here; in a container: --privileged." \
+            "An ordinary container, such as debian:13, needs no mounts, but $(why_container_is_no_tree "$1")"
 }
 
 announce_container() {
@@ -217,18 +237,25 @@ is_debian() {
     esac
 }
 
+is_private_tree() { [[ -e /.complete && -e /etc/host-ca-certificates.crt ]]; }
+
 # The script calls it first thing, with its own arguments.
-need_debian() {
-    local name keep=()
-    ! is_debian || return 0
+need_debian() { is_debian || continue_in_tree trixie "this is not Debian 12 or 13" "$@"; }
+
+# continue_in_tree SUITE REASON ARG...: re-run the calling script there.
+continue_in_tree() {
+    local suite=$1 reason=$2 name keep=()
+    shift 2
     need_root "$@"
-    step "this is not Debian 12 or 13, so everything runs in a private tree of Debian 13"
-    "$QBR_TOP/scripts/servers/root.sh" create trixie
+    # Without a tree, end with the advice of need_packages.
+    may_mount || [[ -z ${harm:-} ]] || { need_packages "${missing[@]}"; return; }
+    step "$reason. So everything runs in a private tree of Debian $suite"
+    "$QBR_TOP/scripts/servers/root.sh" create "$suite"
     [[ ! -d ${QEMU:-} ]] || export QBR_MOUNT=$QEMU
     for name in QEMU DRIVER STEPS; do
         [[ -z ${!name:-} ]] || keep+=("$name=${!name}")
     done
-    exec "$QBR_TOP/scripts/servers/in-root" trixie "${keep[@]}" bash "$(realpath "$0")" "$@"
+    exec "$QBR_TOP/scripts/servers/in-root" "$suite" "${keep[@]}" bash "$(realpath "$0")" "$@"
 }
 
 # Any process with the id of a build could change its files through /proc/PID/cwd, and so the scripts that
@@ -247,10 +274,9 @@ print(os.getuid())' "$QBR_TOP/packaging/tools") || die "there is no free user id
         env -u http_proxy -u https_proxy -u QBR_MIRROR -u QBR_SECURITY_MIRROR)
 }
 
-host_suite() {
-    if [[ $(. /etc/os-release &&
-        echo "${VERSION_CODENAME:-}") == bookworm ]]; then echo bookworm; else echo trixie; fi
-}
+is_host_release() { [[ $1 == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; }
+
+host_suite() { if is_host_release bookworm; then echo bookworm; else echo trixie; fi; }
 
 need_tree_name() {
     case $1 in
@@ -279,25 +305,41 @@ package_installed() {
     [[ $(dpkg-query -W -f '${db:Status-Abbrev}' "$1" 2> /dev/null) == ?i* ]]
 }
 
-# What installing packages costs, in apt's words: "119 packages, 212 MB to download, 946 MB on disk". Nothing
-# when apt can't tell.
+# What installing packages costs, in apt's words: "119 new, 2 upgraded, 212 MB to download, 946 MB on disk".
 price() {
-    { LC_ALL=C apt-get --assume-no --no-install-recommends install "$@" 2> /dev/null < /dev/null ||
-        true; } | awk '
-        / newly installed, / { count = $3 }
+    # --assume-no would install whatever apt doesn't ask about.
+    { LC_ALL=C apt-get --print-uris -y --no-install-recommends install "$@" 2>&1 || true; } | awk '
+        / newly installed, / { count = $3 " new, " $1 " upgraded" }
         /^Need to get / { gsub(/^Need to get | of archives\.$/, ""); download = $0 }
         /^After this operation, / { disk = $4 " " $5 }
-        END { if (count) print count " packages, " download " to download, " disk " on disk" }'
+        END { print count ", " download " to download, " disk " on disk" }'
 }
 
-# The list of one source may be expired or gone, while the others have all that is needed.
-update_lists() {
-    run_logged apt-update "${apt[@]}" update ||
-        say "not all package lists could be read; continuing with the others"
+# install_once RUNNER...: one attempt of try_packages. It asks apt first, as new lists change the answer.
+install_once() {
+    local plan changed package
+    local simulate=("${apt[@]}" --simulate --ignore-hold --allow-change-held-packages install "${missing[@]}")
+    plan=$("${simulate[@]}" 2>&1) || { "$@" "${simulate[@]}"; return 1; }
+    # A new package has no old version in brackets.
+    mapfile -t changed < <(awk '$1 ~ /^(Inst|Remv|Purg)$/ && $3 ~ /^\[/ { print $2 }' <<< "$plan")
+    if ((${#changed[@]})) && ! is_private_tree; then
+        harm=$(dpkg-query -W -f '${Package} ${source:Package}\n' "${changed[@]}" |
+            awk '$2 ~ /ceph|gluster|qemu|libvirt/ { printf " %s", $1 }') || die "dpkg-query has failed"
+        harm=${harm:+installing what is missing $where would upgrade or remove$harm}
+        [[ -z $harm ]] || return 1
+    fi
+    step "installing $where: ${missing[*]} ($(price "${missing[@]}"))"
+    ((${#changed[@]} == 0)) || say "this upgrades ${changed[*]}"
+    "$@" "${apt[@]}" --no-remove install "${missing[@]}" || return
+    for package in "${missing[@]}"; do
+        package_installed "$package" ||
+            die "apt-get says it is done, but $package is not installed (see $QBR_LOG/apt.log)"
+    done
 }
 
-need_packages() {
-    local package missing=() apt cost where='on this host'
+try_packages() {
+    local package apt where='on this host'
+    missing=() harm=''
     [[ -z ${QBR_NO_INSTALL:-} ]] || return 0
     command -v dpkg-query > /dev/null ||
         die "this is not a Debian system: please install what these packages have, and set" \
@@ -308,41 +350,39 @@ need_packages() {
             container_is_tree || die "$package starts services, so it belongs in a private tree" \
                 "(scripts/servers/root.sh), never on this machine" ;;
         esac
-        package_installed "$package" || missing+=("$package")
+        [[ " ${missing[*]} " == *" $package "* ]] || package_installed "$package" || missing+=("$package")
     done
     ((${#missing[@]})) || return 0
     may_be_root ||
         cannot "these packages are missing, and installing them needs root: apt-get install ${missing[*]}"
     # Marked as automatically installed, so that `apt-get autoremove` takes them back.
     apt=("${ONLINE[@]}" env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C.UTF-8
-        apt-get -q -y --no-install-recommends --no-remove -o APT::Get::Mark-Auto=true
+        apt-get -q -y --no-install-recommends -o APT::Get::Mark-Auto=true
         -o DPkg::Lock::Timeout=600 -o Acquire::Retries=3 -o Dpkg::Use-Pty=0)
-    [[ ! -e /.complete ]] || where='in the private tree'
+    # The lock waits for root.sh, which may be copying the tree.
+    ! is_private_tree || where='in the private tree' apt=(flock /.complete "${apt[@]}")
     ! container_is_tree || where='in this container'
     if ((EUID)); then
         step "installing packages $where needs root; running sudo"
         sudo true || cannot "these packages are missing: apt-get install ${missing[*]}"
         apt=(sudo "${apt[@]}")
     fi
-    cost=$(price "${missing[@]}")
-    if [[ -z $cost ]]; then
-        step "reading the package lists"
-        update_lists
-        cost=$(price "${missing[@]}")
-    fi
-    step "installing $where: ${missing[*]}${cost:+ ($cost)}"
-    # Lists that are out of date make the first try fail at once; only then are they read anew.
+    # Lists that are missing or out of date make the first try fail at once; only then are they read anew.
     mkdir -p "$QBR_LOG"
-    : > "$QBR_LOG/apt.log"
-    if ! with_progress "$QBR_LOG/apt.log" "${apt[@]}" install "${missing[@]}"; then
-        update_lists
-        run_logged apt "${apt[@]}" install "${missing[@]}" ||
-            die "these packages could not be installed: ${missing[*]}"
-    fi
-    for package in "${missing[@]}"; do
-        package_installed "$package" ||
-            die "apt-get says it is done, but $package is not installed (see $QBR_LOG/apt.log)"
-    done
+    ! install_once with_progress "$QBR_LOG/apt.log" || return 0
+    [[ -z $harm ]] || return 1
+    step "reading the package lists"
+    # The list of one source may be expired or gone, while the others have all that is needed.
+    run_logged apt-update "${apt[@]}" update ||
+        say "not all package lists could be read; continuing with the others"
+    ! install_once run_logged apt || return 0
+    [[ -n $harm ]] || die "these packages could not be installed: ${missing[*]}"
+    return 1
+}
+
+need_packages() {
+    try_packages "$@" || cannot "$harm. Nothing was installed. When the host may be upgraded, type this," \
+        "and run the command again: sudo apt-get install --no-install-recommends ${missing[*]}"
 }
 
 # Other vendors name their suites like Debian's, so the origin decides. $2: what a URL from apt has to match.
@@ -368,6 +408,26 @@ apt_transport_settings() {
 archive_packages() {
     echo gcc g++ libc6-dev binutils pkg-config libclang-dev libglusterfs-dev librados-dev libradospp-dev \
         libcryptsetup-dev libssl-dev
+}
+
+# What fetching a source package needs.
+source_packages() {
+    echo dpkg-dev patch xz-utils ca-certificates
+    ! is_debian || echo debian-archive-keyring
+}
+
+# The Debian packages that configuring QEMU version $1 needs, with the libraries that show in its headers and
+# those of the drivers that exist here.
+qemu_packages() {
+    echo gcc libc6-dev make pkg-config ninja-build meson python3 python3-venv libglib2.0-dev zlib1g-dev \
+        libaio-dev liburing-dev libzstd-dev libglusterfs-dev librados-dev
+    # QEMU before 8.1 wants a display library even for its tools.
+    ((${1%%.*} >= 8)) || echo libpixman-1-dev
+}
+
+# Debian 13 builds QEMU with one more library that shows in its headers. Nothing where it isn't known.
+blkio_packages() {
+    ((${1%%.*} < 8)) || ! apt-cache show libblkio-dev > /dev/null 2>&1 || echo libblkio-dev
 }
 
 # Whether the version $1 is $2 or newer.
@@ -398,6 +458,10 @@ rust_packages() {
         echo rustc-web cargo-web
     fi
 }
+
+# Whether this host builds the unoptimised archive for the tree $1. The tree builds its own if it has another
+# release, or if the host has a Rust that is too old.
+builds_archive_for() { [[ -z ${QBR_ARCHIVE:-} ]] && is_host_release "$1" && (rust_packages) &> /dev/null; }
 
 need_rust() {
     local packages

@@ -12,8 +12,6 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/build/qemu-common.sh
-source "$(dirname "${BASH_SOURCE[0]}")/build/qemu-common.sh"
 
 DRIVERS=(gluster rbd quorum replication)
 dev=''

@@ -9,6 +9,7 @@ set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 need_root "$@"
 need_mounts
+need_packages iproute2
 
 export QBR_GLUSTER=servers QBR_CEPH=servers
 gluster() { "$QBR_TOP/scripts/servers/gluster.sh" "$@"; }

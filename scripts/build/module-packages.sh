@@ -14,8 +14,6 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
-# shellcheck source=scripts/build/qemu-common.sh
-source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
 
 SELF=$QBR_TOP/scripts/build/module-packages.sh
 USAGE="usage: module-packages.sh SUITE list tree|current|VERSION, or SUITE build"

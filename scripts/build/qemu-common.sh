@@ -7,26 +7,6 @@ qemu_source_version() {
     cat "$1/.debian-source-version" 2>/dev/null || cat "$1/VERSION"
 }
 
-# What fetching a source package needs.
-source_packages() {
-    echo dpkg-dev patch xz-utils ca-certificates
-    ! is_debian || echo debian-archive-keyring
-}
-
-# The Debian packages that configuring QEMU version $1 needs, with the libraries that show in its headers and
-# those of the drivers that exist here.
-qemu_packages() {
-    echo gcc libc6-dev make pkg-config ninja-build meson python3 python3-venv libglib2.0-dev zlib1g-dev \
-        libaio-dev liburing-dev libzstd-dev libglusterfs-dev librados-dev
-    # QEMU before 8.1 wants a display library even for its tools.
-    ((${1%%.*} >= 8)) || echo libpixman-1-dev
-}
-
-# Debian 13 builds QEMU with one more library that shows in its headers. Nothing where it isn't known.
-blkio_packages() {
-    ((${1%%.*} < 8)) || ! apt-cache show libblkio-dev > /dev/null 2>&1 || echo libblkio-dev
-}
-
 # A Python interpreter that has a meson which this QEMU accepts: the system's where it is new enough,
 # else one in a virtual environment under the build folder.
 qemu_python() {

@@ -2,11 +2,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Configure a QEMU source tree just far enough to compile block drivers against it, without building QEMU.
 #
-#   scripts/build/qemu-headers.sh [--cflags] [--pkgversion TEXT] [--to FOLDER] [--release-config]
-#       VERSION|SOURCE-FOLDER
+#   scripts/build/qemu-headers.sh [--pkgversion TEXT] [--to FOLDER] [--release-config] VERSION|SOURCE-FOLDER
 #
-# Prints the configured folder (default build/headers/NAME-OF-SOURCE), or with --cflags the compiler flags for
-# an adapter on one line; the flags are also in FOLDER/adapter-cflags, one per line. All paths are absolute.
+# Prints the configured folder (default build/headers/NAME-OF-SOURCE). The compiler flags for an adapter are
+# in FOLDER/adapter-cflags, one per line. All paths are absolute.
 # VERSION is what scripts/build/qemu-source.sh takes. --release-config: the modules are to run in Debian's own
 # executables, so a feature of Debian's build that shows in QEMU's headers must not be left out.
 set -euo pipefail
@@ -18,19 +17,18 @@ source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
 need_build "$@"
 # QEMU's generators would leave their bytecode in the source, which may be the user's.
 export PYTHONDONTWRITEBYTECODE=1
-cflags='' release='' pkgversion='' folder='' what=''
+release='' pkgversion='' folder='' what=''
 while [[ $# -gt 0 ]]; do
     case $1 in
-    --cflags) cflags=1 ;;
     --release-config) release=1 ;;
     --pkgversion) pkgversion=$2; shift ;;
     --to) folder=$2; shift ;;
-    -*) die "unknown option $1; usage: $(sed -n '5,6s/^# *//p' "${BASH_SOURCE[0]}")" ;;
+    -*) die "unknown option $1; usage: $(sed -n '5s/^# *//p' "${BASH_SOURCE[0]}")" ;;
     *) what=$1 ;;
     esac
     shift
 done
-[[ -n $what ]] || die "usage: $(sed -n '5,6s/^# *//p' "${BASH_SOURCE[0]}")"
+[[ -n $what ]] || die "usage: $(sed -n '5s/^# *//p' "${BASH_SOURCE[0]}")"
 
 src=$("$QBR_TOP/scripts/build/qemu-source.sh" "$what")
 folder=${folder:-$QBR_BUILD/headers/$(basename "$src")}
@@ -74,10 +72,4 @@ run_logged "headers-$(basename "$folder")" ninja -C "$folder" "${headers[@]}" ||
     die "QEMU's generated headers could not be made"
 python3 "$QBR_TOP/scripts/build/qemu-cflags.py" "$folder" > "$folder/adapter-cflags.new"
 mv "$folder/adapter-cflags.new" "$folder/adapter-cflags"
-
-if [[ -n $cflags ]]; then
-    tr '\n' ' ' < "$folder/adapter-cflags"
-    echo
-else
-    echo "$folder"
-fi
+echo "$folder"

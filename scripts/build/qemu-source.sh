@@ -19,8 +19,6 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
-# shellcheck source=scripts/build/qemu-common.sh
-source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
 
 SRC=${QBR_SRC:-$QBR_BUILD/src}
 APT_DIR=$SRC/.apt

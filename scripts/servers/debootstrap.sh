@@ -28,7 +28,7 @@ programs() {
     ((${#missing[@]})) || return 0
     if [[ -z ${QBR_NO_INSTALL:-} ]] && command -v dnf > /dev/null && [[ ! -e /etc/debian_version ]]; then
         step "installing on this host: ${rpms[*]}"
-        run_logged dnf dnf install -y "${rpms[@]}" ||
+        run_logged dnf dnf install -y "--exclude=*"{ceph,rados,rbd,gluster,qemu,libvirt}"*" "${rpms[@]}" ||
             die "dnf has failed; install these programs: ${missing[*]}"
     elif [[ -z ${QBR_NO_INSTALL:-} ]] && command -v apt-get > /dev/null; then
         need_packages "${debs[@]}"

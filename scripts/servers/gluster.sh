@@ -90,7 +90,8 @@ brick_store() {
     esac
     if [[ ! -f $dir/bricks.img ]]; then
         truncate -s "${QBR_BRICK_SIZE:-20G}" "$dir/bricks.img"
-        run_logged "gluster-$name" mkfs.ext4 -q -F "$dir/bricks.img" || die "mkfs.ext4 failed"
+        run_logged "gluster-$name" "$QBR_TOP/scripts/servers/in-root" "$suite" \
+            mkfs.ext4 -q -F "$dir/bricks.img" || die "mkfs.ext4 failed"
     fi
     if mount -o loop,noatime "$dir/bricks.img" "$bricks" 2> /dev/null; then return; fi
     # No loop devices (a container): keep the bricks in memory. They are gone after stop, and so are the

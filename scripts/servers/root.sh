@@ -6,11 +6,7 @@
 #   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below,
 #                                                  and give it the host's current mirror and proxy
 #   scripts/servers/root.sh need SUITE             the same, but nothing if the tree has its packages
-#   scripts/servers/root.sh run SUITE [--] CMD...  run CMD inside it; the same as scripts/servers/in-root
-#                                                  SUITE CMD..., which says what CMD sees
 #   scripts/servers/root.sh path SUITE             print its folder
-#   scripts/servers/root.sh versions SUITE         print the versions of QEMU, Gluster, Ceph and rustc in it
-#   scripts/servers/root.sh destroy SUITE          remove it
 #
 # SUITE: bookworm, trixie, or a copy of trixie with newer packages: trixie-backports (QEMU of the backports),
 # trixie-forky (Ceph and Gluster of Debian's testing). Where those packages can't be fetched, create ends with
@@ -22,11 +18,8 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
-# shellcheck source=scripts/build/qemu-common.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../build/qemu-common.sh"
 
 KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
-PATH=$PATH:/usr/sbin:/sbin
 
 usage() {
     sed -n '6,/^#$/s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2
@@ -53,17 +46,11 @@ packages() {
     echo glusterfs-server glusterfs-client libglusterfs-dev nftables
     echo ceph-mon ceph-osd ceph-mgr ceph-common ceph-immutable-object-cache librados-dev libradospp-dev \
         python3-rados python3-rbd rbd-mirror rbd-nbd
-    echo libcryptsetup-dev libssl-dev
-    echo gcc g++ make pkg-config meson ninja-build libclang-dev libglib2.0-dev zlib1g-dev dpkg-dev patch \
-        flex bison
-    # Ceph of testing may upgrade Python or a library. After that upgrade, Debian 13's packages for a build
-    # can't be added.
-    [[ $1 != trixie-forky ]] || qemu_packages 10.0
-    case $1 in
-    # Debian 12 has qemu-storage-daemon in another package, and a new enough Rust under another name.
-    bookworm) echo qemu-system-common rustc-web cargo-web ;;
-    *) echo rustc cargo ;;
-    esac
+    # For the modules. Rust, clang and g++ come with the first archive that is built in the tree, if any is.
+    qemu_packages 10.0
+    echo dpkg-dev patch libcryptsetup-dev libssl-dev
+    # Debian 12 has qemu-storage-daemon in another package.
+    [[ $1 != bookworm ]] || echo qemu-system-common
 }
 
 # The suite from which a copy of trixie takes newer packages, and those packages. Nothing for other trees.
@@ -105,6 +92,7 @@ APT::Sandbox::User "root";
 APT::Keep-Downloaded-Packages "1";
 Dir::Cache::archives "$QBR_BUILD/cache/apt/$1/";
 DPkg::Use-Pty "0";
+DPkg::Lock::Timeout "600";
 END
 }
 
@@ -179,21 +167,24 @@ bootstrap() {
     fi
     rm -rf --one-file-system "$tmp"
     mkdir -p "$tmp" "$cache/partial"
-    # debootstrap takes a container without this right for a file system that is mounted with noexec.
-    mknod "$tmp/null" c 1 3 2> /dev/null && : 2> /dev/null > "$tmp/null" ||
-        cannot "this needs to make device files, and may not do so in $tmp; in a container: --privileged," \
-            "and not rootless"
+    # debootstrap has one message for both.
+    mknod "$tmp/null" c 1 3 2> /dev/null ||
+        cannot "this needs to make device files in $tmp; in a container: --privileged, and not rootless"
+    : 2> /dev/null > "$tmp/null" ||
+        cannot "the file system of $QBR_BUILD is mounted with nodev; QBR_BUILD=DIRECTORY names another one"
     rm "$tmp/null"
     step "creating a private Debian $suite tree in ${tmp%.tmp} (about a minute)"
-    run_logged "root-$suite" "${debootstrap[@]}" --variant=minbase --cache-dir="$cache" \
-        "$suite" "$tmp" "$url" || die "debootstrap $suite failed"
+    # Its mounts end with it, however it ends.
+    run_logged "root-$suite" unshare --mount --propagation private "${debootstrap[@]}" --variant=minbase \
+        --cache-dir="$cache" "$suite" "$tmp" "$url" || die "debootstrap $suite failed"
 }
 
 copy_of_trixie() {
-    (create trixie "$QBR_BUILD/roots/trixie")
+    local from=$QBR_BUILD/roots/trixie
+    (create trixie "$from")
     step "copying the Debian trixie tree"
     run_logged root-copy rm -rf --one-file-system "$1"
-    run_logged root-copy cp -a --one-file-system --reflink=auto "$QBR_BUILD/roots/trixie" "$1"
+    run_logged root-copy flock "$from/.complete" cp -a --one-file-system --reflink=auto "$from" "$1"
 }
 
 install_packages() {
@@ -221,9 +212,20 @@ install_packages() {
     mv "$root/.complete.new" "$root/.complete"
 }
 
+# Scripts install more packages in a complete tree, and may have been interrupted there, or still be at work.
+finish_installation() {
+    local suite=$1 root=$2 tree=("$QBR_TOP/scripts/servers/in-root" "$2" DEBIAN_FRONTEND=noninteractive)
+    [[ -n $(ls "$root/var/lib/dpkg/updates" && "${tree[@]}" dpkg --audit) ]] || return 0
+    step "finishing an earlier installation in the private tree"
+    run_logged "root-$suite" "${tree[@]}" flock /.complete \
+        sh -c 'dpkg --configure -a; apt-get -q -y --fix-broken install' ||
+        die "the tree can't be repaired; make clean removes it"
+}
+
 create() {
     local suite=$1 root=$2 old
     take_lock "root-$suite"
+    [[ ! -f $root/.complete ]] || finish_installation "$suite" "$root"
     if is_complete "$suite" "$root"; then
         old=$(< "$root/etc/apt/sources.list")
         configure_apt "$suite" "$root"
@@ -246,36 +248,18 @@ create() {
     say "Debian $suite is ready: $(versions "$root" | tr '\n' ' ')"
 }
 
-# The container keeps its apt and its Rust, and can't run Gluster's servers.
+# The container keeps its apt, and can't run Gluster's servers.
 fill_container() {
     forbid_services ''
     # shellcheck disable=SC2046
-    need_packages $(packages "$1" | tr ' ' '\n' |
-        grep -vxE 'glusterfs-(server|client)|nftables|(rustc|cargo).*')
+    need_packages $(packages "$1" | tr ' ' '\n' | grep -vxE 'glusterfs-(server|client)|nftables')
 }
 
 versions() {
     awk '/^Package: / { name = $2 } /^Status: / { is_installed = $4 == "installed" }
         /^Version: / && is_installed &&
-            name ~ /^(qemu-utils|glusterfs-server|ceph-osd|rustc|rustc-web)$/ { print name "=" $2 }' \
+            name ~ /^(qemu-utils|glusterfs-server|ceph-osd)$/ { print name "=" $2 }' \
         "$1/var/lib/dpkg/status"
-}
-
-# Processes whose root directory is this tree.
-processes_in() {
-    local root pid
-    root=$(cd "$1" && pwd -P)
-    for pid in /proc/[0-9]*; do
-        [[ $(readlink "$pid/root" 2> /dev/null) != "$root" ]] || echo "${pid#/proc/}"
-    done
-}
-
-destroy() {
-    local root=$1 pids
-    [[ -e $root ]] || return 0
-    pids=$(processes_in "$root")
-    [[ -z $pids ]] || die "these processes still run inside $root; stop them first: ${pids//$'\n'/ }"
-    rm -rf --one-file-system "$root" "$root.tmp"
 }
 
 (($# >= 2)) || usage
@@ -283,36 +267,20 @@ command=$1 suite=$2
 need_tree_name "$suite"
 root=$QBR_BUILD/roots/$suite
 case $command in
-path)
-    echo "$root"
-    ;;
-run)
-    shift 2
-    exec "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"
-    ;;
-create | need)
-    need_root "$@"
-    if container_is_tree "$suite"; then
-        [[ $command == need ]] && package_installed ceph-osd || fill_container "$suite"
-        exit
-    fi
-    if [[ $command == need ]] && is_complete "$suite" "$root"; then exit; fi
-    ((${#ONLINE[@]} == 0)) || exec "${ONLINE[@]}" "$0" "$@"
-    is_debian || "$QBR_TOP/scripts/servers/debootstrap.sh" programs
-    need_mounts
-    install -d -m 700 "$QBR_BUILD/roots"
-    create "$suite" "$root"
-    # The builder of a package runs in the tree, and must not read the password of a proxy or a mirror.
-    chmod 700 "$root/etc/apt"
-    ;;
-versions)
-    need_root "$@"
-    versions "$root"
-    ;;
-destroy)
-    need_root "$@"
-    take_lock "root-$suite"
-    destroy "$root"
-    ;;
+path) echo "$root" && exit ;;
+create | need) ;;
 *) usage ;;
 esac
+need_root "$@"
+if container_is_tree "$suite"; then
+    [[ $command == need ]] && package_installed ceph-osd || fill_container "$suite"
+    exit
+fi
+if [[ $command == need ]] && is_complete "$suite" "$root"; then exit; fi
+((${#ONLINE[@]} == 0)) || exec "${ONLINE[@]}" "$0" "$@"
+is_debian || "$QBR_TOP/scripts/servers/debootstrap.sh" programs
+need_tree "$suite"
+install -d -m 700 "$QBR_BUILD/roots"
+create "$suite" "$root"
+# The builder of a package runs in the tree, and must not read the password of a proxy or a mirror.
+chmod 700 "$root/etc/apt"

@@ -12,8 +12,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 need_build "$@"
 version=$1 status=0
 src=$("$QBR_TOP/scripts/build/qemu-source.sh" "$version")
-cflags=$("$QBR_TOP/scripts/build/qemu-headers.sh" --cflags "$version")
-read -ra flags <<< "$cflags"
+headers=$("$QBR_TOP/scripts/build/qemu-headers.sh" "$version")
+mapfile -t flags < "$headers/adapter-cflags"
 need_packages clang-19
 # The flags are gcc's. Older versions of clang misjudge QEMU's guards of the graph lock.
 for compiler in gcc \

@@ -23,8 +23,6 @@ fi
 cell=$1
 shift
 
-is_host_release() { [[ $1 == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; }
-
 # in_tree TREE [VARIABLE=VALUE...] SCRIPT...
 in_tree() {
     "$QBR_TOP/scripts/servers/in-root" "$1" "QBR_BUILD=$QBR_BUILD/in-$1" \
@@ -32,11 +30,11 @@ in_tree() {
 }
 
 # The unoptimised modules for the programs of a tree. They share the host's archive with the tests at the C
-# ABI. The tree builds its own if it has another release, or if the host has a Rust that is too old.
+# ABI.
 dev_tree() {
     local archive=${QBR_ARCHIVE:-}
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
-    if [[ -z $archive ]] && is_host_release "$1" && (rust_packages) &> /dev/null; then
+    if builds_archive_for "$1"; then
         "$QBR_TOP/scripts/build/archive.sh" --dev > /dev/null
         archive=$QBR_BUILD/lib/dev/libqemu_block_rs.a
     fi

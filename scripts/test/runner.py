@@ -252,6 +252,10 @@ class Run:
 
     def __init__(self, steps, records, processors):
         self.waiting, self.records, self.processors = list(steps), records, processors
+        # The tests with real servers.
+        self.served = {
+            step.name for step in steps if step.tiers and any(name.startswith("tree-") for name in step.needs)
+        }
         # By process id: the step, and when it began.
         self.running = {}
         # By name of the step: its result, and why this machine can't run it.
@@ -404,6 +408,8 @@ class Run:
                 f"skipped: {' '.join(name for name in self.reasons if self.reasons[name] == reason)}: "
                 f"{reason}"
             )
+        if self.served and self.served <= self.reasons.keys():
+            print("warning: all tests with real servers were skipped")
         print(f"{passed} passed, {failed} failed{f', {skipped} skipped' if skipped else ''}")
         return passed > 0 and failed == 0
 

@@ -8,8 +8,6 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
-# shellcheck source=scripts/build/qemu-common.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../build/qemu-common.sh"
 
 tier=${1:-}
 if [[ -n ${QEMU:-} ]]; then
@@ -49,11 +47,10 @@ if ((EUID)) && has_servers; then
 fi
 need_build "$@"
 ! has_servers || announce_container
-PATH=$PATH:/usr/sbin:/sbin
 take_lock check
 if may_be_root; then
     # shellcheck disable=SC2046
-    need_packages $(packages | tr ' ' '\n' | sort -u)
+    try_packages $(packages) || continue_in_tree "$(host_suite)" "$harm" "$@"
     need_rust
     # shellcheck disable=SC2046
     ! has_linters || need_packages $(rust_lint_package fmt) $(rust_lint_package clippy)

@@ -111,10 +111,12 @@ def clean_stops_the_servers_and_leaves_mounts(terminal):
 
 
 def container_with_an_init_system_is_refused(terminal):
-    for path in ("/sbin/init", "/run/systemd/system"):
-        said = terminal.type(f"mkdir -p {path}; make demo", succeeds=False)
-        assert "needs to mount" in said and "installing" not in said, said
-        terminal.type(f"rmdir {path}")
+    said = terminal.type("mkdir -p /run/systemd/system; make demo", succeeds=False)
+    assert "an init system runs" in said and "installing" not in said, said
+    said = terminal.type("rmdir /run/systemd/system; touch /sbin/init; make demo", succeeds=False)
+    assert "a host's files" in said and "installing" not in said, said
+    # The further tests run in a container whose init system is only installed.
+    terminal.type("touch /.dockerenv")
 
 
 def demo_runs_all_but_gluster(terminal):

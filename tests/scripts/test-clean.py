@@ -55,7 +55,7 @@ def second_run_does_nothing():
 def new_or_empty_directory_is_used_and_emptied():
     for first in ("true", "mkdir own"):
         sh(f"export QBR_BUILD=$PWD/own; {first}; {COMMAND}; mkdir own/demo; {COMMAND}; scripts/clean.sh")
-        os.rmdir("own")
+        sh("rmdir own")
 
 
 def directory_with_files_of_the_user_is_refused_and_unchanged():

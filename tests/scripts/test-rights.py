@@ -50,9 +50,8 @@ class Bench:
         shutil.copytree(os.path.join(TOP, "scripts"), os.path.join(folder, "scripts"))
         subprocess.run(["chmod", "-R", "go=rX", os.path.join(folder, "scripts")], check=True)
         # These tests are about a host, also if they run in a container.
-        if not os.path.exists("/sbin/init"):
-            with open(os.path.join(folder, "scripts", "lib.sh"), "a", encoding="utf-8") as library:
-                library.write("container_is_tree() { false; }\n")
+        with open(os.path.join(folder, "scripts", "lib.sh"), "a", encoding="utf-8") as library:
+            library.write("container_is_tree() { false; }\n")
         self.tools = os.path.join(folder, "tools")
         os.mkdir(self.tools)
         self.write("tools/apt-get", APT)
@@ -170,7 +169,8 @@ def check_runs_what_can_run_and_says_why_the_rest_is_skipped(bench):
         for script in ("check.sh", "check-extra.sh"):
             status, said = bench.run(rights, f"scripts/{script}")
             assert status == 0, said
-            *_, reasons, result = said.strip().splitlines()
+            *_, reasons, warning, result = said.strip().splitlines()
+            assert warning == "warning: all tests with real servers were skipped", said
             assert reasons.startswith("skipped: tree-") and reason in reasons, said
             assert " passed, 0 failed, " in result, said
             shutil.rmtree(os.path.join(bench.folder, "build"))

@@ -1,0 +1,233 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""What the commands install on a host, what they take for a container, and how a private tree recovers.
+
+The host is an overlay of this one, in memory. Its real apt and dpkg know only a few empty packages.
+"""
+
+import os
+import subprocess
+import sys
+import tempfile
+
+TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+# Mounts the overlay on $1/root, with the scripts of the checkout $2, and runs $3 in it as process 1.
+ENTER = """
+cd "$1"; mount -t tmpfs layers .; cd "$PWD"; mkdir upper work root
+mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work host root || exit 77
+cd root; mkdir -p qbr/tools; cp -r "$2/scripts" qbr/
+rm -f .complete .dockerenv sbin/init
+for path in run tmp etc/apt var/cache/apt var/lib/apt var/lib/dpkg; do mount -t tmpfs empty $path; done
+mount -t proc proc proc; mount --rbind /dev dev
+exec chroot . bash -ec "$3"
+"""
+FUNCTIONS = r"""
+cd /qbr; PATH=/qbr/tools:$PATH
+mkdir -p /repo /etc/apt/{apt.conf.d,preferences.d} /var/lib/dpkg/{info,updates}; touch /var/lib/dpkg/status
+echo 'deb [trusted=yes] copy:/repo ./' > /etc/apt/sources.list
+
+# package NAME VERSION SOURCE [FIELD [POSTINST]]: replace it in the repository.
+package() {
+    rm -rf /tmp/p /repo/"$1"_*; mkdir -p /tmp/p/DEBIAN
+    printf '%s\n' "Package: $1" "Version: $2" "Source: $3" 'Architecture: all' 'Maintainer: A <a@b.invalid>' \
+        'Description: empty' ${4:+"$4"} > /tmp/p/DEBIAN/control
+    printf '#!/bin/sh\n%s\n' "${5:-}" | install /dev/stdin /tmp/p/DEBIAN/postinst
+    dpkg-deb -Znone -b /tmp/p /repo > /dev/null
+}
+publish() {
+    for file in /repo/*.deb; do
+        dpkg-deb -f "$file"
+        printf 'Filename: %s\nSize: %s\n' "${file##*/}" "$(stat -c %s "$file")"
+        printf 'SHA256: %s\n\n' "$(sha256sum < "$file" | cut -c 1-64)"
+    done > /repo/Packages
+}
+# release VERSION SOURCE: a server and the headers of its library.
+release() {
+    package server "$1" "$2" "Depends: library (= $1)"
+    package library "$1" "$2"
+    package librados-dev "$1" "$2" "Depends: library (= $1)"
+    publish
+}
+# old_server SOURCE: it is installed, and the mirror has an update that apt doesn't know yet.
+old_server() {
+    release 1 "$1"; apt-get -qq update; apt-get -qq install server > /dev/null; release 2 "$1"
+    : > /var/log/dpkg.log
+}
+# stub FILE SCRIPT
+stub() { printf '#!/bin/bash\n%s\n' "$2" | install /dev/stdin "$1"; }
+lib() { bash -ec "source scripts/lib.sh; $1" || echo "status $?"; }
+without_mounts() { setpriv --bounding-set=-sys_admin --inh-caps=-all "$@" || echo "status $?"; }
+changes() { echo "changes: $(grep -cE ' (install|upgrade|remove) ' /var/log/dpkg.log)"; }
+"""
+
+
+class Skip(Exception):
+    """The test can't run here."""
+
+
+def host(script):
+    """Run a script on a new host; what it prints."""
+    namespaces = ["unshare", "--mount", "--net", "--pid", "--kill-child"]
+    if subprocess.run([*namespaces, "true"], capture_output=True, check=False).returncode:
+        raise Skip("this needs to mount file systems")
+    with tempfile.TemporaryDirectory() as folder:
+        done = subprocess.run(
+            [*namespaces, "bash", "-ec", ENTER, "-", folder, TOP, f"{FUNCTIONS}\n{script}\nexit"],
+            env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+    if done.returncode == 77:
+        raise Skip("this needs an overlay of the root directory")
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+def check_refusal(prepare):
+    said = host(f"{prepare}; lib 'need_packages librados-dev'; changes")
+    assert "status 77" in said and "changes: 0" in said, said
+    assert "upgrade or remove library server" in said and "sudo apt-get install" in said, said
+
+
+def servers_and_hypervisor_are_not_upgraded():
+    for source in ("ceph", "glusterfs", "qemu", "libvirt"):
+        check_refusal(f"old_server {source}; apt-get -qq update")
+
+
+def update_that_only_the_second_attempt_finds_is_not_installed():
+    check_refusal("old_server ceph")
+
+
+def held_server_is_named():
+    check_refusal("old_server ceph; apt-mark hold server library")
+
+
+def server_is_not_removed():
+    check_refusal("old_server ceph; package librados-dev 2 other 'Conflicts: library'; publish")
+
+
+def other_upgrades_are_named():
+    said = host("old_server other; lib 'need_packages librados-dev'; changes")
+    assert "changes: 3" in said and "1 new, 2 upgraded" in said and "this upgrades" in said, said
+
+
+def asking_for_the_price_installs_nothing():
+    said = host("release 1 other; apt-get -qq update; : > /var/log/dpkg.log; lib 'price library'; changes")
+    assert "changes: 0" in said and " to download, " in said, said
+
+
+def demo_and_check_continue_in_the_tree():
+    for command in ("demo", "check"):
+        said = host(
+            f"""old_server ceph
+            stub tools/dpkg-query '[[ $* != *Abbrev* || $* == *rados-dev ]] || exec echo ii
+                exec /usr/bin/dpkg-query "$@"'
+            for name in rustc cargo; do stub tools/$name 'echo rust 1.85.0'; done
+            stub scripts/servers/root.sh true; stub scripts/servers/in-root 'echo "in the tree: $*"'
+            QBR_HOST_NETWORK=own scripts/{command}.sh; changes"""
+        )
+        assert "in the tree: " in said and command in said.splitlines()[-2] and "changes: 0" in said, said
+
+
+def container(prepare):
+    """What the demo says without the right to mount. It ends where it would install the servers."""
+    stubs = "stub scripts/servers/root.sh 'echo installing servers >&2; exit 1'"
+    return host(f"{stubs}; {prepare}; QBR_NO_INSTALL=1 without_mounts scripts/demo.sh")
+
+
+def container_runs_the_servers_if_no_init_system_runs():
+    for files in ("/tmp/a", "/sbin/init /.dockerenv", "/sbin/init /run/.containerenv"):
+        assert "installing servers" in (said := container(f"touch {files}")), said
+
+
+def refusal_of_a_container_names_the_condition():
+    for prepare, reason in (
+        ("touch /sbin/init", "a host's files"),
+        ("touch /.dockerenv; mkdir -p /run/systemd/system", "an init system runs"),
+        ("touch /.dockerenv; printf runit > /proc/1/comm", "an init system runs"),
+        ("touch /.dockerenv; ln -s /bin/bash /sbin/init", "an init system runs"),
+    ):
+        said = container(prepare)
+        assert "status 77" in said and reason in said and "debian:13" in said, said
+
+
+def servers_in_a_container_get_debians_python():
+    said = host(
+        """mkdir -p /usr/local/bin; rm -f /usr/local/bin/python3; stub /usr/local/bin/python3 true
+        without_mounts scripts/servers/in-root "$(lib host_suite)" sh -c 'command -v python3'"""
+    )
+    assert said == "/usr/bin/python3\n", said
+
+
+def tree_recovers_from_an_interrupted_installation():
+    """The host stands in for the tree."""
+    said = host(
+        r"""package slow 1 slow '' '[ -e /again ] || { touch /again; kill -KILL $PPID; }'
+        package next 1 next; publish; apt-get -qq update
+        stub scripts/servers/in-root 'exec env "${@:2}"'
+        sed -i '/^(($# >= 2))/i is_complete() { true; }; configure_apt() { true; }' scripts/servers/root.sh
+        mkdir -p build/roots; ln -s / build/roots/trixie; touch /.complete /etc/host-ca-certificates.crt
+        lib 'need_packages slow'; echo interrupted
+        scripts/servers/root.sh create trixie; lib 'need_packages slow next; echo installed'"""
+    )
+    assert "status 1\ninterrupted" in said and said.endswith("\ninstalled\n"), said
+
+
+# root.sh finds what it would install.
+BOOTSTRAP = """mkdir -p /usr/share/{keyrings,debootstrap/scripts}; export QBR_NO_INSTALL=1
+    touch /usr/share/debootstrap/scripts/trixie"""
+
+
+def killed_debootstrap_leaves_no_mount():
+    said = host(
+        f"""{BOOTSTRAP}; stub tools/debootstrap 'mount --mkdir -t proc proc "${{@: -2:1}}/proc"; kill -HUP $$'
+        scripts/servers/root.sh create trixie || ! grep /qbr/build/ /proc/mounts"""
+    )
+    assert "debootstrap trixie failed" in said, said
+
+
+def file_system_without_devices_is_named():
+    said = host(
+        f"""{BOOTSTRAP}; mount --mkdir -t tmpfs -o nodev build build
+        scripts/servers/root.sh create trixie || true"""
+    )
+    assert "nodev" in said and "QBR_BUILD" in said, said
+
+
+TESTS = [
+    servers_and_hypervisor_are_not_upgraded,
+    update_that_only_the_second_attempt_finds_is_not_installed,
+    held_server_is_named,
+    server_is_not_removed,
+    other_upgrades_are_named,
+    asking_for_the_price_installs_nothing,
+    demo_and_check_continue_in_the_tree,
+    container_runs_the_servers_if_no_init_system_runs,
+    refusal_of_a_container_names_the_condition,
+    servers_in_a_container_get_debians_python,
+    tree_recovers_from_an_interrupted_installation,
+    killed_debootstrap_leaves_no_mount,
+    file_system_without_devices_is_named,
+]
+
+
+def main():
+    failed = 0
+    for test in TESTS:
+        name = f"host: {test.__name__.replace('_', ' ')}"
+        try:
+            test()
+            print(f"ok - {name}")
+        except Skip as reason:
+            print(f"skip - {name} # {reason}")
+        except AssertionError as error:
+            failed += 1
+            print(f"not ok - {name}\n# " + (str(error).strip() or "assertion").replace("\n", "\n# "))
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
