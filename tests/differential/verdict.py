@@ -45,6 +45,8 @@ class Outcome:
     # A second writer has changed the qcow2 image of a running VM in an earlier step. With any driver, data
     # and errors then depend on what the VM has cached, and so on timing.
     is_corrupt: bool = False
+    # A mixed run has started no process with our drivers yet. So they are not to blame for this step.
+    is_only_c: bool = False
     # The name of the VM at the start of the step.
     vm: str = None
     # At the start of the step, the guest has just read, and has not written yet.
@@ -96,6 +98,8 @@ def faults(judges, ours):
     One such finding fails the test, and no exception applies.
     """
     for number, our in ours.outcomes.items():
+        if our.is_only_c:
+            continue
         theirs = [c.outcomes[number] for c in judges if number in c.outcomes]
         if our.status == Status.CRASHED:
             yield Finding("crashed", our.step, our.message)
@@ -121,6 +125,8 @@ def costs(c, ours):
             continue
         allowed = FACTOR * their.seconds + SECONDS + min(max(lead or 0, 0), WATCH)
         lead = 0 if our.leaves_watch else None if lead is None else lead + their.seconds - our.seconds
+        if our.is_only_c:
+            continue
         if our.status > their.status:
             yield Finding(
                 our.status.name.lower(), our.step, f"{our.message} (C: {their.status.name.lower()})"
@@ -131,7 +137,7 @@ def costs(c, ours):
             yield Finding("changes data where C refuses", our.step, f"C: {their.message}")
         for name in our.left - their.left:
             yield Finding(name, our.step, f"{our.left[name]}, C: {their.left[name]}")
-    if c.cost and ours.cost:
+    if c.cost and ours.cost and not all(one.is_only_c for one in ours.outcomes.values()):
         if excess_operations(c, ours) > 0:
             yield Finding("operations", None, f"{dict(ours.cost.operations)}, C: {dict(c.cost.operations)}")
         if ours.cost.space > FACTOR * c.cost.space + SPACE:

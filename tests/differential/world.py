@@ -76,6 +76,7 @@ class World:
         self.is_recovering = False
         # See Outcome.
         self.is_corrupt = self.has_failed_writer = False
+        self._is_only_c = sides == "mixed"
         # Clear while a fault lasts.
         self.is_healthy = threading.Event()
         self.is_healthy.set()
@@ -86,7 +87,8 @@ class World:
 
     def begin(self, step):
         """A step's random choices don't depend on other steps, so shrinking leaves them as they are."""
-        self.step, self.outcome, self.late_fault = step, Outcome(step, is_corrupt=self.is_corrupt), None
+        self.step, self.late_fault = step, None
+        self.outcome = Outcome(step, is_corrupt=self.is_corrupt, is_only_c=self._is_only_c)
         # The images that the step has written, with their Content. They are read after the fault.
         self.copies = []
         self.chance = random.Random(f"{self._seed} {step.number}")
@@ -116,9 +118,15 @@ class World:
             pause = min(1.5 * pause, 0.2)
 
     def next_side(self):
-        if self._sides == "mixed" and self.disk.get("beside_c"):
-            return "ours" if self.vm else "c"
-        return self._side_chance.choice(("c", "ours")) if self._sides == "mixed" else self._sides
+        if self._sides != "mixed":
+            return self._sides
+        if self.disk.get("beside_c"):
+            side = "ours" if self.vm else "c"
+        else:
+            side = self._side_chance.choice(("c", "ours"))
+        if side == "ours":
+            self._is_only_c = self.outcome.is_only_c = False
+        return side
 
     def prepare_retry(self, message):
         """Waits for the end of the fault, as an operator does before a paused VM continues."""

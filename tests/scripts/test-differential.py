@@ -144,6 +144,30 @@ def panics():
     yield "a panic of a thread is a crash", world.outcome.status, Status.CRASHED
 
 
+def blamed(sides, *steps):
+    """The findings of a costly run with wrong data and an error in each step. A step is given by whether its
+    process starts beside a VM. In a mixed run such a process has our drivers, and any other has QEMU's."""
+    world = World(SCENARIO._replace(disk=SCENARIO.disk | {"beside_c": True}), sides, None, None, "")
+    c, ours = result()._replace(outcomes={}), result(operations=2000)._replace(outcomes={})
+    for step, world.vm in zip(SCENARIO.steps, steps):
+        world.begin(step)
+        world.next_side()
+        world.note_wrong("disk", {0}, "")
+        world.outcome.worsen(Status.FAILED)
+        c.outcomes[step.number], ours.outcomes[step.number] = Outcome(step), world.outcome
+    return [finding.key() for finding in (*faults([c], ours), *costs(c, ours))]
+
+
+def mixed_runs():
+    yield "a mixed run without our drivers has no finding", blamed("mixed", False, False), []
+    yield (
+        "a mixed run counts from its first process with our drivers",
+        blamed("mixed", False, True, False),
+        [("wrong data", 2), ("wrong data", 3), ("failed", 2), ("failed", 3), ("operations", None)],
+    )
+    yield "a control run counts without our drivers", len(blamed("c", False)), 3
+
+
 def repeats():
     yield "wrong data in one run fails", reported([{}], [WRONG, {}]), "wrong data"
     yield "a hang in one run fails", reported([{}], [BLOCKED, {}]), "blocked"
@@ -266,7 +290,9 @@ def scenarios():
 
 def checks():
     """Yields a name, what was found, and what is right."""
-    return itertools.chain(verdicts(), panics(), repeats(), exceptions(), contents(), scenarios())
+    return itertools.chain(
+        verdicts(), panics(), mixed_runs(), repeats(), exceptions(), contents(), scenarios()
+    )
 
 
 def main():
