@@ -67,11 +67,21 @@ uint64_t stats_ended(enum stats_request_kind kind)
     return count;
 }
 
-bool stats_has_event(const char *part)
+unsigned stats_count_events(const char *part)
 {
     const struct stats_layout *stats = stats_now();
+    const char *at = (const char *)stats->events, *end = at + sizeof(stats->events);
+    unsigned count = 0;
 
-    return memmem(stats->events, sizeof(stats->events), part, strlen(part));
+    for (; (at = memmem(at, end - at, part, strlen(part))); at++) {
+        count++;
+    }
+    return count;
+}
+
+bool stats_has_event(const char *part)
+{
+    return stats_count_events(part);
 }
 
 bool stats_is_waiting(enum stats_wait wait)

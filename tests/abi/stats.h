@@ -22,6 +22,8 @@ int stats_descriptor(void);
 uint64_t stats_ended(enum stats_request_kind kind);
 /* Whether an event has this text in it. */
 bool stats_has_event(const char *part);
+/* How many events have it. */
+unsigned stats_count_events(const char *part);
 /* Whether a request in flight is in this wait. */
 bool stats_is_waiting(enum stats_wait wait);
 /*

@@ -5,9 +5,11 @@
 #include "map.h"
 
 #include "../host/thread.h"
+#include "../stats.h"
 
 #define HANDLE 77
 #define WARNING "its pool is full, so a client without a watch may be alive"
+#define WAIT "time to renew their watches"
 
 /* The other client owns the lock, and has no watch. */
 static void open_beside_an_absent_owner(BlockDriverState *bs, const char *map_options)
@@ -92,6 +94,53 @@ TEST(rbd_pool_that_fills_again_before_the_owner_has_had_its_time_keeps_the_lock)
     CHECK_INT(rbd_finish(write), -ENOSPC);
     CHECK_CONTAINS(warning_take(), WARNING);
     check_owner_is_untouched();
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+/* Longer than the driver relies on a renewed watch. */
+#define WATCH_LIFE_IS_OVER 21
+
+/* Starts a write, and holds its request for the lock that follows the wait for renewals. */
+static struct rbd_request *write_until_second_list(BlockDriverState *bs, QEMUIOVector *qiov)
+{
+    struct rbd_request *write;
+
+    open_beside_an_absent_owner(bs, "rw");
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    write = rbd_start_write(bs, 0, qiov);
+    ceph_wait_for_held(1);
+    ceph_release(0);
+    ceph_wait_for_held(1);
+    return write;
+}
+
+TEST(rbd_slow_check_for_space_does_not_outdate_a_list_of_watchers)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *write = write_until_second_list(&bs, qiov);
+
+    ceph_mode(CEPH_ANY, CEPH_WHEN_RELEASED);
+    ceph_release(0);
+    outage_ends_after(WATCH_LIFE_IS_OVER);
+    CHECK_INT(rbd_finish(write), 0);
+    CHECK_INT(stats_count_events(WAIT), 1);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+/* The pool may have been full while the request was on its way. */
+TEST(rbd_late_list_of_watchers_gives_the_owner_time_again)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *write = write_until_second_list(&bs, qiov);
+
+    outage_ends_after(WATCH_LIFE_IS_OVER);
+    CHECK_INT(rbd_finish(write), 0);
+    CHECK_INT(stats_count_events(WAIT), 2);
     rbd_close(&bs);
     qiov_free(qiov);
 }

@@ -64,9 +64,12 @@ impl Owner {
 
     /// False if no wait was needed. Fails as soon as the pool is full.
     async fn wait_for_renewals(&self, rq: &Request, lacks_owner: bool) -> Result<bool, Error> {
+        // The OSD has made the list by now. The time of the request won't do: a request can be held up while
+        // the pool fills, and watches expire.
+        let received = Instant::now();
         self.header.check_space(rq).await?;
         let renewal = *self.renewal.lock();
-        let is_recent = matches!(renewal, Renewal::Done(at) if at.elapsed() < WATCH_LIFE);
+        let is_recent = matches!(renewal, Renewal::Done(at) if received.duration_since(at) < WATCH_LIFE);
         if is_recent || !lacks_owner && renewal != Renewal::Blocked {
             return Ok(false);
         }
