@@ -144,3 +144,36 @@ TEST(rbd_late_list_of_watchers_gives_the_owner_time_again)
     rbd_close(&bs);
     qiov_free(qiov);
 }
+
+/* The owner closes the image between the request's look at the lock and its list of watchers. */
+static void check_no_wait_for_an_owner_that_leaves(struct rbd_request request)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *started;
+
+    open_beside_an_absent_owner(&bs, "rw");
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    request.bs = &bs;
+    started = rbd_start(loop_default(), request);
+    ceph_wait_for_held(1);
+    ceph_lock_as(IMAGE, 0, "", "");
+    outage_ends_after(0);
+    CHECK_INT(rbd_finish(started), 0);
+    CHECK_INT(stats_count_events(WAIT), 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_write_does_not_wait_for_an_owner_that_has_left)
+{
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+
+    check_no_wait_for_an_owner_that_leaves((struct rbd_request){ .op = R_WRITE, .bytes = 512, .qiov = qiov });
+    qiov_free(qiov);
+}
+
+TEST(rbd_forwarded_operation_does_not_wait_for_an_owner_that_has_left)
+{
+    check_no_wait_for_an_owner_that_leaves(
+        (struct rbd_request){ .op = R_TRUNCATE, .offset = 2 * OBJECTS * OBJECT });
+}

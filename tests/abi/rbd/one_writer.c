@@ -6,8 +6,10 @@
 #include "operator.h"
 
 #include "../host/thread.h"
+#include "../stats.h"
 
 #define SETTING "rbd_default_map_options"
+#define WAIT "time to renew their watches"
 #define REQUEST_SIZE 27
 
 static const unsigned char request_lock[REQUEST_SIZE] = { 7,    1,    21, 0, 0, 0, 2, 0, 0, 0,
@@ -312,6 +314,23 @@ TEST(rbd_one_writer_breaks_the_lock_of_a_dead_owner_at_its_start)
     start_vm(&bs);
     WAIT_UNTIL(ceph_lock_holder(IMAGE) == ceph_last_client());
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_newcomer_does_not_wait_for_an_owner_that_has_left)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    vm_is_running = true;
+    start_vm(&bs);
+    ceph_wait_for_held(1);
+    ceph_lock_as(IMAGE, 0, "", "");
+    outage_ends_after(0);
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) == ceph_last_client());
+    CHECK_INT(stats_count_events(WAIT), 0);
     rbd_close(&bs);
 }
 

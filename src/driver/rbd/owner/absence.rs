@@ -10,8 +10,10 @@
 use std::mem;
 use std::time::{Duration, Instant};
 
+use super::acquire::client_of;
 use super::{Owner, Renewal};
 use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::format::notify::ClientId;
 use crate::driver::rbd::jobs::RETRY;
 use crate::errno::Errno;
 use crate::host::Request;
@@ -23,8 +25,8 @@ const WATCH_LIFE: Duration = Duration::from_secs(20);
 
 impl Owner {
     /// Judges a list of watchers that the caller has just got. `None` if each live client is in the list;
-    /// otherwise the pause before the caller gets a new list. Waits for renewals if the list `lacks_owner`,
-    /// or the pool was full.
+    /// otherwise the pause before the caller gets a new list. Waits for renewals if the pool was full, or if
+    /// the lock still belongs to the owner that is `absent` from the list.
     ///
     /// # Errors
     /// `ENOSPC` in a full pool, unless the caller `waits_for_space`; the librados error.
@@ -32,10 +34,10 @@ impl Owner {
     pub(super) async fn doubt_watchers(
         &self,
         rq: &Request,
-        lacks_owner: bool,
+        absent: Option<ClientId>,
         waits_for_space: bool,
     ) -> Result<Option<Duration>, Error> {
-        match self.wait_for_renewals(rq, lacks_owner).await {
+        match self.wait_for_renewals(rq, absent).await {
             Err(Error::Errno(errno)) if is_full(errno) => {
                 if mem::replace(&mut *self.renewal.lock(), Renewal::Blocked) != Renewal::Blocked {
                     self.header.stats.warning(&format!(
@@ -46,7 +48,7 @@ impl Owner {
                 }
                 waits_for_space.then_some(Some(RETRY)).ok_or_else(|| errno.into())
             }
-            has_waited => Ok(has_waited?.then_some(Duration::ZERO)),
+            is_outdated => Ok(is_outdated?.then_some(Duration::ZERO)),
         }
     }
 
@@ -62,16 +64,20 @@ impl Owner {
         rq.sleep(pause).await
     }
 
-    /// False if no wait was needed. Fails as soon as the pool is full.
-    async fn wait_for_renewals(&self, rq: &Request, lacks_owner: bool) -> Result<bool, Error> {
+    /// True if the caller needs a new list. Fails as soon as the pool is full.
+    async fn wait_for_renewals(&self, rq: &Request, absent: Option<ClientId>) -> Result<bool, Error> {
         // The OSD has made the list by now. The time of the request won't do: a request can be held up while
         // the pool fills, and watches expire.
         let received = Instant::now();
         self.header.check_space(rq).await?;
         let renewal = *self.renewal.lock();
         let is_recent = matches!(renewal, Renewal::Done(at) if received.duration_since(at) < WATCH_LIFE);
-        if is_recent || !lacks_owner && renewal != Renewal::Blocked {
+        if is_recent || absent.is_none() && renewal != Renewal::Blocked {
             return Ok(false);
+        }
+        // An owner that closes the image releases the lock, and then ends its watch.
+        if absent.is_some() && self.header.lock_info(rq).await?.auto_owner().map(client_of) != absent {
+            return Ok(true);
         }
         self.header.stats.event("other clients get time to renew their watches");
         for _ in 0..RENEWAL_SECONDS {

@@ -140,8 +140,7 @@ impl Owner {
             // Nobody notifies the removal of a user's lock.
             return if step == Step::Fail { Err(error) } else { Ok(Next::Wait(RETRY)) };
         };
-        let owner_id =
-            ClientId { instance: u64::try_from(owner.entity.number).unwrap_or(0), handle: owners_watch };
+        let owner_id = client_of((owner, owners_watch));
         let is_own = self.header.is_own(owner_id.instance);
         let motive =
             if share::is_of_this_process(owner_id.instance) { motive.within_process() } else { motive };
@@ -187,7 +186,7 @@ impl Owner {
             }
         };
         if holder == Holder::Dead && !is_own {
-            if let Some(pause) = self.doubt_watchers(rq, true, waits_for_space).await? {
+            if let Some(pause) = self.doubt_watchers(rq, Some(owner_id), waits_for_space).await? {
                 return Ok(if pause.is_zero() { Next::Again } else { Next::Wait(pause) });
             }
         }
@@ -459,6 +458,11 @@ impl Owner {
     pub(crate) fn client(&self) -> Option<ClientId> {
         self.watcher.handle().map(|watch| self.header.client(watch))
     }
+}
+
+/// The id by which the image's other clients know an [`Info::auto_owner`].
+pub(super) fn client_of((owner, handle): (&Locker, u64)) -> ClientId {
+    ClientId { instance: u64::try_from(owner.entity.number).unwrap_or(0), handle }
 }
 
 /// The name and address of a locker, for messages.

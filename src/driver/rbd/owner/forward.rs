@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::acquire::client_of;
 use super::lock::State;
 use super::Owner;
 use crate::driver::rbd::cluster::share;
@@ -68,7 +69,7 @@ impl Owner {
                     match reply.owner_answer().map(decode_response).transpose()?.flatten() {
                         None if !reply.was_watching(owner) => {
                             let waits_for_space = !self.settings.config().aborts_on_full;
-                            match self.doubt_watchers(rq, true, waits_for_space).await? {
+                            match self.doubt_watchers(rq, Some(owner), waits_for_space).await? {
                                 Some(pause) => self.pause(rq, pause, last_seen_alive).await?,
                                 None => return Ok(false),
                             }
@@ -114,11 +115,10 @@ impl Owner {
             return Ok(None);
         }
         let info = self.header.lock_info(rq).await?;
-        let Some((owner, handle)) = info.auto_owner() else {
+        let Some(owner) = info.auto_owner().map(client_of) else {
             return if info.lockers.is_empty() { Ok(None) } else { Err(self.held_by_user(&info)) };
         };
-        let instance = u64::try_from(owner.entity.number).unwrap_or(0);
         // A node of this process may need the main loop, which the caller blocks.
-        Ok((!share::is_of_this_process(instance)).then_some(ClientId { instance, handle }))
+        Ok((!share::is_of_this_process(owner.instance)).then_some(owner))
     }
 }

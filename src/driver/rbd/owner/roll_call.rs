@@ -8,7 +8,7 @@
 //! refused if one of them is known to write. A watch alone may be that of an idle VM or of a reader. So its
 //! client refuses no newcomer, and gets the lock whenever it asks.
 
-use super::acquire::{describe, ROLL_CALL_TIMEOUT};
+use super::acquire::{client_of, describe, ROLL_CALL_TIMEOUT};
 use super::lock::State;
 use super::policy::{Refusal, Role};
 use super::Owner;
@@ -87,14 +87,12 @@ impl Owner {
                 *self.other_owner.lock() = Some(name);
                 return Ok(false);
             }
-            let lacks_owner = info.auto_owner().is_some_and(|(owner, handle)| {
-                let instance = u64::try_from(owner.entity.number).unwrap_or(0);
-                !self.header.is_own(instance) && !reply.was_watching(ClientId { instance, handle })
-            });
-            if !lacks_owner {
+            let is_absent = |id: &ClientId| !self.header.is_own(id.instance) && !reply.was_watching(*id);
+            let absent = info.auto_owner().map(client_of).filter(is_absent);
+            if absent.is_none() {
                 self.policy().find_no_owner();
             }
-            if self.doubt_watchers(rq, lacks_owner, waits_for_space).await?.is_some() {
+            if self.doubt_watchers(rq, absent, waits_for_space).await?.is_some() {
                 return Ok(false);
             }
         }
