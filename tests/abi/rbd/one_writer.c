@@ -334,6 +334,49 @@ TEST(rbd_newcomer_does_not_wait_for_an_owner_that_has_left)
     rbd_close(&bs);
 }
 
+/* Returns while the claim waits for the owner's watch. The first request replays the journal. */
+static void plug_journal_beside_an_absent_owner(BlockDriverState *bs)
+{
+    exclusive_image(MAPPED);
+    ceph_journal(IMAGE, 12, 2);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    vm_is_running = true;
+    start_vm(bs);
+    WAIT_UNTIL(stats_has_event(WAIT));
+}
+
+TEST(rbd_claim_and_replay_share_one_wait_for_a_dead_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    plug_journal_beside_an_absent_owner(&bs);
+    check_hole(&bs, 0, 512);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    CHECK_INT(stats_count_events(WAIT), 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_request_that_shares_a_wait_finds_the_owner_that_has_renewed_its_watch)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *write;
+
+    plug_journal_beside_an_absent_owner(&bs);
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    write = rbd_start_write(&bs, 0, qiov);
+    ceph_wait_for_held(1);
+    ceph_release(0);
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    outage_ends_after(0);
+    CHECK_INT(rbd_finish(write), -EROFS);
+    CHECK_INT(requests_for_the_lock(), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    ceph_stranger(NULL, 0, NULL, 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 /* An idle VM with librbd has lost its watch, and gets a new one a moment after the space. */
 TEST(rbd_newcomer_in_a_full_pool_finds_the_earlier_clients_when_there_is_space)
 {

@@ -21,7 +21,7 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::Message;
-use crate::driver::rbd::jobs::{Job, RETRY};
+use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, JournalHeader};
 use crate::driver::rbd::owner::acquire::{Attempts, Next};
 use crate::driver::rbd::owner::lock::{Event, State, GRACE};
@@ -244,9 +244,11 @@ impl ExclusiveLock {
         if is_due() && self.state.needs_replay() {
             journal::check_primary(rq, self.state.header()).await?;
         }
-        if self.owner().policy().withholds_lock() && !self.owner().call_roll(rq, true).await? {
-            self.owner().jobs.add_after(Job::Claim, RETRY);
-            return Ok(());
+        if self.owner().policy().withholds_lock() {
+            if let Some(pause) = self.owner().call_roll(rq, true).await? {
+                self.owner().jobs.add_after(Job::Claim, pause);
+                return Ok(());
+            }
         }
         if !is_due() {
             return Ok(());

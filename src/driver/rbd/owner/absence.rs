@@ -8,6 +8,7 @@
 //! watch counts only after this client has seen the pool with space for some seconds.
 
 use std::mem;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::acquire::client_of;
@@ -24,9 +25,10 @@ const RENEWAL_SECONDS: u32 = 3;
 const WATCH_LIFE: Duration = Duration::from_secs(20);
 
 impl Owner {
-    /// Judges a list of watchers that the caller has just got. `None` if each live client is in the list;
-    /// otherwise the pause before the caller gets a new list. Waits for renewals if the pool was full, or if
-    /// the lock still belongs to the owner that is `absent` from the list.
+    /// Judges a list of watchers that the caller has `requested` at that time, and has just got. `None` if
+    /// each live client is in the list; otherwise the pause before the caller gets a new list. Waits for
+    /// renewals if the pool was full, or if the lock still belongs to the owner that is `absent` from the
+    /// list. Concurrent callers share one wait.
     ///
     /// # Errors
     /// `ENOSPC` in a full pool, unless the caller `waits_for_space`; the librados error.
@@ -34,12 +36,17 @@ impl Owner {
     pub(super) async fn doubt_watchers(
         &self,
         rq: &Request,
+        requested: Instant,
         absent: Option<ClientId>,
         waits_for_space: bool,
     ) -> Result<Option<Duration>, Error> {
-        match self.wait_for_renewals(rq, absent).await {
+        // The OSD has made the list at some time in between. The request alone won't do: it can be held up
+        // while the pool fills, and watches expire.
+        let listed = requested..Instant::now();
+        let mut renewal = self.renewal.write(rq).await?;
+        match self.wait_for_renewals(rq, &mut renewal, listed, absent).await {
             Err(Error::Errno(errno)) if is_full(errno) => {
-                if mem::replace(&mut *self.renewal.lock(), Renewal::Blocked) != Renewal::Blocked {
+                if mem::replace(&mut *renewal, Renewal::Blocked) != Renewal::Blocked {
                     self.header.stats.warning(&format!(
                         "rbd image '{}': its pool is full, so a client without a watch may be alive. \
                          Nothing that could harm that client is done before the pool has space",
@@ -65,15 +72,20 @@ impl Owner {
     }
 
     /// True if the caller needs a new list. Fails as soon as the pool is full.
-    async fn wait_for_renewals(&self, rq: &Request, absent: Option<ClientId>) -> Result<bool, Error> {
-        // The OSD has made the list by now. The time of the request won't do: a request can be held up while
-        // the pool fills, and watches expire.
-        let received = Instant::now();
+    async fn wait_for_renewals(
+        &self,
+        rq: &Request,
+        renewal: &mut Renewal,
+        listed: Range<Instant>,
+        absent: Option<ClientId>,
+    ) -> Result<bool, Error> {
         self.header.check_space(rq).await?;
-        let renewal = *self.renewal.lock();
-        let is_recent = matches!(renewal, Renewal::Done(at) if received.duration_since(at) < WATCH_LIFE);
-        if is_recent || absent.is_none() && renewal != Renewal::Blocked {
-            return Ok(false);
+        match *renewal {
+            // The list may be from before the renewals.
+            Renewal::Done(at) if listed.start < at => return Ok(true),
+            Renewal::Done(at) if listed.end.duration_since(at) < WATCH_LIFE => return Ok(false),
+            Renewal::Done(_) | Renewal::Unknown if absent.is_none() => return Ok(false),
+            _ => {}
         }
         // An owner that closes the image releases the lock, and then ends its watch.
         if absent.is_some() && self.header.lock_info(rq).await?.auto_owner().map(client_of) != absent {
@@ -84,7 +96,7 @@ impl Owner {
             rq.sleep(Duration::from_secs(1)).await?;
             self.header.check_space(rq).await?;
         }
-        *self.renewal.lock() = Renewal::Done(Instant::now());
+        *renewal = Renewal::Done(Instant::now());
         Ok(true)
     }
 }

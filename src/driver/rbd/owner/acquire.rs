@@ -50,6 +50,16 @@ pub(crate) enum Next {
     Wait(Duration),
 }
 
+impl Next {
+    fn after(pause: Duration) -> Self {
+        if pause.is_zero() {
+            Self::Again
+        } else {
+            Self::Wait(pause)
+        }
+    }
+}
+
 /// What the attempts of one acquisition have in common.
 #[derive(Debug)]
 pub(crate) struct Attempts {
@@ -121,8 +131,10 @@ impl Owner {
             return Err(Errno::ECANCELED.into());
         }
         let waits_for_space = motive.waits_for_space(self.settings.config().aborts_on_full);
-        if self.policy().is_newcomer() && !self.call_roll(rq, waits_for_space).await? {
-            return Ok(Next::Wait(RETRY));
+        if self.policy().is_newcomer() {
+            if let Some(pause) = self.call_roll(rq, waits_for_space).await? {
+                return Ok(Next::after(pause));
+            }
         }
         let may_wait = !motive.is_optional() || withholds_lock;
         let info = self.header.lock_info(rq).await?;
@@ -153,7 +165,7 @@ impl Owner {
             *cookie = Some(watch);
             return Ok(Next::Acquired);
         }
-        let client = self.header.client(watch);
+        let (client, requested) = (self.header.client(watch), Instant::now());
         // Each list of watchers must have this client, too. Otherwise it proves nothing.
         let holder = if motive.is_optional() {
             // A notification would wait for each silent watcher.
@@ -186,8 +198,8 @@ impl Owner {
             }
         };
         if holder == Holder::Dead && !is_own {
-            if let Some(pause) = self.doubt_watchers(rq, Some(owner_id), waits_for_space).await? {
-                return Ok(if pause.is_zero() { Next::Again } else { Next::Wait(pause) });
+            if let Some(pause) = self.doubt_watchers(rq, requested, Some(owner_id), waits_for_space).await? {
+                return Ok(Next::after(pause));
             }
         }
         match motive.step(holder) {

@@ -63,13 +63,14 @@ impl Owner {
                 (Some(result), _) => Some(result),
                 (None, None) => return Ok(false),
                 (None, Some(owner)) => {
+                    let requested = Instant::now();
                     let answers =
                         self.header.pool.notify(rq, &self.header.object, message.to_vec(), TIMEOUT).await;
                     let reply = Reply::decode(answers.bytes())?;
                     match reply.owner_answer().map(decode_response).transpose()?.flatten() {
                         None if !reply.was_watching(owner) => {
                             let waits_for_space = !self.settings.config().aborts_on_full;
-                            match self.doubt_watchers(rq, Some(owner), waits_for_space).await? {
+                            match self.doubt_watchers(rq, requested, Some(owner), waits_for_space).await? {
                                 Some(pause) => self.pause(rq, pause, last_seen_alive).await?,
                                 None => return Ok(false),
                             }

@@ -37,9 +37,8 @@ use super::jobs::JobQueue;
 use crate::host::{Mutex, RwLock};
 
 /// What this client knows of the other clients' chance to renew their watches.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Renewal {
-    #[default]
     Unknown,
     /// The pool was full, and they have not had the time to renew since.
     Blocked,
@@ -61,7 +60,8 @@ pub(super) struct Owner {
     other_owner: Mutex<Option<String>>,
     /// The owner that refuses to release the lock, and since when.
     refused: Mutex<Option<(ClientId, Instant)>>,
-    renewal: Mutex<Renewal>,
+    /// Held while a list of watchers is judged. Lock order: after the cookie.
+    renewal: RwLock<Renewal>,
     policy: Mutex<Policy>,
     /// The round trips that the lock has saved reads.
     saved: AtomicU64,
@@ -83,7 +83,7 @@ impl Owner {
             jobs: JobQueue::default(),
             other_owner: Mutex::default(),
             refused: Mutex::default(),
-            renewal: Mutex::default(),
+            renewal: RwLock::new(Renewal::Unknown),
             policy: Mutex::default(),
             saved: AtomicU64::new(0),
             turns: Turns::default(),

@@ -35,7 +35,7 @@ impl Owner {
         if self.lock.state() == State::Disabled {
             // librbd's writes that wait for space would land in the snapshot, whether or not it has a watch.
             let (waits_for_space, begun) = (!self.settings.config().aborts_on_full, Instant::now());
-            while let Some(pause) = self.doubt_watchers(rq, None, waits_for_space).await? {
+            while let Some(pause) = self.doubt_watchers(rq, Instant::now(), None, waits_for_space).await? {
                 self.pause(rq, pause, begun).await?;
             }
         }

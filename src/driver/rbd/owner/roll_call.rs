@@ -8,12 +8,15 @@
 //! refused if one of them is known to write. A watch alone may be that of an idle VM or of a reader. So its
 //! client refuses no newcomer, and gets the lock whenever it asks.
 
+use std::time::{Duration, Instant};
+
 use super::acquire::{client_of, describe, ROLL_CALL_TIMEOUT};
 use super::lock::State;
 use super::policy::{Refusal, Role};
 use super::Owner;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
+use crate::driver::rbd::jobs::RETRY;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -39,24 +42,29 @@ impl Role {
 }
 
 impl Owner {
-    /// Makes the roll call, unless that was done for the node's writer. False if it has to be repeated: the
-    /// lock's owner has not answered a newcomer, and is either dead or slow; a full pool may hide other
-    /// clients from a newcomer; or this client has no watch.
+    /// Makes the roll call, unless that was done for the node's writer. Returns a pause if it has to be
+    /// repeated: the lock's owner has not answered a newcomer, and is either dead or slow; a full pool may
+    /// hide other clients from a newcomer; or this client has no watch.
     ///
     /// # Errors
     /// `EROFS` if a newcomer is refused; as [`Owner::doubt_watchers`].
-    pub(crate) async fn call_roll(&self, rq: &Request, waits_for_space: bool) -> Result<bool, Error> {
+    pub(crate) async fn call_roll(
+        &self,
+        rq: &Request,
+        waits_for_space: bool,
+    ) -> Result<Option<Duration>, Error> {
         self.check_not_refused()?;
         if self.policy().has_called_roll() {
-            return Ok(true);
+            return Ok(None);
         }
         // A replay of the journal acquires the lock before the node has a writer.
         let is_newcomer = self.policy().is_newcomer() && self.lock.state() != State::Locked;
         let info = if is_newcomer { Some(self.header.lock_info(rq).await?) } else { None };
+        let requested = Instant::now();
         let answers = self.header.notify(rq, &Message::RollCall, ROLL_CALL_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
         if !self.client().is_some_and(|client| reply.was_watching(client)) {
-            return Ok(false);
+            return Ok(Some(RETRY));
         }
         // A client that has not answered has no role.
         let answered = reply.acks.iter().map(|(who, payload)| (who.instance, Some(Role::decode(payload))));
@@ -85,20 +93,20 @@ impl Owner {
             }
             if let Some((name, None)) = owner {
                 *self.other_owner.lock() = Some(name);
-                return Ok(false);
+                return Ok(Some(RETRY));
             }
             let is_absent = |id: &ClientId| !self.header.is_own(id.instance) && !reply.was_watching(*id);
             let absent = info.auto_owner().map(client_of).filter(is_absent);
             if absent.is_none() {
                 self.policy().find_no_owner();
             }
-            if self.doubt_watchers(rq, absent, waits_for_space).await?.is_some() {
-                return Ok(false);
+            if let Some(pause) = self.doubt_watchers(rq, requested, absent, waits_for_space).await? {
+                return Ok(Some(pause));
             }
         }
         self.header.stats.event(format_args!("{} other clients were there first", others.len()));
         self.policy().set_earlier(others.into_iter().map(|(instance, _)| instance).collect());
-        Ok(true)
+        Ok(None)
     }
 
     /// Records a refusal, and returns its error.
