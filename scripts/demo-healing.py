@@ -21,7 +21,7 @@ import time
 import demo_monitor
 
 PROGRAMS, IMAGE = map(os.path.abspath, sys.argv[1:])
-TOOL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "packaging", "tools", "main")
+TOOL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tools", "main")
 NAMES = "abc"
 MEMBERS = [f"{name}.img" for name in NAMES]
 HEADER = 1 << 20

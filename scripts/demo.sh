@@ -463,7 +463,7 @@ for _ in 1 2 3 4 5 6 7 8; do
 done
 end=$((SECONDS + 10))
 # The status is 3 if another QEMU of this host can't be read.
-until { "$QBR_TOP/packaging/tools/main" top > "$DEMO/output" ||
+until { "$QBR_TOP/tools/main" top > "$DEMO/output" ||
     (($? == 3)); } && grep -q '^web/data .*QoS limit' "$DEMO/output"; do
     ((SECONDS < end)) || die "top does not name the cause: $(< "$DEMO/output")"
 done

@@ -267,7 +267,7 @@ import os, sys
 sys.path.insert(0, sys.argv[1])
 from qemu_block_rs import privileges
 privileges.become(privileges.STRANGER)
-print(os.getuid())' "$QBR_TOP/packaging/tools") || die "there is no free user id for the build"
+print(os.getuid())' "$QBR_TOP/tools") || die "there is no free user id for the build"
     chown -R "$id:$id" "$1"
     # shellcheck disable=SC2034
     AS_BUILDER=(setpriv "--reuid=$id" "--regid=$id" --clear-groups --no-new-privs

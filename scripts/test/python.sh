@@ -22,7 +22,7 @@ check() {
     fi
 }
 
-check flake8 flake8 --isolated --jobs 1 --select E9,F benches packaging scripts tests packaging/tools/main
-check mypy mypy --config-file packaging/tools/mypy.ini --cache-dir "$QBR_BUILD/tools/mypy" \
-    packaging/tools/qemu_block_rs
+check flake8 flake8 --isolated --jobs 1 --select E9,F benches packaging scripts tests tools tools/main
+check mypy mypy --config-file tools/mypy.ini --cache-dir "$QBR_BUILD/tools/mypy" \
+    tools/qemu_block_rs
 exit "$status"

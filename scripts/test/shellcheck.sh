@@ -10,7 +10,7 @@ cd "$QBR_TOP"
 status=0
 for script in scripts/*.sh scripts/*/*.sh scripts/servers/in-* tests/*/*.sh .ci/run \
     packaging/gluster/{make-patch,reproduce} \
-    packaging/modules/prerm packaging/tools/{completion.bash,qemu-block-rs,rebuild,select,setting}; do
+    packaging/modules/prerm tools/{completion.bash,qemu-block-rs,rebuild,select,setting}; do
     if shellcheck -x -S warning "$script"; then
         echo "ok - shellcheck $script"
     else

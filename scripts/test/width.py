@@ -9,8 +9,8 @@ import sys
 
 TOP = pathlib.Path(__file__).resolve().parents[2]
 WIDTH = 110
-DIRECTORIES = (".ci", "adapter", "benches", "examples", "fuzz", "packaging", "scripts", "src", "tests")
-GENERATED = ("packaging/tools/qemu_block_rs/monitor/layout.py", "tests/abi/stats-layout.h")
+DIRECTORIES = ".ci adapter benches examples fuzz packaging scripts src tests tools".split()
+GENERATED = ("tools/qemu_block_rs/monitor/layout.py", "tests/abi/stats-layout.h")
 # A row of a table in a comment, or a URL.
 EXEMPT = re.compile(r"^\W*\| .* \|$|https?://\S{30}")
 

@@ -395,7 +395,7 @@ class QuorumStorage(Storage):
             world.arrange(f"truncate -s {world.disk['size'] + 96 * MIB} initial")
         files = " ".join(self._files())
         world.arrange(
-            f'ours python3 -B "$QBR_TOP/packaging/tools/main" quorum create --from raw:initial {files}'
+            f'ours python3 -B "$QBR_TOP/tools/main" quorum create --from raw:initial {files}'
             if world.has_members
             else f"for file in {files}; do cp initial $file; done"
         )

@@ -17,7 +17,7 @@ from lib.rbd import DATA_POOL, MIB, Served, features, plain, some_bytes
 from lib.trap import Trap
 from test_rbd_formats import KINDS
 
-TOOLS = os.path.join(TOP, "packaging", "tools")
+TOOLS = os.path.join(TOP, "tools")
 JOURNALED = ("layering", "exclusive-lock", "object-map", "fast-diff", "journaling")
 # The differences of an image with the default features, and of one without features.
 USUAL, BARE = {"read-ahead"}, {"no-lock"}

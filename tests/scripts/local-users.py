@@ -53,7 +53,7 @@ def sh(script, user=0, **variables):
     """The exit status and the output of a script of bash."""
     done = subprocess.run(
         ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "bash", "-ec", script],
-        env={"PATH": f"{os.getcwd()}/tools:/usr/sbin:/usr/bin:/sbin:/bin", **variables},
+        env={"PATH": f"{os.getcwd()}/fakes:/usr/sbin:/usr/bin:/sbin:/bin", **variables},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -108,11 +108,11 @@ def spies(**programs):
     log = os.path.abspath("command-lines")
     write(log, "", 0o666)
     for name, script in programs.items():
-        write(f"tools/{name}", f'#!/bin/sh\necho "$0 $*" >> {log}\n{script}\n', 0o755)
+        write(f"fakes/{name}", f'#!/bin/sh\necho "$0 $*" >> {log}\n{script}\n', 0o755)
     try:
         yield lambda: must(f"cat {log}")
     finally:
-        shutil.rmtree("tools")
+        shutil.rmtree("fakes")
 
 
 def gluster_serves_only_root_and_the_caller():
@@ -280,7 +280,7 @@ def prepare(directory):
     os.umask(0o022)
     must(f"mount -t tmpfs -o mode=755 checkout {directory}")
     os.chdir(directory)
-    for name in ("scripts", "packaging/tools", "tests/qemu/lib"):
+    for name in ("scripts", "tools", "tests/qemu/lib"):
         shutil.copytree(os.path.join(TOP, name), name)
     must(
         """chmod -R go=rX .; mkdir -p upper overlay-work build/roots/trixie

@@ -10,7 +10,7 @@ import time
 import zlib
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-TOOLS = os.path.join(TOP, "packaging", "tools")
+TOOLS = os.path.join(TOP, "tools")
 sys.dont_write_bytecode = True
 sys.path.insert(0, TOOLS)
 from qemu_block_rs.monitor import layout  # noqa: E402

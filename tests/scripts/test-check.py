@@ -7,7 +7,7 @@ import sys
 from unittest import mock
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-sys.path.insert(0, os.path.join(TOP, "packaging", "tools"))
+sys.path.insert(0, os.path.join(TOP, "tools"))
 sys.dont_write_bytecode = True
 
 from qemu_block_rs.check import command  # noqa: E402

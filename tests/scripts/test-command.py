@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/qemu-block-rs: which commands `run` starts. Scripts that print LD_PRELOAD stand in the
+"""tools/qemu-block-rs: which commands `run` starts. Scripts that print LD_PRELOAD stand in the
 place of the binaries."""
 
 import os
@@ -17,7 +17,7 @@ class Bench:
 
     def __init__(self, folder):
         self.folder, self.loader = folder, os.path.join(folder, "qbr-loader.so")
-        with open(os.path.join(TOP, "packaging", "tools", "qemu-block-rs"), encoding="utf-8") as file:
+        with open(os.path.join(TOP, "tools", "qemu-block-rs"), encoding="utf-8") as file:
             self.write(
                 "qemu-block-rs",
                 file.read()

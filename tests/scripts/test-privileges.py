@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/qemu_block_rs/privileges.py: what a child process has, and whose a path is. All tests need
+"""tools/qemu_block_rs/privileges.py: what a child process has, and whose a path is. All tests need
 root."""
 
 import os

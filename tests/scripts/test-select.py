@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/select: which module QEMU finds after which change. On folders of its own, with files in
+"""tools/select: which module QEMU finds after which change. On folders of its own, with files in
 the place of modules."""
 
 import fcntl
@@ -37,7 +37,7 @@ class Bench:
             "main",
             *(f"qemu_block_rs/{module}.py" for module in ("command", "updates", "installation")),
         ):
-            with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
+            with open(os.path.join(TOP, "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for path, here in (
                 ("/usr/lib/x86_64-linux-gnu/qemu-block-rs", self.ours),

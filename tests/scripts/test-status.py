@@ -48,7 +48,7 @@ class Bench:
                 for module in ("command", "status", "installation", "privileges", "processes")
             ),
         ):
-            with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
+            with open(os.path.join(TOP, "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for top in ("usr", "etc", "run", "proc"):
                 text = text.replace(f'= "/{top}', f'= "{self.folder}/{top}')

@@ -9,7 +9,7 @@ from .harness import Skip, check
 from .quorum import is_self
 
 HEADER = 1 << 20
-TOOL = os.path.join(TOP, "packaging", "tools", "main")
+TOOL = os.path.join(TOP, "tools", "main")
 
 
 def _environment(cell):

@@ -23,7 +23,7 @@ WATCHED = int(os.environ.get("QBR_CAUSE_SECONDS", 12))
 def command(*words):
     """The output of the command. A QEMU that was built from source can belong to the developer."""
     done = subprocess.run(
-        [sys.executable, "-B", os.path.join(TOP, "packaging", "tools", "main"), *words, "--any-binary"],
+        [sys.executable, "-B", os.path.join(TOP, "tools", "main"), *words, "--any-binary"],
         capture_output=True,
         text=True,
         check=False,
