@@ -17,9 +17,8 @@ READERS = {
     "tests/abi/*": ("abi*", "chaos", "fake-rados-*"),
     "tests/differential/*": ("differential-*",),
     "tests/packages/*": PACKAGES,
-    "tests/qemu/test_*": ("*@*", *PACKAGES),
     **{
-        f"tests/qemu/test_{driver}_*": (f"{driver}*@*", *PACKAGES)
+        f"tests/qemu/{driver}/*": (f"{driver}*@*", *PACKAGES)
         for driver in ("gluster", "quorum", "rbd", "replication")
     },
     "tests/scripts/*": ("adapters-*", "local-users", "prometheus", "terminal*"),

@@ -211,7 +211,7 @@ def core(host):
         "debian13",
         "quorum",
         "trixie",
-        "--topic quorum_loader --topic quorum_loading",
+        "--topic quorum/loader --topic quorum/loading",
     )
     yield qemu_tests(
         "replication-loader",
@@ -220,7 +220,7 @@ def core(host):
         "debian13",
         "replication",
         "trixie",
-        "--core --topic replication_failover",
+        "--core --topic replication/failover",
     )
 
 
@@ -324,18 +324,18 @@ def cells(host):
         "debian13-backports",
         "rbd",
         "trixie-backports",
-        "--topic rbd_migration --topic rbd_threads --jobs 3",
+        "--topic rbd/migration --topic rbd/threads --jobs 3",
     )
     # What needs an emulator that is built here.
     yield qemu_tests("rbd-own", ALL, 0.5, "qemu-10.0", "rbd", host, "--own")
     # It counts at the OSD, so it has a cluster of its own.
-    yield qemu_tests("rbd-costs", ALL, 0.7, "debian13", "rbd", "trixie", "--topic rbd_costs")
+    yield qemu_tests("rbd-costs", ALL, 0.7, "debian13", "rbd", "trixie", "--topic rbd/costs")
     # PostgreSQL and fio, while servers and QEMU are killed.
     for driver in ("rbd", "gluster", "quorum"):
         yield qemu_tests(f"{driver}-software", ALL, 1, "debian13", driver, "trixie", "--part software")
     # Gluster's fixed client. Its build is long, so Debian 12's runs on request.
     for cell, tiers in (("debian13", ALL), ("debian12", NAMED)):
-        suite, topics = DEBIAN_CELLS[cell][0], "--topic gluster_fix --topic gluster_software"
+        suite, topics = DEBIAN_CELLS[cell][0], "--topic gluster/fix --topic gluster/software"
         yield Step(f"gluster-deb-{suite}", SETUP, 2, f"scripts/gluster-deb.sh {suite}", (f"tree-{suite}",))
         step = qemu_tests("gluster-fix", tiers, 1, cell, "gluster", suite, topics, "QBR_GLUSTER_FIX=1")
         yield step._replace(needs=(*step.needs, f"gluster-deb-{suite}"))

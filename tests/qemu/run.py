@@ -2,8 +2,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """End-to-end tests of the drivers: real QEMU programs, a real Gluster and a real Ceph.
 
-usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--own] [--part
-           together|alone|software] [--servers SUITE] [--jobs N] [--keep] [--list]
+usage: run.py --cell NAME [--driver NAME] [--topic DRIVER/NAME]... [--filter WORD]... [--core] [--own]
+           [--part together|alone|software] [--servers SUITE] [--jobs N] [--keep] [--list]
 
 Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason`
 for every test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed
@@ -12,9 +12,9 @@ run a second time, alone; its `ok - NAME` then says so.
 
 Cells: debian12, debian13, debian13-backports, debian13-forky and debian13-arm64 (the distribution's own
 programs with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them).
-Drivers: gluster, quorum, rbd, replication; default: all. --topic: the tests of test_NAME.py. --core: the
-tests of `make check`. --own: the tests that no other cell runs. --part: only the tests of
-test_DRIVER_software.py, only the other tests that are marked `alone`, or only the rest. Runs that differ in
+Drivers: gluster, quorum, rbd, replication; default: all. --topic: the tests of DRIVER/test_NAME.py. --core:
+the tests of `make check`. --own: the tests that no other cell runs. --part: only the tests of
+DRIVER/test_software.py, only the other tests that are marked `alone`, or only the rest. Runs that differ in
 cell, driver or these three options have their own servers, and can run side by side. --servers: the Debian
 tree of the servers (bookworm, trixie or trixie-forky); default: that of the programs, or of this machine.
 
@@ -33,6 +33,7 @@ import sys
 import threading
 import time
 import traceback
+import types
 from concurrent.futures import ThreadPoolExecutor
 
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -56,7 +57,7 @@ def label(cell):
 
 
 def part_of(function):
-    if function.topic.endswith("_software"):
+    if function.topic.endswith("/software"):
         return "software"
     return "alone" if function.alone else "together"
 
@@ -150,8 +151,11 @@ def main():
     parser.add_argument("--list", action="store_true")
     args = parser.parse_args()
 
-    for name in sorted(glob.glob("test_*.py", root_dir=HERE)):
-        importlib.import_module(name.removesuffix(".py"))
+    # The directories need a parent, as Ceph and Gluster have modules with their names.
+    sys.modules["drivers"] = types.ModuleType("drivers")
+    sys.modules["drivers"].__path__ = [HERE]
+    for name in sorted(glob.glob("*/test_*.py", root_dir=HERE)):
+        importlib.import_module(f"drivers.{name.removesuffix('.py').replace('/', '.')}")
     cell = Cell(args.cell, servers=args.servers)
     drivers = [name for name in DRIVERS if args.driver in (None, name)]
     tests = [

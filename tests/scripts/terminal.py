@@ -127,7 +127,7 @@ def demo_runs_all_but_gluster(terminal):
 
 
 def qemu_tests_have_a_real_ceph(terminal):
-    said = terminal.type("tests/qemu/run.py --cell debian13-dev --core --topic rbd_io")
+    said = terminal.type("tests/qemu/run.py --cell debian13-dev --core --topic rbd/io")
     assert "\nok - " in said and "\nskip - " not in said, said
 
 

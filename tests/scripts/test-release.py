@@ -184,8 +184,8 @@ def second_run_repeats_only_the_steps_that_a_change_affects(project):
 def changed_tests_of_one_driver_do_not_repeat_those_of_another(project):
     project.append("scripts/test/steps.py", DRIVER_STEPS)
     project.run("scripts/check-all.sh")
-    os.makedirs(f"{project.folder}/tests/qemu")
-    project.append("tests/qemu/test_rbd_io.py", "\n")
+    os.makedirs(f"{project.folder}/tests/qemu/rbd")
+    project.append("tests/qemu/rbd/test_io.py", "\n")
     assert project.run("scripts/check-all.sh", STEPS="list-unproven").stdout.split() == ["rbd-core@debian13"]
 
 
@@ -193,10 +193,7 @@ def tests_of_one_driver_import_none_of_another(_):
     """inputs.py relies on it."""
     for path in glob.glob("tests/**/*.py", root_dir=TOP, recursive=True):
         with open(f"{TOP}/{path}", encoding="utf-8") as file:
-            drivers = re.findall(
-                r"^ *(?:from|import) test_(gluster|quorum|rbd|replication)_", file.read(), re.M
-            )
-        assert all(path.startswith(f"tests/qemu/test_{driver}_") for driver in drivers), path
+            assert not re.search(r"^ *(from|import) \S*\w\.test_", file.read(), re.M), path
 
 
 def results_of_a_run_with_sudo_count(project):

@@ -26,7 +26,7 @@ def outcome(first_try, second_try=None, load=0):
     `second_try` or nothing."""
     tries = [first_try, second_try or (lambda _: None)]
     harness.TESTS.clear()
-    harness.cases("rbd_probe", [("probe", lambda t: tries.pop(0)(t))])
+    harness.cases("rbd/probe", [("probe", lambda t: tries.pop(0)(t))])
     said = io.StringIO()
     with (
         contextlib.redirect_stdout(said),

@@ -199,10 +199,10 @@ def check_all_runs_every_test_in_some_cell(_):
 def test_that_every_cell_skips_is_named(folder):
     run(
         folder,
-        Step("a", QUICK, 1, "echo 'skip - one rbd_io: reads # why'; echo 'skip - one rbd_io: writes # why'"),
-        Step("b", QUICK, 1, "echo 'ok - two rbd_io: reads (0.1 s)'; echo 'skip - two rbd_io: writes # why'"),
+        Step("a", QUICK, 1, "echo 'skip - one rbd/io: reads # why'; echo 'skip - one rbd/io: writes # why'"),
+        Step("b", QUICK, 1, "echo 'ok - two rbd/io: reads (0.1 s)'; echo 'skip - two rbd/io: writes # why'"),
     )
-    assert runner.Records(folder).never_run() == ["rbd_io: writes"]
+    assert runner.Records(folder).never_run() == ["rbd/io: writes"]
 
 
 def test_that_only_a_sanitizer_skips_is_not_named(folder):

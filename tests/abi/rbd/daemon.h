@@ -2,7 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
  * A ceph-immutable-object-cache for the cluster in memory, which fails on demand.
- * tests/qemu/test_rbd_parents.py uses the real one.
+ * tests/qemu/rbd/test_parents.py uses the real one.
  */
 #ifndef QBR_TEST_RBD_DAEMON_H
 #define QBR_TEST_RBD_DAEMON_H

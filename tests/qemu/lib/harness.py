@@ -29,10 +29,8 @@ class Skip(Exception):
 
 
 def driver_of(topic):
-    """The driver that a topic tests: quorum_NAME is of quorum, rbd_NAME of rbd and so on, every other one of
-    gluster."""
-    driver = topic.split("_", 1)[0]
-    return driver if driver in ("quorum", "rbd", "replication") else "gluster"
+    """The topic DRIVER/NAME has the tests of DRIVER/test_NAME.py."""
+    return topic.partition("/")[0]
 
 
 def test(core=False, alone=False, needs_gluster=None):
@@ -42,7 +40,7 @@ def test(core=False, alone=False, needs_gluster=None):
     test of that driver."""
 
     def register(function):
-        topic = function.__module__.removeprefix("test_")
+        topic = function.__module__.removeprefix("drivers.").replace(".test_", "/")
         function.title = f"{topic}: {function.__name__.replace('_', ' ')}"
         function.topic, function.core, function.alone, function.driver = topic, core, alone, driver_of(topic)
         function.needs_gluster = function.driver == "gluster" if needs_gluster is None else needs_gluster
