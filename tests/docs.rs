@@ -15,6 +15,8 @@ mod tests {
 
     /// The page that has a row for each `DIVERGES:` mark.
     const INDEX: &str = "docs/divergence-index.md";
+    const DIRECTORIES: [&str; 10] =
+        ["adapter", "benches", "docs", "fuzz", "include", "packaging", "scripts", "src", "tests", "tools"];
 
     /// What is between pairs of backticks.
     fn ticked(text: &str) -> Vec<&str> {
@@ -169,8 +171,7 @@ mod tests {
 
     #[test]
     fn every_source_has_its_licence() {
-        let folders = ["src", "tests", "adapter", "include", "scripts", "fuzz", "benches"];
-        let mut sources: Vec<(String, String)> = folders.iter().flat_map(|folder| files(folder)).collect();
+        let mut sources: Vec<(String, String)> = DIRECTORIES.into_iter().flat_map(files).collect();
         sources.retain(|(path, text)| is_source(path) && !text.is_empty());
         for name in ["build.rs", "Makefile", "meson.build", "meson_options.txt", "cbindgen.toml"] {
             sources.push((name.to_owned(), read(name)));
@@ -184,9 +185,10 @@ mod tests {
         }
     }
 
-    /// The documents at the top and in docs/.
+    /// The documents at the top, in docs/ and in packaging/.
     fn documents() -> Vec<(String, String)> {
         let mut documents = files("docs");
+        documents.extend(files("packaging").into_iter().filter(|(path, _)| path.ends_with(".md")));
         for name in ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"] {
             documents.push((name.to_owned(), read(name)));
         }
@@ -229,10 +231,7 @@ mod tests {
                 }
             }
             for name in ticked(&text) {
-                let is_ours =
-                    ["src/", "adapter/", "scripts/", "tests/", "docs/", "include/", "fuzz/", "benches/"]
-                        .iter()
-                        .any(|folder| name.starts_with(folder));
+                let is_ours = name.split_once('/').is_some_and(|(top, _)| DIRECTORIES.contains(&top));
                 let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
                 let in_qemu = name.starts_with("include/block") || name.starts_with("scripts/modules");
                 // NAME and DRIVER stand for any driver.
