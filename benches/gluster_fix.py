@@ -91,7 +91,6 @@ def main():
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     try:
         far = near.behind("env", f"LD_PRELOAD={Tree.get(near.suite).library('latency')}", "LATENCY_US=1000")
-        gluster.destroy()
         gluster.start()
         for name, (_, delay) in CLIENTS.items():
             prepare(gluster, near, name, delay)

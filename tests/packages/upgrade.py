@@ -313,7 +313,6 @@ def main():
             ceph.start()
             ceph.pool("rbd")
             ceph.rbd("create", "-s", f"{SIZE}B", "vm")
-            gluster.destroy()
             gluster.start()
             gluster.volume("vol", "replica3")
             t = Context(Cell("debian13", is_stock=True), None, tree.base, "upgrade")

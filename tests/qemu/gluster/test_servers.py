@@ -138,3 +138,15 @@ def concurrent_writes_of_zeroes_survive_a_restart_of_one_replica_after_the_other
         with Client(t.work, daemon.export()) as client:
             for brick in (0, 1):
                 zero_without(client, brick)
+
+
+@test()
+def run_starts_without_the_volumes_of_a_killed_run(t):
+    killed, later = (Gluster(f"{t.gluster.name}-killed", t.gluster.suite) for _ in range(2))
+    try:
+        killed.start()
+        killed.volume("old", "plain")
+        later.start()
+        check("old" not in later.cli("volume", "list").split(), "the volume is still there")
+    finally:
+        later.destroy()

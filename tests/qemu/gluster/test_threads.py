@@ -120,7 +120,7 @@ def on_tmpfs(t):
             os.setxattr(bricks, "trusted.test", b"1")
         except (OSError, subprocess.CalledProcessError) as error:
             raise Skip(f"no tmpfs with trusted attributes: {error}") from error
-        own.gluster.start()
+        own.gluster.start(is_prepared=True)
         yield own, bricks
     finally:
         own.gluster.stop()

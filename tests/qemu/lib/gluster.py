@@ -38,7 +38,11 @@ class Gluster:
         check_server(done, "gluster.sh", *args, fault=Environment)
         return done.stdout.decode()
 
-    def start(self):
+    def start(self, is_prepared=False):
+        """Starts without the volumes of a run that was killed, or had --keep. `is_prepared`: the caller has
+        destroyed the instance, and then mounted its bricks."""
+        if not is_prepared:
+            self.destroy()
         self._call("start", timeout=900)
         lines = self._call("env", "plain").splitlines()
         values = dict(line.removeprefix("export ").split("=", 1) for line in lines)
