@@ -6,10 +6,9 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import SimpleNamespace
 
 from lib.harness import LONG_PAUSE, Environment, cases, check, check_equal, test, wait_for
-from lib.model import Model, compare
+from lib.model import Load, Model, compare
 from lib.nbd import NO_HOLE, ZERO, ZEROES, Client, StatusClient
 from lib.qmp import Daemon
 from lib.virtio import FLUSH, UNIT, Mix, QueueGuest, Request, storm
@@ -144,7 +143,7 @@ cases(
 
 @test(alone=True)
 def busy_guest_reads_no_old_data_from_a_returning_brick_without_the_post_op_delay(t):
-    """The advice of docs/gluster.md. With the default delay, most runs fail."""
+    """The advice of docs/gluster.md for Debian's client. It doesn't cover writes that overlap in time."""
     with Volume(t, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
         volume.watch(daemon)
         volume.create()
@@ -153,10 +152,9 @@ def busy_guest_reads_no_old_data_from_a_returning_brick_without_the_post_op_dela
         model = Model(SIZE, os.environ.get("QBR_SEED", 1))
         model.weights = (1, 1, 0, 0, 0)
         with Client(t.work, daemon.export()) as client:
-            guest = SimpleNamespace(burst=lambda: model.run(client, 1))
             for brick in volume.bricks:
                 volume.kill(brick)
-                with busy([guest], 0.005):
+                with Load(model, client, depth=1):
                     volume.recover(brick)
 
 
