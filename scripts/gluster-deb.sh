@@ -19,7 +19,7 @@ take_lock deb
 rm -rf "$work"
 mkdir -p "$work" "$tree/etc/apt/deb-src" "${out%/*}"
 in_tree=("$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive env -C /build/gluster)
-apt=("${in_tree[@]}" apt-get -q -y -o DPkg::Lock::Timeout=600 -o Dir::Etc::sourceparts=/etc/apt/deb-src)
+apt=("${in_tree[@]}" flock /.complete apt-get -q -y -o Dir::Etc::sourceparts=/etc/apt/deb-src)
 
 step "fetching Debian's source of Gluster"
 sed 's/^deb /deb-src /' "$tree/etc/apt/sources.list" > "$tree/etc/apt/deb-src/all.list"
