@@ -34,8 +34,8 @@ from lib.quorum_tool import HEADER  # noqa: E402
 from lib.virtio import Mix, QueueGuest, storm  # noqa: E402
 from run import Scratch, in_own_mount_namespace, run_steps  # noqa: E402
 
-# Version 0.6.0.
-RELEASE = "077a115e"
+# Version 0.7.0.
+RELEASE = "35415438"
 SIZE, UNITS, QUEUES = 4 << 20, 256, 2
 
 
