@@ -376,6 +376,9 @@ try_packages() {
     run_logged apt-update "${apt[@]}" update ||
         say "not all package lists could be read; continuing with the others"
     ! install_once run_logged apt || return 0
+    # For example, the host's Ceph is pinned, or newer than Debian's.
+    [[ -n $harm ]] || is_private_tree || ! grep -q 'unmet dependencies' "$QBR_LOG/apt.log" ||
+        harm="what is missing does not fit the versions that are installed $where"
     [[ -n $harm ]] || die "these packages could not be installed: ${missing[*]}"
     return 1
 }

@@ -109,6 +109,15 @@ def server_is_not_removed():
     check_refusal("old_server ceph; package librados-dev 2 other 'Conflicts: library'; publish")
 
 
+def pinned_server_leaves_the_way_to_the_tree():
+    said = host(
+        """old_server ceph; printf 'Package: server library\\nPin: version 1\\nPin-Priority: 1001\\n' \\
+            > /etc/apt/preferences
+        lib 'try_packages librados-dev || echo "tree, as $harm"'; changes"""
+    )
+    assert "tree, as what is missing does not fit" in said and "changes: 0" in said, said
+
+
 def other_upgrades_are_named():
     said = host("old_server other; lib 'need_packages librados-dev'; changes")
     assert "changes: 3" in said and "1 new, 2 upgraded" in said and "this upgrades" in said, said
@@ -202,6 +211,7 @@ TESTS = [
     update_that_only_the_second_attempt_finds_is_not_installed,
     held_server_is_named,
     server_is_not_removed,
+    pinned_server_leaves_the_way_to_the_tree,
     other_upgrades_are_named,
     asking_for_the_price_installs_nothing,
     demo_and_check_continue_in_the_tree,
