@@ -320,8 +320,10 @@ install_once() {
     local plan changed package
     local simulate=("${apt[@]}" --simulate --ignore-hold --allow-change-held-packages install "${missing[@]}")
     plan=$("${simulate[@]}" 2>&1) || { "$@" "${simulate[@]}"; return 1; }
-    # A new package has no old version in brackets.
-    mapfile -t changed < <(awk '$1 ~ /^(Inst|Remv|Purg)$/ && $3 ~ /^\[/ { print $2 }' <<< "$plan")
+    # A new package has no old version in brackets. apt also finishes each upgrade that was interrupted.
+    mapfile -t changed < <(awk '$1 ~ /^(Inst|Remv|Purg)$/ && $3 ~ /^\[/ { print $2 }' <<< "$plan"
+        dpkg-query -W -f '${db:Status-Abbrev} ${binary:Package} ${Config-Version}\n' |
+            awk '$1 ~ /^.[UFH]/ && NF == 3 { print $2 }')
     if ((${#changed[@]})) && ! is_private_tree; then
         harm=$(dpkg-query -W -f '${Package} ${source:Package}\n' "${changed[@]}" |
             awk '$2 ~ /ceph|gluster|qemu|libvirt/ { printf " %s", $1 }') || die "dpkg-query has failed"

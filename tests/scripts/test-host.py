@@ -118,6 +118,18 @@ def pinned_server_leaves_the_way_to_the_tree():
     assert "tree, as what is missing does not fit" in said and "changes: 0" in said, said
 
 
+def interrupted_upgrade_of_a_server_is_not_finished():
+    check_refusal("old_server ceph; dpkg --unpack /repo/{library,server}_*; : > /var/log/dpkg.log")
+
+
+def interrupted_first_installation_is_finished():
+    said = host(
+        """release 1 ceph; apt-get -qq update; dpkg --unpack /repo/library_*
+        lib 'need_packages librados-dev; echo installed'"""
+    )
+    assert said.endswith("\ninstalled\n"), said
+
+
 def other_upgrades_are_named():
     said = host("old_server other; lib 'need_packages librados-dev'; changes")
     assert "changes: 3" in said and "1 new, 2 upgraded" in said and "this upgrades" in said, said
@@ -212,6 +224,8 @@ TESTS = [
     held_server_is_named,
     server_is_not_removed,
     pinned_server_leaves_the_way_to_the_tree,
+    interrupted_upgrade_of_a_server_is_not_finished,
+    interrupted_first_installation_is_finished,
     other_upgrades_are_named,
     asking_for_the_price_installs_nothing,
     demo_and_check_continue_in_the_tree,
