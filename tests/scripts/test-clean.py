@@ -75,6 +75,11 @@ def tree_builds_in_a_subdirectory():
     sh(f"{COMMAND}; mkdir -p build/in-trixie/modules; QBR_BUILD=build/in-trixie; {COMMAND}")
 
 
+def mark_of_the_parent_does_not_count_for_other_directories():
+    sh("mkdir -p own/vms; touch own/.qbr-build own/vms/a; QBR_BUILD=own/vms scripts/clean.sh", status=1)
+    assert files("own/vms") == ["a"], files("own/vms")
+
+
 def path_with_a_space_is_refused():
     assert "has a space" in sh(f"export QBR_BUILD='My Build'; {COMMAND}", status=1)
     said = sh(f"mkdir 'My Code'; cp '{TOP}/Makefile' 'My Code'; make -C 'My Code' demo", status=2)
@@ -150,6 +155,7 @@ TESTS = [
     directory_with_files_of_the_user_is_refused_and_unchanged,
     link_in_place_of_the_build_directory_is_not_the_checkouts_own,
     tree_builds_in_a_subdirectory,
+    mark_of_the_parent_does_not_count_for_other_directories,
     path_with_a_space_is_refused,
     file_of_the_user_is_not_taken_for_a_server,
     interruption_leaves_no_part_of_a_tree,
