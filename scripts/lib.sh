@@ -561,7 +561,7 @@ wait_gone() {
 daemon_pid() {
     local pid='' birth='' path=''
     { read -r pid birth path < "$1"; } 2> /dev/null || return 1
-    [[ $path -ef $1 && $(pid_birth "$pid") == "$birth" ]] || return 1
+    [[ ($path -ef $1 || ! -e $path) && $(pid_birth "$pid") == "$birth" ]] || return 1
     echo "$pid"
 }
 

@@ -111,6 +111,13 @@ def copy_of_a_checkout_does_not_stop_the_daemons_of_the_original():
         sh("source scripts/lib.sh; stop_daemon build/pid")
 
 
+def daemons_can_be_stopped_after_a_move():
+    sh(
+        """source scripts/lib.sh; start_daemon build/pid log sleep 600; pid=$(daemon_pid build/pid)
+        mv build moved; stop_daemon moved/pid; ! pid_alive "$pid" || { kill "$pid"; false; }"""
+    )
+
+
 def no_link_is_followed():
     sh(
         f"""{COMMAND}; mkdir -p other/mypy build/in-trixie; ln -s ../../other build/in-trixie/link
@@ -160,6 +167,7 @@ TESTS = [
     file_of_the_user_is_not_taken_for_a_server,
     interruption_leaves_no_part_of_a_tree,
     copy_of_a_checkout_does_not_stop_the_daemons_of_the_original,
+    daemons_can_be_stopped_after_a_move,
     no_link_is_followed,
     no_mount_is_entered,
     running_command_keeps_its_files,
