@@ -145,6 +145,7 @@ is_in_checkout() { [[ $(realpath "$QBR_BUILD") == "$QBR_TOP/build" ]]; }
 
 # Logs may have passwords.
 close_logs() {
+    [[ ! -L $QBR_LOG ]] || rm "$QBR_LOG"
     install -d -m 700 "$QBR_LOG"
     ((EUID)) || [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID" "$QBR_LOG"
 }

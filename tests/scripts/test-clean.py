@@ -126,6 +126,11 @@ def no_link_is_followed():
     assert files("other") == ["mypy"] and not os.path.exists("build"), files("other")
 
 
+def link_in_place_of_the_logs_is_not_followed():
+    sh("mkdir build; mkdir -m 755 other; ln -s ../other build/log; scripts/clean.sh")
+    assert sh("stat -c %a other") == "755\n"
+
+
 def no_mount_is_entered():
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
         raise Skip("this needs to mount file systems")
@@ -169,6 +174,7 @@ TESTS = [
     copy_of_a_checkout_does_not_stop_the_daemons_of_the_original,
     daemons_can_be_stopped_after_a_move,
     no_link_is_followed,
+    link_in_place_of_the_logs_is_not_followed,
     no_mount_is_entered,
     running_command_keeps_its_files,
     daemon_holds_no_lock_of_the_commands_above_it,
