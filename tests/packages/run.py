@@ -72,7 +72,7 @@ class Emulator(Daemon):
             "none",
             "-S",
             "-chardev",
-            f"socket,id=m,path={name},server=on,wait=off",
+            f"socket,id=m,path={name}",
             "-qmp",
             "chardev:m",
         )

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """qemu-storage-daemon, an emulator without a machine, and their monitors."""
 
+import contextlib
 import json
 import os
 import signal
@@ -8,7 +9,7 @@ import socket
 import subprocess
 import time
 
-from .harness import Environment, Failure, Skip, check, wait_for
+from .harness import Failure, Skip, check, wait_for
 from .top import last_events
 
 # The instructions HLT, and a jump back to it.
@@ -38,6 +39,20 @@ def connect_unix(folder, name, deadline=15):
         os.close(at)
 
 
+@contextlib.contextmanager
+def listen_unix(folder, name, deadline=15):
+    """A socket `name` in `folder` to which any user can connect, however long the folder's path is."""
+    with contextlib.ExitStack() as stack, socket.socket(socket.AF_UNIX) as listener:
+        at = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+        stack.callback(os.close, at)
+        listener.bind(f"/proc/self/fd/{at}/{name}")
+        stack.callback(os.unlink, name, dir_fd=at)
+        os.chmod(name, 0o666, dir_fd=at)
+        listener.settimeout(deadline)
+        listener.listen()
+        yield listener
+
+
 class Daemon:
     """A qemu-storage-daemon with a monitor; use as a context, which kills what is left of it."""
 
@@ -46,36 +61,23 @@ class Daemon:
 
     def __init__(self, cell, work, *args, variables=None):
         self.cell = cell
-        for attempt in (1, 2, 3):
-            self._start(cell, work, args, variables)
-            try:
-                # QEMU 7.2 and 8.2 now and then miss the first command of a monitor, before there is any node.
-                self.command("qmp_capabilities", timeout=10)
-                self._settle()
-                return
-            except TimeoutError:
-                self.kill()
-                if attempt == 3 or cell.version >= (9, 0):
-                    raise
-
-    def _settle(self):
-        """A monitor to which somebody connects while it starts may greet twice, and forget that it was talked
-        to before."""
-        try:
-            self.command("query-jobs")
-        except QmpError:
-            self.command("qmp_capabilities")
+        self._start(cell, work, args, variables)
+        self.command("qmp_capabilities")
 
     def _words(self, name):
-        """Arguments that make the monitor on the socket `name`."""
-        return "--chardev", f"socket,id=m,path={name},server=on,wait=off", "--monitor", "chardev=m"
+        """Arguments that make the monitor, as a client of the socket `name`.
+
+        If QEMU 7.2 listens, a client that connects during the start races with the monitor's setup. The
+        monitor then greets twice, misreads commands, or aborts.
+        """
+        return "--chardev", f"socket,id=m,path={name}", "--monitor", "chardev=m"
 
     def _start(self, cell, work, args, variables):
         Daemon._count += 1
         self.work, self.tag = work, f"{Daemon._count}"
         name = f"qmp{self.tag}"
         self.errors = os.path.join(work, f"qsd{self.tag}.err")
-        with open(self.errors, "wb") as errors:
+        with open(self.errors, "wb") as errors, listen_unix(work, name) as listener:
             self.process = cell.start(
                 self.program,
                 *self._words(name),
@@ -86,12 +88,12 @@ class Daemon:
                 stdout=errors,
                 stderr=errors,
             )
-        self.pid = self.process.pid
-        try:
-            self._socket = connect_unix(work, name)
-        except OSError as error:
-            self.kill()
-            raise RuntimeError(f"{self.program} did not start: {self.output()}") from error
+            self.pid = self.process.pid
+            try:
+                self._socket, _ = listener.accept()
+            except OSError as error:
+                self.kill()
+                raise RuntimeError(f"{self.program} did not start: {self.output()}") from error
         self._buffer = b""
         self._socket.settimeout(90)
         self.events = []
@@ -134,11 +136,6 @@ class Daemon:
         while True:
             message = self._receive()
             if "error" in message:
-                if self.cell.version < (8, 0) and message["error"]["desc"].startswith("JSON parse error"):
-                    # About once in 10,000 commands, with any driver.
-                    raise Environment(
-                        f"the monitor of QEMU 7.2 has misread a valid command: {message['error']['desc']}"
-                    )
                 raise QmpError(message["error"]["desc"])
             if "return" in message:
                 return message["return"]
@@ -322,7 +319,7 @@ class Machine(Daemon):
             "-qtest-log",
             "none",
             "-chardev",
-            f"socket,id=m,path={name},server=on,wait=off",
+            f"socket,id=m,path={name}",
             "-qmp",
             "chardev:m",
         )
