@@ -44,6 +44,13 @@ TEST(rbd_snapshot_keeps_what_was_written_before)
     qiov_free(qiov);
 }
 
+/* The worker can find the removal first. Reads then fail before its message is printed. */
+static void check_removal_is_reported(void)
+{
+    WAIT_UNTIL(errors_reported());
+    CHECK_CONTAINS(last_error_reported(), "'a': the snapshot that is read here was removed");
+}
+
 /* Reads a snapshot that another node removes; with @is_told the reader hears of that. */
 static void check_reader_of_a_removed_snapshot(bool is_told, uint64_t features)
 {
@@ -77,7 +84,7 @@ static void check_reader_of_a_removed_snapshot(bool is_told, uint64_t features)
                                                 .file = &file }),
                   -ENOENT);
     }
-    CHECK_CONTAINS(last_error_reported(), "'a': the snapshot that is read here was removed");
+    check_removal_is_reported();
     ceph_fail(CEPH_NOTIFY, 0);
     rbd.close(&old);
     rbd_close(&bs);
@@ -116,7 +123,7 @@ static void check_reader_gets_no_newer_data(bool may_watch)
     /* Who is not told believes for a moment that nothing has changed. */
     WAIT_UNTIL(may_watch || rbd_read(&old, 0, qiov) != 0);
     CHECK_INT(rbd_read(&old, 0, qiov), -ENOENT);
-    CHECK_CONTAINS(last_error_reported(), "'a': the snapshot that is read here was removed");
+    check_removal_is_reported();
     rbd.close(&old);
     rbd_close(&bs);
     qiov_free(qiov);
