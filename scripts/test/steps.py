@@ -127,7 +127,8 @@ def shared_builds(driver, host):
     yield Step(f"build@{cell}", SETUP, 1, f"scripts/test/cell.sh --prepare-only {cell}", needs)
     # The summary gives the reasons of skipped steps, and not those of skipped tests.
     yield Step("bricks", SETUP, 0, 'source scripts/lib.sh; ! container_is_tree || cannot "$NO_GLUSTER"')
-    for name in DRIVERS:
+    # rbd's tests take longer than the three others together, so they start first.
+    for name in sorted(DRIVERS, key=lambda name: name != "rbd"):
         step = core_tests(("check",), cell, name, host)
         yield step._replace(needs=("bricks", *step.needs)) if name == "gluster" else step
 
