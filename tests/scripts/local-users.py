@@ -8,6 +8,7 @@ The host is a set of namespaces, with a copy of the scripts that every user can 
 """
 
 import contextlib
+import fcntl
 import os
 import re
 import shlex
@@ -282,12 +283,16 @@ def prepare(directory):
     os.chdir(directory)
     for name in ("scripts", "tools", "tests/qemu/lib"):
         shutil.copytree(os.path.join(TOP, name), name)
+    tree = os.path.join(BUILD, "roots", "trixie")
+    # Other steps install packages with this lock. The tree must not change below the overlay.
+    with contextlib.suppress(FileNotFoundError):
+        fcntl.flock(os.open(f"{tree}/.complete", os.O_RDONLY), fcntl.LOCK_SH)
     must(
         """chmod -R go=rX .; mkdir -p upper overlay-work build/roots/trixie
         ip link set lo up; ip address add 127.0.0.2/8 dev lo
         mount -t overlay -o "lowerdir=$TREE,upperdir=upper,workdir=overlay-work" tree build/roots/trixie ||
             exit 77""",
-        TREE=os.path.join(BUILD, "roots", "trixie"),
+        TREE=tree,
     )
 
 

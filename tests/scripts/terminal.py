@@ -9,6 +9,7 @@ bare Debian 13, as root with Docker's default capabilities. The last two need th
 cell debian13, whose archive they use. The tests depend on each other, so the first that fails is the last.
 """
 
+import fcntl
 import os
 import re
 import shlex
@@ -159,6 +160,9 @@ def bare_debian(place, directory):
     enter = [f"{TOP}/scripts/servers/in-root", root]
     top, build, source = map(shlex.quote, (TOP, BUILD, root + SOURCE))
     excluded = shlex.quote(f"--exclude=./{os.path.relpath(BUILD, TOP)}")
+    if place == "sudo":
+        # Other steps install packages with this lock. The tree must not change below the overlay.
+        fcntl.flock(os.open(f"{BUILD}/roots/trixie/.complete", os.O_RDONLY), fcntl.LOCK_SH)
     sh(
         f"""cd {shlex.quote(directory)}; mount -t tmpfs layers .; cd "$PWD"
         overlay() {{
