@@ -1,0 +1,202 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""A host is cut off with writes in flight, its VMs restart elsewhere, and the host returns late.
+
+Only a blocklist entry keeps the old writes from overwriting flushed data. The host has one VM with each
+driver. An entry of one second stands for the default of an hour.
+"""
+
+import contextlib
+import datetime
+import os
+import re
+import subprocess
+
+from lib.cell import TOP
+from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
+from lib.hosts import Namespace
+from lib.nbd import WRITE
+from lib.rbd import Served, c_cell, exported, make, plain, spec
+from lib.rbd_lock import BLOCK, DEFAULT, ESHUTDOWN
+from .test_quota import wait_for_osds
+
+OBJECT, WRITES = 64 << 10, 16
+# One block in each object, as a driver may hold back a second write to an object.
+OFFSETS = range(0, WRITES * OBJECT, OBJECT)
+FIRST, LATE, FLUSHED = b"1" * BLOCK, b"l" * BLOCK, b"f" * BLOCK
+# Seconds.
+SHORT = 1
+EXPIRE = "mon_osd_blocklist_default_expire"
+
+
+class RemoteHost:
+    """A network namespace that reaches the cluster's loopback address through a link."""
+
+    def __init__(self, stack):
+        self._namespace = stack.enter_context(contextlib.closing(Namespace()))
+        self.prefix, self._link = self._namespace.prefix, f"host{self._namespace.pid}"
+        self._ip(f"link add {self._link} type veth peer name eth0 netns {self._namespace.pid}")
+        stack.callback(self._ip, f"link delete {self._link}")
+        self._ip(f"address add 10.0.1.1/24 dev {self._link}")
+        self._sysctl(f"conf/{self._link}/route_localnet", 1)
+        self._sysctl("conf/eth0/route_localnet", 1, self.prefix)
+        self.connect()
+        self._namespace.ip(
+            "link set eth0 up", "address add 10.0.1.2/24 dev eth0", "route add 127.0.0.1 via 10.0.1.1"
+        )
+
+    @staticmethod
+    def _ip(command):
+        subprocess.run(["ip", *command.split()], check=True)
+
+    @staticmethod
+    def _sysctl(name, value, prefix=()):
+        subprocess.run([*prefix, "sh", "-c", f"echo {value} > /proc/sys/net/ipv4/{name}"], check=True)
+
+    def connect(self):
+        self._ip(f"link set {self._link} up")
+
+    def cut_off(self):
+        self._ip(f"link set {self._link} down")
+
+    def unsent_bytes(self):
+        with open(f"/proc/{self._namespace.pid}/net/tcp", encoding="ascii") as table:
+            return sum(int(line.split()[4].partition(":")[0], 16) for line in list(table)[1:])
+
+    def time_out_connections(self):
+        """TCP gives up at its next retransmission, as it does after 15 minutes of a real outage."""
+        self._sysctl("tcp_retries2", 1, self.prefix)
+        wait_for(lambda: self.unsent_bytes() < BLOCK, 60, "the timeout of the connections")
+
+
+def advice_of_the_manual():
+    """The seconds in the manual's command."""
+    with open(os.path.join(TOP, "docs", "rbd-troubleshooting.md"), encoding="utf-8") as manual:
+        return int(re.search(rf"^ceph config set mon {EXPIRE} (\d+)$", manual.read(), re.MULTILINE)[1])
+
+
+def configure(stack, ceph, who, name, value):
+    """Changes a setting of the daemons until `stack` ends."""
+    stack.callback(ceph.command, "config rm", who=who, name=name)
+    ceph.command("config set", who=who, name=name, value=str(value))
+
+
+def blocklist(ceph):
+    """Address -> the seconds until its entry expires."""
+    now = datetime.datetime.now(datetime.timezone.utc)
+    return {
+        address: (datetime.datetime.strptime(end, "%Y-%m-%dT%H:%M:%S.%f%z") - now).total_seconds()
+        for address, end in ceph.command("osd dump")["blocklist"].items()
+    }
+
+
+def outlast_short_entries(ceph):
+    """Waits until the OSD has dropped all entries of SHORT seconds."""
+    address = "192.0.2.1:0/1"
+    ceph.command("osd blocklist", blocklistop="add", addr=address, expire=float(SHORT))
+    wait_for(lambda: address not in blocklist(ceph), 60, "the end of a short entry", LONG_PAUSE)
+    wait_for_osds(ceph)
+
+
+def submit(vm, data):
+    for offset in OFFSETS:
+        vm.submit(WRITE, offset, data=data)
+
+
+def errors(vm):
+    """Waits for the writes; their distinct NBD errors."""
+    return {vm.receive()[1] for _ in OFFSETS}
+
+
+class Outage:
+    """Runs the scenario with `expire` as the monitors' setting. `settings` are those of the restarted VMs.
+
+    Each result has a value for each driver. `entries`: the seconds that were left of the old VM's blocklist
+    entry at the host's return. `errors`: of the old writes. `lost`: how many flushed blocks.
+    """
+
+    def __init__(self, t, expire, drivers=("ours", "C"), **settings):
+        self._t, self._ceph = t, plain(t)
+        self._cells = {driver: c_cell(t) if driver == "C" else t.cell for driver in drivers}
+        with contextlib.ExitStack() as self._stack:
+            configure(self._stack, self._ceph, "mon", EXPIRE, expire)
+            # The monitor removes expired entries at its ticks.
+            configure(self._stack, self._ceph, "mon", "mon_tick_interval", 1)
+            configure(self._stack, self._ceph, "osd", "osd_client_watch_timeout", 3)
+            self._run(settings)
+
+    def _run(self, settings):
+        for driver in self._cells:
+            make(self._t, driver, WRITES * OBJECT, "--object-size", f"{OBJECT}B", wanted=DEFAULT)
+        # This stack ends after the VMs have been killed.
+        entries_to_remove = self._stack.enter_context(contextlib.ExitStack())
+        host = RemoteHost(self._stack)
+        old = self._start_vms(FIRST, host.prefix, ms_max_backoff=0.5)
+        addresses = {driver: self._rbd(driver, "lock", "ls")[0]["address"] for driver in old}
+        for address in addresses.values():
+            entries_to_remove.callback(self._ceph.blocklist, "rm", address)
+
+        host.cut_off()
+        for vm in old.values():
+            submit(vm, LATE)
+        wait_for(lambda: host.unsent_bytes() >= len(old) * WRITES * BLOCK, 60, "the writes being sent")
+        host.time_out_connections()
+        for driver in old:
+            wait_for(lambda: not self._rbd(driver, "status")["watchers"], 60, "the watch's end", LONG_PAUSE)
+
+        self._start_vms(FLUSHED, (), **settings)
+        outlast_short_entries(self._ceph)
+        entries = blocklist(self._ceph)
+        check_equal(self._lost_blocks(), dict.fromkeys(old, 0))
+
+        host.connect()
+        self.entries = {driver: entries.get(address, 0) for driver, address in addresses.items()}
+        self.errors = {driver: errors(vm) for driver, vm in old.items()}
+        self.lost = self._lost_blocks()
+
+    def _start_vms(self, data, prefix, **settings):
+        """Driver -> a VM that has written `data` to each block, and has flushed."""
+        path = self._t.path("remote.conf" if prefix else "local.conf")
+        conf, vms = self._ceph.with_settings(path, objecter_tick_interval=0.5, **settings), {}
+        for driver, cell in self._cells.items():
+            served = Served(
+                self._t, driver, cell=cell.behind(*prefix), conf=conf, user="vm", cache={"direct": True}
+            )
+            self._stack.enter_context(served.daemon)
+            vms[driver] = self._stack.enter_context(served.client)
+            submit(vms[driver], data)
+        for vm in vms.values():
+            check_equal(errors(vm), {0})
+            vm.flush()
+        return vms
+
+    def _rbd(self, driver, *words):
+        return self._ceph.rbd_json(*words, spec(self._t, driver))
+
+    def _lost_blocks(self):
+        images = {driver: exported(self._t, driver) for driver in self._cells}
+        return {
+            driver: sum(image[offset : offset + BLOCK] != FLUSHED for offset in OFFSETS)
+            for driver, image in images.items()
+        }
+
+
+@test(alone=True)
+def late_host_overwrites_nothing_with_the_setting_of_the_manual(t):
+    seconds = advice_of_the_manual()
+    outage = Outage(t, seconds)
+    check_equal(outage.lost, {"ours": 0, "C": 0})
+    check_equal(outage.errors, {"ours": {ESHUTDOWN}, "C": {ESHUTDOWN}})
+    # Ceph's default would outlast this test, too.
+    check(min(outage.entries.values()) > max(seconds - 600, 3600), f"seconds left: {outage.entries}")
+
+
+@test(alone=True)
+def late_host_overwrites_flushed_blocks_after_a_short_entry(t):
+    check_equal(Outage(t, SHORT).lost, {"ours": WRITES, "C": WRITES})
+
+
+@test(alone=True)
+def short_entry_of_a_client_overrides_the_setting_of_the_manual(t):
+    """With that setting librbd 18.2 breaks no lock: the monitor rejects its command."""
+    outage = Outage(t, advice_of_the_manual(), ("ours",), rbd_blocklist_expire_seconds=SHORT)
+    check_equal(outage.lost, {"ours": WRITES})
