@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""qemu-block-rs check --vms: what is critical. With stand-ins for libvirt, librbd and the driver."""
+"""qemu-block-rs check --vms: what is critical, and what it says of Gluster's client. With stand-ins for
+libvirt, dpkg, librbd and the driver."""
 
 import os
 import sys
@@ -11,10 +12,11 @@ sys.path.insert(0, os.path.join(TOP, "tools"))
 sys.dont_write_bytecode = True
 
 from qemu_block_rs.check import command  # noqa: E402
-from qemu_block_rs.check.disks import Client, Disk  # noqa: E402
+from qemu_block_rs.check.disks import Client, Disk, OnGluster  # noqa: E402
 from qemu_block_rs.privileges import Failure  # noqa: E402
 
 DISK = Disk(Client("vm"), "rbd", "", "image", vm="vm", target="sda")
+ON_GLUSTER = OnGluster({"image": "vol/a.img", "vm": "vm", "disk": "sdb"})
 MISSING = "No such file or directory"
 
 
@@ -34,6 +36,19 @@ def is_shared(running, shut_off):
     with mock.patch.object(command, "Libvirt", return_value=libvirt):
         disks = command.with_sharing(list(command.disks_of_vms(command.Report())))
     return any(disk.is_shared for disk in disks)
+
+
+def report_of(item, gluster):
+    """The report on a VM with this disk, in one line. `gluster`: the version of glusterfs-common, or the
+    exception of dpkg-query."""
+    libvirt = mock.Mock(names=["vm"], shut_off=[], other_processes=list, items=lambda _: [item])
+    report = command.Report()
+    with (
+        mock.patch.object(command, "Libvirt", return_value=libvirt),
+        mock.patch.object(command.machine, "package_version", side_effect=[gluster]),
+    ):
+        list(command.disks_of_vms(report))
+    return " ".join(word for line in command.lines(report.result()) for word in line.split())
 
 
 def image_that_librbd_misses_too_is_not_critical():
@@ -56,11 +71,32 @@ def only_running_vms_share_an_image():
     assert not is_shared(["a"], ["b"]) and not is_shared([], ["a", "b"])
 
 
+def gluster_disk_without_the_fixed_client_is_ok_and_leads_to_the_manual():
+    for gluster in ("11.1-6", None, FileNotFoundError()):
+        text = report_of(ON_GLUSTER, gluster)
+        assert text.startswith("OK: ") and "fixed client is not installed" in text
+        assert '"When a brick returns"' in text
+
+
+def fixed_gluster_client_is_reported_as_installed():
+    text = report_of(ON_GLUSTER, "11.1-6qbr1")
+    assert text.startswith("OK: ") and "fixed client is installed" in text and "started before" in text
+    assert "brick" not in text
+
+
+def host_without_gluster_disks_hears_nothing_of_the_fix():
+    for gluster in ("11.1-6", "11.1-6qbr1"):
+        assert "gluster" not in report_of(DISK, gluster).lower()
+
+
 TESTS = [
     image_that_librbd_misses_too_is_not_critical,
     refusal_is_critical_if_librbd_opens_the_image_or_fails_for_another_reason,
     refused_snapshot_is_critical_only_if_it_exists,
     only_running_vms_share_an_image,
+    gluster_disk_without_the_fixed_client_is_ok_and_leads_to_the_manual,
+    fixed_gluster_client_is_reported_as_installed,
+    host_without_gluster_disks_hears_nothing_of_the_fix,
 ]
 
 

@@ -75,8 +75,12 @@ class Bench:
         assert old in text, old
         self.write(f"{TOOLS}/{tool}", text.replace(old, new))
 
-    def install_package(self, version):
-        self.write("bin/dpkg-query", f"#!/bin/sh\nprintf 'installed {version}'\n")
+    def install_package(self, version, gluster="11.1-6"):
+        """`gluster`: the version of glusterfs-common. Each other package has `version`."""
+        self.write(
+            "bin/dpkg-query",
+            f"#!/bin/sh\n[ $4 = glusterfs-common ] && v={gluster} || v={version}\nprintf \"installed $v\"\n",
+        )
         os.chmod(self.path("bin/dpkg-query"), 0o755)
 
     def offer(self, metapackage):
@@ -320,6 +324,37 @@ def running_machine_with_the_driver_of_qemu_is_a_warning(bench):
     assert bench.status(1)["running"][0]["drivers"]["rbd"]["provider"] == "qemu"
 
 
+def gluster_vm_without_the_fixed_client_is_ok_and_leads_to_the_manual(bench):
+    bench.write("etc/default/qemu-block-rs", 'DRIVERS=""\n')
+    bench.select()
+    bench.start(7, ["kvm"], f"{QEMU}/block-gluster.so.distrib")
+    assert bench.status(0)["gluster_fix"] is False
+    text = bench.run().stdout
+    assert "! Gluster's fixed client is not installed" in text and '"When a brick returns"' in text, text
+
+
+def fixed_gluster_client_is_reported_as_installed(bench):
+    bench.install_package("1.0", gluster="11.1-6qbr1")
+    bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-gluster.so")
+    assert bench.status(0)["gluster_fix"] is True
+    text = bench.run().stdout
+    assert "fixed client is installed" in text and "started before" in text and "brick" not in text, text
+
+
+def update_of_gluster_that_removes_the_fix_is_noticed(bench):
+    bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-gluster.so")
+    for version, has_fix in (("11.1-6qbr1", True), ("11.1-6+deb13u1", False)):
+        bench.install_package("1.0", gluster=version)
+        assert bench.status(0)["gluster_fix"] is has_fix, version
+
+
+def host_without_gluster_disks_hears_nothing_of_the_fix(bench):
+    bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-rbd.so")
+    for version in ("11.1-6", "11.1-6qbr1"):
+        bench.install_package("1.0", gluster=version)
+        assert bench.status(0)["gluster_fix"] is None and "Gluster" not in bench.run().stdout, version
+
+
 def vm_that_asks_for_the_driver_of_qemu_is_ok(bench):
     bench.start(
         7,
@@ -536,6 +571,10 @@ TESTS = [
     module_of_another_build_is_critical,
     running_machine_is_listed_with_its_name_and_driver,
     running_machine_with_the_driver_of_qemu_is_a_warning,
+    gluster_vm_without_the_fixed_client_is_ok_and_leads_to_the_manual,
+    fixed_gluster_client_is_reported_as_installed,
+    update_of_gluster_that_removes_the_fix_is_noticed,
+    host_without_gluster_disks_hears_nothing_of_the_fix,
     vm_that_asks_for_the_driver_of_qemu_is_ok,
     canary_that_has_not_got_our_driver_is_a_warning,
     mistyped_override_is_a_warning,

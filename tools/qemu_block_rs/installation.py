@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What `status` and `rebuild` know about this machine: its QEMU, our modules, the settings, and the last
-rebuild."""
+"""What the commands know about this machine: its QEMU, our modules, Gluster's client, the settings, and the
+last rebuild."""
 
 import glob
 import json
@@ -26,6 +26,14 @@ DRIVERS = ("gluster", "quorum", "rbd", "replication")
 OUR_MARK = b"qemu-block-rs ABI"
 # In the ELF note that meson.build gives the modules of a package.
 OUR_VERSION = re.compile(rb'"name":"qemu-block-rs","version":"([0-9A-Za-z.+~:-]{1,100})"')
+# What `status` and `check` say of Gluster's client. A process keeps the client that it has loaded.
+GLUSTER_FIXED = "Gluster's fixed client is installed"
+GLUSTER_FIXED_ADVICE = "Restart or migrate each VM that was started before its installation."
+GLUSTER_UNFIXED = (
+    "Gluster's fixed client is not installed, so a brick that returns can destroy flushed data of a "
+    "replicated volume"
+)
+GLUSTER_UNFIXED_ADVICE = 'Read "When a brick returns" in /usr/share/doc/qemu-block-rs/docs/gluster.md.'
 
 
 class Binary(NamedTuple):
@@ -93,6 +101,15 @@ def package_version(package: str, field: str = "Version") -> str | None:
     status, _, version = done.stdout.partition(" ")
     # dpkg remembers the version of a package that was removed but not purged.
     return version if version and status != "config-files" else None
+
+
+def has_gluster_fix() -> bool:
+    """Whether the installed glusterfs-common has the version suffix of scripts/gluster-deb.sh."""
+    try:
+        return bool(re.search(r"qbr\d+$", package_version("glusterfs-common") or ""))
+    except FileNotFoundError:
+        # `check --modules` also runs on a host without dpkg.
+        return False
 
 
 def module_for(stamp: str | None, driver: str) -> str | None:

@@ -246,6 +246,7 @@ def report() -> Entry:
             }
         )
     problems += [{"state": UNKNOWN, "reason": reason} for reason in unfinished]
+    uses_gluster = any("gluster" in (process.modules or ()) for process in found)
     return {
         "state": worst({entry["state"] for entry in [*problems, *drivers.values(), *running]}),
         "version": host.version,
@@ -254,6 +255,7 @@ def report() -> Entry:
         "problems": problems,
         "drivers": drivers,
         "running": running,
+        "gluster_fix": machine.has_gluster_fix() if uses_gluster else None,
     }
 
 
@@ -330,6 +332,10 @@ def text(found: Entry) -> str:
         lines += ["", *advice(found["version"])]
     lines += ["", "Running:"]
     lines += [marked(entry, process_line(entry)) for entry in found["running"]] or ["  no QEMU process"]
+    if found["gluster_fix"]:
+        lines += ["", f"  {machine.GLUSTER_FIXED}.", f"  {machine.GLUSTER_FIXED_ADVICE}"]
+    elif found["gluster_fix"] is not None:
+        lines += ["", f"! {machine.GLUSTER_UNFIXED}.", f"  {machine.GLUSTER_UNFIXED_ADVICE}"]
     return "\n".join(map(processes.escaped, lines))
 
 

@@ -20,6 +20,7 @@ from collections.abc import Generator, Iterable, Iterator
 from typing import Any, NoReturn
 
 from .. import ceph_keys, privileges
+from .. import installation as machine
 from ..images import CommandError, Progress
 from ..privileges import Failure
 from ..processes import escaped
@@ -333,13 +334,14 @@ def disks_of_vms(report: Report) -> Iterator[Disk]:
             items += libvirt.items(vm)
         except Failure as failure:
             items.append(Unchecked({"vm": vm}, str(failure)))
+    has_fix = any(isinstance(item, OnGluster) for item in items) and machine.has_gluster_fix()
     for item in items:
         if isinstance(item, Unchecked):
             report.add(kinds.NOT_CHECKED, item.subject, item.reason)
         elif isinstance(item, UnknownChain):
             report.add(kinds.SHUT_OFF, item.subject)
         elif isinstance(item, OnGluster):
-            report.add(kinds.GLUSTER, item.subject)
+            report.add(kinds.GLUSTER_FIXED if has_fix else kinds.GLUSTER_UNFIXED, item.subject)
         else:
             yield item._replace(is_running=item.vm in libvirt.names)
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from .. import installation as machine
 from .ceph import Properties
 from .disks import Disk
 from .drivers import Node
@@ -49,11 +50,17 @@ SETTING = Finding(
     "",
     "Remove the setting, or do without its effect. The VM starts, and logs this warning.",
 )
-GLUSTER = Finding(
+GLUSTER_FIXED = Finding(
     "gluster",
     "ok",
-    "the image is on Gluster, and was not opened",
-    "Read the section on gluster in divergences.md.",
+    f"the image is on Gluster, and was not opened. {machine.GLUSTER_FIXED}",
+    f"{machine.GLUSTER_FIXED_ADVICE} Read the section on gluster in divergences.md.",
+)
+GLUSTER_UNFIXED = Finding(
+    "gluster",
+    "ok",
+    f"the image is on Gluster, and was not opened. {machine.GLUSTER_UNFIXED}",
+    f"{machine.GLUSTER_UNFIXED_ADVICE} Also read the section on gluster in divergences.md.",
 )
 SHUT_OFF = Finding(
     "shut-off",
