@@ -36,7 +36,7 @@ async fn rename(rq: &Request, header: &Header, new: &[u8]) -> Result<(), Error> 
         header.call_object(rq, names::DIRECTORY, &directory::dir_rename_image(&old, new, id)).await
     {
         if is_refusal(errno) {
-            header.ignore("the removal of the old name", header.remove_object(rq, &object).await);
+            header.ignore("the removal of the new name", header.remove_object(rq, &object).await);
         }
         return Err(errno.into());
     }
