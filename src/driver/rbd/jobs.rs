@@ -190,6 +190,13 @@ impl JobQueue {
         });
     }
 
+    /// Repeats a job that has failed after [`RETRY`], and no earlier if the failed run has added the job
+    /// again. Only for the worker.
+    pub(crate) fn retry(&self, job: Job) {
+        self.state.lock().next.jobs &= !job.bit();
+        self.add_after(job, RETRY);
+    }
+
     /// Adds [`Round::inactivate`].
     pub(crate) fn inactivate(&self, done: Sender<()>) {
         self.update(|state| state.next.inactivate = Some(done));
@@ -285,6 +292,16 @@ mod tests {
         assert!(queue.take().has(Job::Refresh));
         queue.add(Job::Release);
         assert!(!queue.take().has(Job::Refresh));
+    }
+
+    #[test]
+    fn failed_job_that_has_added_itself_comes_later() {
+        let queue = JobQueue::default();
+        let begin = Instant::now();
+        queue.add(Job::ReleaseStale);
+        queue.retry(Job::ReleaseStale);
+        assert!(queue.take().has(Job::ReleaseStale));
+        assert!(begin.elapsed() >= RETRY);
     }
 
     #[test]

@@ -177,7 +177,7 @@ impl Worker {
                 queue.add(Job::WriteBack);
             }
             if result.is_err() && matches!(job, Job::Release | Job::ReleaseStale) {
-                queue.add_after(job, RETRY);
+                queue.retry(job);
             }
             image.state.header().ignore(format_args!("the job {job:?}"), result);
         }
