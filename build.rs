@@ -72,6 +72,7 @@ fn rbd(out: &std::path::Path) {
         "ioctx_create2?",
         "ioctx_destroy",
         "ioctx_get_id",
+        "ioctx_get_pool_name",
         "ioctx_set_namespace",
         "ioctx_snap_set_read",
         "ioctx_selfmanaged_snap_set_write_ctx",

@@ -25,6 +25,8 @@ impl Errno {
     pub const EEXIST: Self = Self(libc::EEXIST);
     /// No such file or object.
     pub const ENOENT: Self = Self(libc::ENOENT);
+    /// No such device: a Ceph pool that was deleted while it was in use.
+    pub const ENODEV: Self = Self(libc::ENODEV);
     /// Busy.
     pub const EBUSY: Self = Self(libc::EBUSY);
     /// Try again later.

@@ -3,6 +3,7 @@
 
 //! A connection to a cluster.
 
+use std::collections::BTreeSet;
 use std::ffi::{c_char, CStr, CString};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +14,7 @@ use super::pending::{PendingOperations, Slow, Unanswered};
 use super::question::Questions;
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
-use crate::host::with_thread_locals;
+use crate::host::{with_thread_locals, Mutex};
 use crate::sys::rados::{
     rados_blocklist_add, rados_buffer_free, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file,
     rados_conf_set, rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd,
@@ -38,6 +39,8 @@ pub struct Cluster {
     queue: OnceLock<SubmitQueue>,
     pending: PendingOperations,
     pub(super) questions: Questions,
+    /// The ids of the pools that a handle has found deleted. Ceph never reuses an id.
+    pub(super) deleted_pools: Mutex<BTreeSet<i64>>,
 }
 
 // SAFETY: librados.h allows a rados_t to be used on any thread.
@@ -63,6 +66,7 @@ impl Cluster {
             queue: OnceLock::new(),
             pending: PendingOperations::default(),
             questions: Questions::default(),
+            deleted_pools: Mutex::default(),
         })
     }
 

@@ -13,9 +13,8 @@ use std::task::{Context, Poll};
 
 use super::cancel::Canceller;
 use super::pending::{Effect, Entry};
-use super::pool::PoolHandle;
+use super::pool::{IoContext, PoolHandle};
 use super::question::Question;
-use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::host::{clock, unwind, Completion, Request, Token};
 use crate::iov::Span;
@@ -35,8 +34,7 @@ use crate::sys::rados::{
 pub struct Operation {
     landing: Completion,
     completion: rados_completion_t,
-    /// The queue in which the operation may still wait for its submission.
-    queue: Option<Box<SubmitQueue>>,
+    context: Arc<IoContext>,
     /// Dropped before the completion is released.
     pending: Option<Entry>,
 }
@@ -48,14 +46,14 @@ impl Future for Operation {
     type Output = Result<i64, Errno>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.landing).poll(context)
+        Pin::new(&mut self.landing).poll(context).map_ok(|ret| self.context.result(ret))
     }
 }
 
 impl Operation {
     /// An operation whose completion in the library belongs to a callback.
-    pub(super) fn of(result: Completion) -> Self {
-        Self { landing: result, completion: ptr::null_mut(), queue: None, pending: None }
+    pub(super) fn of(pool: &PoolHandle, result: Completion) -> Self {
+        Self { landing: result, completion: ptr::null_mut(), context: pool.context(), pending: None }
     }
 
     /// Takes the operation out of the table of those that wait for a server.
@@ -86,7 +84,7 @@ impl Drop for Operation {
         // SAFETY: only this call releases our reference to the completion; the library keeps its own until it
         // has called back.
         let release = move || unsafe { rados_aio_release(completion) };
-        match &self.queue {
+        match self.context.cluster.queue() {
             // SAFETY: a completion may be released on any thread. Only this job releases it, after the job
             // that submits the operation.
             Some(queue) => unsafe { queue.push(release) },
@@ -98,8 +96,8 @@ impl Drop for Operation {
 /// A call of the library that submits an operation. It gets the pool handle, the object's name and the
 /// completion, and returns 0 or `-errno`.
 ///
-/// The call may run later, on the thread of a [`SubmitQueue`]. So it must own its data, or point to memory
-/// that stays valid until the operation has completed.
+/// The call may run later, on the thread of a [`SubmitQueue`](super::queue::SubmitQueue). So it must own its
+/// data, or point to memory that stays valid until the operation has completed.
 pub(super) trait Submit:
     FnOnce(*mut c_void, *const c_char, rados_completion_t) -> c_int + 'static
 {
@@ -172,7 +170,7 @@ impl PoolHandle {
         // SAFETY: the operation drops the entry before it releases the completion.
         let pending =
             Some(unsafe { self.cluster().pending().add(|| self.cancellable(), object, effect, completion) });
-        Operation { landing, completion, queue: self.cluster().queue().cloned().map(Box::new), pending }
+        Operation { landing, completion, context: self.context(), pending }
     }
 
     /// Submits one operation that no request waits for. If this returns an error, `ended` is dropped without
@@ -188,13 +186,6 @@ impl PoolHandle {
         // SAFETY: NULL is allowed.
         let pending =
             unsafe { self.cluster().pending().add(|| self.cancellable(), object, effect, ptr::null_mut()) };
-        let context = self.context();
-        let ended = move |result| {
-            // The caller keeps the connection until `ended` has run, so the connection never ends on a thread
-            // of the library.
-            drop(context);
-            ended(result);
-        };
         self.submit_with_callback(object, Some(pending), canceller, ended, call)
     }
 
@@ -207,10 +198,8 @@ impl PoolHandle {
         call: impl Submit,
     ) -> Result<Arc<Question>, Errno> {
         let question = Arc::new(Question::new(self.id(), object));
-        let (context, shared) = (self.context(), Arc::clone(&question));
+        let shared = Arc::clone(&question);
         let ended = move |result| {
-            // As in `submit_detached`.
-            drop(context);
             shared.end(result);
             drop(kept);
         };
@@ -232,7 +221,8 @@ impl PoolHandle {
         ended: F,
         call: impl Submit,
     ) -> Result<(), Errno> {
-        let ended = Box::into_raw(Box::new(Callback { pending, canceller: canceller.cloned(), ended }));
+        let callback = Callback { context: self.context(), pending, canceller: canceller.cloned(), ended };
+        let ended = Box::into_raw(Box::new(callback));
         // SAFETY: the pointer came from `Box::into_raw` above. This runs only if the library has refused the
         // operation, and so does not call back.
         let take_back = move || unsafe { Box::from_raw(ended) };
@@ -249,7 +239,7 @@ impl PoolHandle {
         }
         // SAFETY: this is our reference to the completion, which the library's callback would have released.
         let give_up = move || unsafe { take_back().release(completion) };
-        self.call(object, completion, call, move |errno| give_up()(Err(errno)))
+        self.call(object, completion, call, move |errno| give_up()(errno.to_ret()))
             .inspect_err(|_| drop(give_up()))
     }
 
@@ -281,22 +271,30 @@ impl PoolHandle {
 
 /// The argument of [`completed_detached`].
 struct Callback<F> {
+    context: Arc<IoContext>,
     pending: Option<Entry>,
     canceller: Option<Canceller>,
     ended: F,
 }
 
-impl<F> Callback<F> {
-    /// Releases the operation's completion, and returns the closure.
+impl<F: FnOnce(Result<(), Errno>)> Callback<F> {
+    /// Releases the operation's completion. Returns a closure that takes what the library has returned.
     ///
     /// # Safety
     /// The caller gives up its reference to `completion`.
-    unsafe fn release(self, completion: rados_completion_t) -> F {
+    unsafe fn release(self, completion: rados_completion_t) -> impl FnOnce(c_int) {
         self.pending.into_iter().for_each(|pending| pending.end(clock::coarse()));
         self.canceller.iter().for_each(Canceller::clear);
         // SAFETY: the caller's promise.
         unsafe { rados_aio_release(completion) };
-        self.ended
+        let Self { context, ended, .. } = self;
+        move |ret| {
+            let result = Errno::check(context.result(ret.into()));
+            // The submitter keeps the connection until `ended` has run, so the connection never ends on a
+            // thread of the library.
+            drop(context);
+            ended(result.map(drop));
+        }
     }
 }
 
@@ -314,7 +312,7 @@ unsafe extern "C" fn completed_detached<F: FnOnce(Result<(), Errno>)>(
     // A comparison that fails returns this value less the offset of the difference.
     let ret = if ret <= -4095 { -libc::EILSEQ } else { ret };
     // A panic has printed its message, and there is no caller to report it to.
-    let _printed = unwind::catch(|| ended(Errno::check(ret.into()).map(drop)));
+    let _printed = unwind::catch(|| ended(ret));
 }
 
 /// A completion that calls `callback` with `arg`.

@@ -6,6 +6,9 @@
 //! Calls that wait for a server are asynchronous: they submit an operation, whose callback completes a token.
 //! The exceptions, such as connecting, looking up a pool, watching and rolling back, exist in the library
 //! only as blocking calls; their docstrings say so.
+//!
+//! The library answers `ENOENT` both for a missing object and for a deleted pool. Here `ENOENT` from a
+//! [`PoolHandle`] always concerns the object, and any call on a handle of a deleted pool fails with `ENODEV`.
 
 mod cancel;
 mod cluster;

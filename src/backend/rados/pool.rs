@@ -19,10 +19,12 @@ use super::holes::Holes;
 use super::pending::Cancellable;
 use super::space::Space;
 use crate::errno::Errno;
+use crate::host::qemu;
 use crate::sys::rados::{
     rados_aio_cancel, rados_ioctx_create, rados_ioctx_create2, rados_ioctx_destroy, rados_ioctx_get_id,
-    rados_ioctx_selfmanaged_snap_rollback, rados_ioctx_selfmanaged_snap_set_write_ctx,
-    rados_ioctx_set_namespace, rados_ioctx_snap_set_read, rados_ioctx_t, rados_set_pool_full_try,
+    rados_ioctx_get_pool_name, rados_ioctx_selfmanaged_snap_rollback,
+    rados_ioctx_selfmanaged_snap_set_write_ctx, rados_ioctx_set_namespace, rados_ioctx_snap_set_read,
+    rados_ioctx_t, rados_set_pool_full_try,
 };
 
 /// The pause before operations are cancelled again, as some may have been waiting for their submission.
@@ -50,13 +52,51 @@ pub struct PoolHandle {
 #[derive(Debug)]
 pub(super) struct IoContext {
     raw: NonNull<std::ffi::c_void>,
-    cluster: Arc<Cluster>,
+    pub(super) cluster: Arc<Cluster>,
+    /// The name that the pool had when the handle was created. The OSD map forgets it with the pool.
+    name: String,
 }
 
 // SAFETY: librados.h allows a rados_ioctx_t to be used on any thread.
 unsafe impl Send for IoContext {}
 // SAFETY: as above; changing the snapshots would be a race, and is only done before the handle is shared.
 unsafe impl Sync for IoContext {}
+
+impl IoContext {
+    /// Copies the pool's name from the client's OSD map. Returns its length, or `-errno`. Does not block.
+    fn copy_name(&self, to: &mut [u8]) -> c_int {
+        let length = to.len().try_into().unwrap_or(0);
+        // SAFETY: the handle is valid (type invariant), and the library writes at most `length` bytes.
+        unsafe { rados_ioctx_get_pool_name(self.raw.as_ptr(), to.as_mut_ptr().cast(), length) }
+    }
+
+    /// See [`PoolHandle::check_not_deleted`].
+    fn check_not_deleted(&self) -> Result<(), Errno> {
+        // No name fits, so a pool that exists gives `ERANGE`.
+        if self.copy_name(&mut [0]) != Errno::ENOENT.to_ret() {
+            return Ok(());
+        }
+        // SAFETY: the handle is valid (type invariant).
+        let id = unsafe { rados_ioctx_get_id(self.raw.as_ptr()) };
+        if self.cluster.deleted_pools.lock().insert(id) {
+            let name = &self.name;
+            qemu::report_error(&format!(
+                "rbd: pool '{name}' (id {id}) was deleted, so requests that need it fail"
+            ));
+        }
+        Err(Errno::ENODEV)
+    }
+
+    /// What the library has returned for this handle, with `-ENODEV` instead of the `-ENOENT` of a deleted
+    /// pool. The library gives that `-ENOENT` only when the client's OSD map lacks the pool. Any thread; does
+    /// not block.
+    pub(super) fn result(&self, ret: i64) -> i64 {
+        if Errno::check(ret) == Err(Errno::ENOENT) && self.check_not_deleted().is_err() {
+            return Errno::ENODEV.to_ret().into();
+        }
+        ret
+    }
+}
 
 impl PoolHandle {
     /// Opens a pool by name. Blocks on a monitor if the client doesn't know the pool.
@@ -73,6 +113,9 @@ impl PoolHandle {
     /// # Errors
     /// `ENOENT`.
     pub fn open_by_id(cluster: &Arc<Cluster>, id: i64) -> Result<Self, Errno> {
+        if cluster.deleted_pools.lock().contains(&id) {
+            return Err(Errno::ENOENT);
+        }
         // SAFETY: the cluster is valid.
         Self::create(cluster, |raw| unsafe { rados_ioctx_create2(cluster.as_raw(), id, raw) })
     }
@@ -86,9 +129,13 @@ impl PoolHandle {
         Errno::check(create(&raw mut raw).into())?;
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
         // INVARIANT: the library has just created the handle.
+        let mut context = IoContext { raw, cluster: Arc::clone(cluster), name: String::new() };
+        let mut name = [0; 512];
+        context.copy_name(&mut name);
+        context.name = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy().into_owned();
         Ok(Self {
             holes: Arc::default(),
-            context: Arc::new(IoContext { raw, cluster: Arc::clone(cluster) }),
+            context: Arc::new(context),
             namespace: Arc::default(),
             space: None,
             has_full_try: false,
@@ -99,9 +146,11 @@ impl PoolHandle {
     /// A new handle of this pool for the namespace `name`. The empty name is the default namespace.
     ///
     /// # Errors
-    /// `ENOENT` if the pool has gone.
+    /// `ENODEV` if the pool was deleted.
     pub fn in_namespace(&self, name: &CStr) -> Result<Self, Errno> {
-        self.in_pool(self.id(), name)
+        // The library would block on a monitor for a deleted pool.
+        self.check_not_deleted()?;
+        self.in_pool(self.id(), name).or_else(|errno| self.check_not_deleted().and(Err(errno)))
     }
 
     /// As [`PoolHandle::in_namespace`], in the pool `id`. Blocks on a monitor if the client doesn't know the
@@ -122,7 +171,7 @@ impl PoolHandle {
     /// A new handle of this pool and namespace that reads from the snapshot `id`. It can't write.
     ///
     /// # Errors
-    /// `ENOENT` if the pool has gone.
+    /// `ENODEV` if the pool was deleted.
     pub fn at_snapshot(&self, id: u64) -> Result<Self, Errno> {
         let handle = self.in_namespace(&self.namespace)?;
         // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it.
@@ -134,7 +183,7 @@ impl PoolHandle {
     /// first). `seq` is the id of the newest snapshot ever made.
     ///
     /// # Errors
-    /// `ENOENT` if the pool has gone, `EINVAL` if `ids` doesn't descend from `seq`.
+    /// `ENODEV` if the pool was deleted, `EINVAL` if `ids` doesn't descend from `seq`.
     pub fn with_snapshots(&self, seq: u64, ids: &[u64]) -> Result<Self, Errno> {
         let handle = self.in_namespace(&self.namespace)?;
         let count = c_int::try_from(ids.len()).map_err(|_| Errno::EINVAL)?;
@@ -220,6 +269,15 @@ impl PoolHandle {
         Self { patience: Some(patience), ..self.clone() }
     }
 
+    /// Looks for the pool in the client's OSD map. Logs a deleted pool, once for each connection. Any thread;
+    /// does not block.
+    ///
+    /// # Errors
+    /// `ENODEV` if the pool was deleted.
+    pub fn check_not_deleted(&self) -> Result<(), Errno> {
+        self.context.check_not_deleted()
+    }
+
     /// The id of the pool.
     #[must_use]
     pub fn id(&self) -> i64 {
@@ -248,7 +306,7 @@ impl PoolHandle {
         let ret = unsafe {
             rados_ioctx_selfmanaged_snap_rollback(self.context.raw.as_ptr(), object.as_ptr(), snapshot)
         };
-        Errno::check(ret.into()).map(drop)
+        Errno::check(self.context.result(ret.into())).map(drop)
     }
 
     /// A reference that keeps the library's handle, for an operation that may outlive this one.

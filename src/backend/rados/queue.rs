@@ -17,8 +17,8 @@ struct Job(Box<dyn FnOnce()>);
 // SAFETY: promised by the caller of `SubmitQueue::push`.
 unsafe impl Send for Job {}
 
-/// The sender of jobs to the submit thread. The thread exits when the last clone is dropped.
-#[derive(Debug, Clone)]
+/// The sender of jobs to the submit thread. The thread exits when this is dropped.
+#[derive(Debug)]
 pub(super) struct SubmitQueue(Sender<Job>);
 
 impl SubmitQueue {

@@ -86,7 +86,7 @@ impl PoolHandle {
         if sparse.is_none() && mode.replica == Replica::Primary || to.length() == 0 {
             return self.read(rq, object, to, offset);
         }
-        Operation::of(rq.submit(|token| {
+        let result = rq.submit(|token| {
             let promise = token.promise();
             let ended = move |result: Result<usize, Errno>| {
                 promise.complete(result.map_or_else(
@@ -96,7 +96,8 @@ impl PoolHandle {
             };
             // SAFETY: a span stays valid until the promise is completed.
             unsafe { self.submit_read(mode.replica, sparse, object, (to, offset), None, ended) }
-        }))
+        });
+        Operation::of(self, result)
     }
 
     /// Reads `length` bytes from `offset` on into a buffer, for no request. Unless this fails, `ended` is

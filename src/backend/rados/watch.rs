@@ -101,7 +101,7 @@ impl Watch {
                 context.cast(),
             )
         };
-        if let Err(errno) = Errno::check(ret.into()) {
+        if let Err(errno) = Errno::check(pool.context().result(ret.into())) {
             flush(pool);
             // SAFETY: the library has refused the watch, and no callback runs any more.
             drop(unsafe { Box::from_raw(context) });

@@ -406,6 +406,16 @@ pub(super) fn is_refusal(errno: Errno) -> bool {
     REFUSALS.contains(&errno.code())
 }
 
+/// Whether an object does not exist, or its pool was deleted. That says nothing about the object's data.
+pub(super) fn is_object_or_pool_gone(errno: Errno) -> bool {
+    [Errno::ENOENT, Errno::ENODEV].contains(&errno)
+}
+
+/// `None` instead of `ENOENT` and of `ENODEV`, for a step that has nothing left to do in a deleted pool.
+pub(super) fn unless_object_or_pool_gone<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+    result.map(Some).or_else(|errno| if is_object_or_pool_gone(errno) { Ok(None) } else { Err(errno) })
+}
+
 /// `None` instead of `ENOENT`, for a step that an earlier attempt or another client may have done.
 pub(super) fn unless_gone<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
     match result {

@@ -198,7 +198,7 @@ fn begin(image: &Arc<Image>, options: &Options, access: Access) -> Result<Option
         Err(errno) if access != Access::Read => return Err(open_error(options, "watching it", errno)),
         _ => image.refresh()?,
     }
-    let probe = run(async |rq| Ok(image.probe(rq).await?));
+    let probe = run(async |rq| image.probe(rq).await);
     probe.map_err(|error| open_error(options, "reading its first bytes", error.errno()))
 }
 

@@ -499,6 +499,16 @@ int64_t rados_ioctx_get_id(rados_ioctx_t io)
     return handle->pool->id;
 }
 
+int rados_ioctx_get_pool_name(rados_ioctx_t io, char *buf, unsigned maxlen)
+{
+    struct handle *handle = io;
+
+    ceph_acquire();
+    ceph_usable(handle);
+    ceph_release_lock();
+    return strlen(handle->pool->name) < maxlen ? sprintf(buf, "%s", handle->pool->name) : -ERANGE;
+}
+
 void rados_ioctx_set_namespace(rados_ioctx_t io, const char *nspace)
 {
     struct handle *handle = io;

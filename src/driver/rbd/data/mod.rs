@@ -39,7 +39,7 @@ impl DataObjects {
     /// The same objects at the snapshot `id`.
     ///
     /// # Errors
-    /// `ENOENT` if the pool has gone.
+    /// `ENODEV` if the pool was deleted.
     pub(crate) fn at_snapshot(&self, id: u64) -> Result<Self, Errno> {
         let (identity, crypto) = (self.identity.clone(), self.crypto.clone());
         Ok(Self { identity, pool: self.pool.at_snapshot(id)?, snapshot: Some(id), crypto })

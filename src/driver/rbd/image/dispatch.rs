@@ -578,7 +578,7 @@ impl Image {
     /// # Errors
     /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
     /// blocklisting.
-    pub(crate) async fn probe(&self, rq: &Request) -> Result<Option<Probe>, Errno> {
+    pub(crate) async fn probe(&self, rq: &Request) -> Result<Option<Probe>, Error> {
         let start = read_start(rq, self.chain.ancestry().walk(self.state.data()), 0, PROBE_SIZE).await?;
         Ok(start.first_chunk().and_then(Probe::new))
     }

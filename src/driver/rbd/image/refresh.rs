@@ -17,7 +17,7 @@ use super::chain::{if_answered, Ancestry, Chain, ParentLink, Parents, Revalidati
 use super::state::{ExclusiveGuard, ImageState, Purpose, WriteContext};
 use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
 use crate::driver::rbd::cluster::readiness::Reason;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_object_or_pool_gone, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::{Snapshot, State};
 use crate::driver::rbd::format::notify::Message;
@@ -260,7 +260,7 @@ impl Refresh {
         }
         // A removed snapshot goes to the trash before its objects are removed.
         if !self.has_snapshot(&snapshots) {
-            state.set_removed();
+            state.set_removed(Errno::ENOENT);
         }
         state.stats().event(format_args!(
             "the header is read: {} bytes, {} snapshots",
@@ -335,9 +335,9 @@ impl Refresh {
                 self.failed_reopens.store(0, Ordering::Relaxed);
                 Ok(ancestry(Arc::new(opened)))
             }
-            // A parent names a removed image. The outdated chain stays, so only requests that need the
-            // parents wait.
-            (Err(error), Some(old)) if error.errno() == Errno::ENOENT => Ok(ancestry(old)),
+            // A parent names a removed image or a deleted pool. The outdated chain stays, so only requests
+            // that need the parents wait or fail.
+            (Err(error), Some(old)) if is_object_or_pool_gone(error.errno()) => Ok(ancestry(old)),
             (Err(error), _) => Err(error),
         }
     }
@@ -346,7 +346,8 @@ impl Refresh {
     /// write. The caller has no guard.
     ///
     /// # Errors
-    /// As [`Refresh::refresh`]; `ENOENT` if a parent names a removed image in [`REOPEN_ATTEMPTS`] attempts.
+    /// As [`Refresh::refresh`]; `ENOENT` if a parent names a removed image in [`REOPEN_ATTEMPTS`] attempts;
+    /// `ENODEV` at once if the image needs a deleted pool.
     pub(super) async fn reopen_parents(&self, rq: &Request) -> Result<(), Error> {
         let _range_guard = self.reopening.lock(rq, 0..1).await?;
         loop {
@@ -366,11 +367,12 @@ impl Refresh {
 
     /// One attempt. Returns whether the parents are current.
     async fn try_reopen_parents(&self, rq: &Request, context: &mut WriteContext) -> Result<bool, Error> {
-        let is_outdated = || self.chain.ancestry().parents.is_some_and(|parents| parents.is_outdated());
-        if is_outdated() {
+        let outdated = || self.chain.ancestry().parents.filter(|parents| parents.is_outdated());
+        if outdated().is_some() {
             self.refresh(rq, context).await?;
         }
-        Ok(!is_outdated())
+        let Some(outdated) = outdated() else { return Ok(true) };
+        Ok(outdated.check_pools().map(|()| false)?)
     }
 
     /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so
@@ -465,7 +467,7 @@ impl Refresh {
             }
             Ok(None) => return Ok(false),
             Ok(Some(true)) => {}
-            _ => self.state.set_removed(),
+            _ => self.state.set_removed(Errno::ENOENT),
         }
         Ok(true)
     }

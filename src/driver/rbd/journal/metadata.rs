@@ -12,7 +12,7 @@ use crate::backend::rados::{Operation, PoolHandle};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
 use crate::driver::rbd::cluster::window::for_each;
-use crate::driver::rbd::error::{ignore, unless_gone, Error};
+use crate::driver::rbd::error::{ignore, unless_gone, unless_object_or_pool_gone, Error};
 use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::journal::header::{self, Client, Layout, Position, PAGE};
@@ -257,7 +257,8 @@ impl JournalHeader {
     /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
     /// blocklisting.
     pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
-        unless_gone(self.pool.exists_in_order(rq, &self.object)?.await.and_then(Errno::check)).map(drop)
+        unless_object_or_pool_gone(self.pool.exists_in_order(rq, &self.object)?.await.and_then(Errno::check))
+            .map(drop)
     }
 }
 

@@ -16,7 +16,7 @@ use super::queue::Queue;
 use crate::backend::rados::{PoolHandle, WriteOp};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::window::for_each;
-use crate::driver::rbd::error::{cancelled_as_full, ignore, is_refusal, unless_gone, Error};
+use crate::driver::rbd::error::{cancelled_as_full, ignore, is_refusal, unless_object_or_pool_gone, Error};
 use crate::driver::rbd::format::encoding::Time;
 use crate::driver::rbd::format::journal::entry::{self, EntryId, OVERHEAD};
 use crate::driver::rbd::format::journal::event::{Event, WRITE_OVERHEAD};
@@ -316,7 +316,7 @@ impl Journal {
         }
         let objects = (0..self.layout.splay_width.into()).map(|offset| self.layout.object(set, offset));
         let ask = |number: &u64| self.pool.exists_in_order(rq, &self.header.data_object(*number));
-        for_each(rq, objects, ask, |_, ret| unless_gone(Errno::check(ret)).map(drop)).await?;
+        for_each(rq, objects, ask, |_, ret| unless_object_or_pool_gone(Errno::check(ret)).map(drop)).await?;
         self.header.settle(rq).await
     }
 

@@ -18,7 +18,7 @@ use crate::driver::rbd::format::encryption::{
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::image::{parent_error, read_raw, read_start, Parents, Walk};
 use crate::driver::rbd::options::Format;
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
 use crate::range::{as_len, ByteRange};
 
@@ -123,10 +123,12 @@ impl<'a> RawChain<'a> {
 
     /// The LUKS header of one image, without its key slots; `None` for a plain image.
     async fn read_header(self, depth: usize) -> Result<Option<(Probe, Vec<u8>)>, EncryptionError> {
-        let start = read_start(self.rq, self.walk(), depth, START_SIZE).await?;
+        let start =
+            read_start(self.rq, self.walk(), depth, START_SIZE).await.map_err(|error| error.errno())?;
         let Some(probe) = start.first_chunk::<PROBE_SIZE>().and_then(Probe::new) else { return Ok(None) };
         let size = header_size(probe, &start).ok_or(CryptoError::Damaged)?;
-        let mut header = read_start(self.rq, self.walk(), depth, size).await?;
+        let mut header =
+            read_start(self.rq, self.walk(), depth, size).await.map_err(|error| error.errno())?;
         if probe.is_layer {
             if self.get(depth.saturating_add(1)).is_none() {
                 return Err(self.refusal_without_parent(depth).await?);
@@ -140,7 +142,9 @@ impl<'a> RawChain<'a> {
     /// changes the header of the image, but not that of its snapshots.
     async fn refusal_without_parent(self, depth: usize) -> Result<EncryptionError, Errno> {
         let head = self.get(depth).ok_or(Errno::EINVAL)?.0.at_snapshot(NO_SNAPSHOT)?;
-        let start = read_start(self.rq, Walk::new(&head, 0, None), 0, PROBE_SIZE).await?;
+        let start = read_start(self.rq, Walk::new(&head, 0, None), 0, PROBE_SIZE)
+            .await
+            .map_err(|error| error.errno())?;
         Ok(match start.first_chunk().and_then(Probe::new) {
             Some(probe) if !probe.is_layer => EncryptionError::DetachedSnapshot,
             _ => EncryptionError::Flattened,
@@ -159,7 +163,8 @@ impl<'a> RawChain<'a> {
         let data_offset = i64::try_from(luks.data_offset()).map_err(|_| CryptoError::Damaged)?;
         let end = i64::try_from(luks.key_slots_end()).map_or(data_offset, |end| end.min(data_offset));
         let slots = ByteRange::new(0, end)?.advance(i64::try_from(header.len()).unwrap_or(i64::MAX));
-        luks.add(slots.offset().unsigned_abs(), &read_raw(self.rq, self.walk(), depth, slots).await?)?;
+        let stored = read_raw(self.rq, self.walk(), depth, slots).await.map_err(|error| error.errno())?;
+        luks.add(slots.offset().unsigned_abs(), &stored)?;
         let (_, uuid) = header_id(header).ok_or(CryptoError::Damaged)?;
         Ok(Crypto { data_offset, cipher: luks.unlock(passphrase)?, uuid: uuid.to_vec() })
     }

@@ -128,7 +128,7 @@ pub(super) async fn load(
         }
         (_, Some(own)) => {
             let start = read_start(rq, chain.walk(), 0, ID_SIZE).await;
-            let start = start.map_err(|errno| open_error("reading its first bytes", errno))?;
+            let start = start.map_err(failed("reading its first bytes"))?;
             // Only the UUID counts: the rest of the id changes when a clone is flattened.
             if header_id(&start).is_none_or(|(_, uuid)| uuid != own.uuid) {
                 return Err(replaced("it was encrypted anew"));

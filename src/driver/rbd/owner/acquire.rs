@@ -358,8 +358,8 @@ impl Owner {
             done => done,
         };
         match unlocked {
-            // The next owner breaks the lock of a blocklisted client.
-            Err(errno) if errno.code() != libc::ESHUTDOWN => Err(errno),
+            // The next owner breaks the lock of a blocklisted client. A deleted pool has no lock.
+            Err(errno) if errno.code() != libc::ESHUTDOWN && errno != Errno::ENODEV => Err(errno),
             _ => {
                 *cookie = None;
                 Ok(true)

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use crate::backend::rados::{Watch, Watcher};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::error::is_object_or_pool_gone;
 use crate::errno::Errno;
 use crate::host::{Alarm, Condvar, Mutex, Request};
 
@@ -165,7 +166,7 @@ impl ImageWatcher {
                     self.wake(&mut state);
                     return Ok(handle);
                 }
-                Err(errno) if errno == Errno::ENOENT || errno.code() == libc::ESHUTDOWN => {
+                Err(errno) if is_object_or_pool_gone(errno) || errno.code() == libc::ESHUTDOWN => {
                     state.is_unrecoverable = true;
                     self.wake(&mut state);
                     return Err(errno);

@@ -66,7 +66,7 @@ impl MigrationTarget {
     /// The target with that header, whose objects are read through `data`.
     ///
     /// # Errors
-    /// `ENOENT` if the pool has gone.
+    /// `ENODEV` if the pool was deleted.
     pub(super) fn new(header: &Header, data: &DataObjects, source: &Arc<Source>) -> Result<Self, Errno> {
         let at = |id: Option<u64>| id.map(|id| data.at_snapshot(id)).transpose();
         Ok(Self {

@@ -49,7 +49,6 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::migration::Source as MigrationSource;
 use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState};
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::errno::Errno;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::{ByteRange, Exact};
@@ -450,13 +449,15 @@ impl Chain {
                     None if part.depth == 0 && !want_zero => {
                         BlockStatus { bytes: part.range.bytes(), zero: false }
                     }
-                    None => status::by_stat(rq, data, part.range, missing).await?,
+                    None => status::by_stat(rq, data, part.range, missing)
+                        .await
+                        .map_err(|errno| walk.failed(errno))?,
                 };
                 if found.zero {
                     walk.descend(Part { range: part.range.truncate(found.bytes), ..part });
                 }
             }
-            Ok::<_, Errno>(found)
+            Ok::<_, Error>(found)
         };
         let needs_stats = match own(range.truncate(1)) {
             Some(first) => {

@@ -16,6 +16,9 @@
 //! A request skips an unreachable header, unless it has found an object missing that a map lists. The flatten
 //! shows in the headers of both images, so one that answers is enough.
 //!
+//! An operator may delete a pool after the flatten of its last clone. So a deleted pool makes the chain
+//! outdated, and a request fails only if the headers still name that pool.
+//!
 //! The source of a live migration takes the place of its target's parent, and may be an image's head instead
 //! of a snapshot. The source counts as changed once the target does not need it any more.
 
@@ -33,7 +36,7 @@ use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::lookup::Lookup;
 use crate::driver::rbd::data::{ChainCrypto, DataObjects};
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_object_or_pool_gone, Error};
 use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::calls::NO_SNAPSHOT;
 use crate::driver::rbd::format::header::{Snapshot, State};
@@ -341,6 +344,25 @@ impl Parents {
         self.outdated.get().is_some()
     }
 
+    /// Looks for the pools of all parents in the client's OSD map. Does not block.
+    ///
+    /// # Errors
+    /// `ENODEV` if one of them was deleted.
+    pub(crate) fn check_pools(&self) -> Result<(), Errno> {
+        let mut pools = self.chain.iter().flat_map(|parent| [&*parent.header.pool, &parent.data.pool]);
+        pools.try_for_each(PoolHandle::check_not_deleted)
+    }
+
+    /// The error of a request that has met `errno` in the image or in these parents. If the pool of a parent
+    /// was deleted, this marks the chain as outdated, and returns [`Restart::ParentMoved`].
+    pub(super) fn failed(&self, errno: Errno) -> Error {
+        if errno != Errno::ENODEV || self.check_pools().is_ok() {
+            return errno.into();
+        }
+        self.outdated.get_or_init(|| ());
+        Restart::ParentMoved.into()
+    }
+
     /// # Errors
     /// [`Restart::ParentMoved`] if a check has found a header changed.
     pub(super) fn check_not_outdated(&self) -> Result<(), Error> {
@@ -538,7 +560,7 @@ impl Parent {
             Ok::<_, Error>(has_link && (has_clones || !self.had_clones))
         };
         match compare.await {
-            Err(error) if error.errno() == Errno::ENOENT => Ok(false),
+            Err(error) if is_object_or_pool_gone(error.errno()) => Ok(false),
             compared => compared,
         }
     }

@@ -159,8 +159,8 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// Reads all parts. `buffers` gives the bounce buffers.
     ///
     /// # Errors
-    /// The librados error; `ENOMEM`.
-    pub(super) async fn run(&mut self, rq: &Request, buffers: &Pool<Buffer>) -> Result<(), Errno> {
+    /// The librados error; `ENOMEM`; a `Restart` if the pool of a parent was deleted.
+    pub(super) async fn run(&mut self, rq: &Request, buffers: &Pool<Buffer>) -> Result<(), Error> {
         let mut window = Window::new();
         loop {
             let mut round = Round::default();
@@ -168,7 +168,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
                 if self.unchecked.is_empty() {
                     return Ok(());
                 }
-                Box::pin(self.check_copied(rq)).await?;
+                Box::pin(self.check_copied(rq)).await.map_err(|errno| self.walk.failed(errno))?;
                 continue;
             }
             let mut buffer =
@@ -188,7 +188,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
                 // Errors of the parent don't count then: after a flatten it may be gone.
                 return Ok(());
             }
-            completed.and(started)?;
+            completed.and(started).map_err(|errno| self.walk.failed(errno))?;
             rets.get(round.cached.len()).copied().map(Errno::check).transpose()?;
         }
     }
@@ -443,13 +443,13 @@ fn pieces(part: Part, object: &ObjectRange) -> impl Iterator<Item = Part> {
 /// without a check.
 ///
 /// # Errors
-/// The librados error; `ENOMEM`.
+/// As [`Reader::run`].
 pub(crate) async fn read_raw(
     rq: &Request,
     walk: Walk<'_>,
     depth: usize,
     range: ByteRange,
-) -> Result<Vec<u8>, Errno> {
+) -> Result<Vec<u8>, Error> {
     let mut buffer = Buffer::with_length(range.len())?;
     let lent = buffer.lend();
     let read = async {
@@ -466,12 +466,12 @@ pub(crate) async fn read_raw(
 /// As [`read_raw`], for the first `length` bytes.
 ///
 /// # Errors
-/// The librados error; `ENOMEM`.
+/// As [`Reader::run`].
 pub(crate) async fn read_start(
     rq: &Request,
     walk: Walk<'_>,
     depth: usize,
     length: usize,
-) -> Result<Vec<u8>, Errno> {
+) -> Result<Vec<u8>, Error> {
     read_raw(rq, walk, depth, ByteRange::new(0, i64::try_from(length).map_err(|_| Errno::EINVAL)?)?).await
 }

@@ -10,6 +10,8 @@ use super::migration::MigrationTarget;
 use super::parent::{Parent, ParentLink, Parents};
 use crate::driver::rbd::config::Origin;
 use crate::driver::rbd::data::DataObjects;
+use crate::driver::rbd::error::Error;
+use crate::errno::Errno;
 use crate::range::ByteRange;
 
 /// The parents of an image and its overlap, as they were at one moment. A request takes this before it asks
@@ -90,6 +92,11 @@ impl<'a> Walk<'a> {
 
     pub(super) fn parents(&self) -> Option<&'a Parents> {
         self.parents
+    }
+
+    /// See [`Parents::failed`].
+    pub(super) fn failed(&self, errno: Errno) -> Error {
+        self.parents.map_or(errno.into(), |parents| parents.failed(errno))
     }
 
     /// The parent at a depth; `None` for depth 0.

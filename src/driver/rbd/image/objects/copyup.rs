@@ -362,7 +362,7 @@ impl Copyup {
         }
         let data = self.state.data();
         if data.is_header(object) {
-            return Ok(self.read_shared_header(rq, ancestry, object).await?);
+            return self.read_shared_header(rq, ancestry, object).await;
         }
         let length =
             as_len(data.layout().object_length(object, u64::try_from(ancestry.overlap).unwrap_or(0)));
@@ -410,7 +410,7 @@ impl Copyup {
         rq: &Request,
         ancestry: &Ancestry,
         object: u64,
-    ) -> Result<NewObject, Errno> {
+    ) -> Result<NewObject, Error> {
         let (data, mut header) = (self.state.data(), Vec::new());
         let parent = ancestry.parents.as_ref().and_then(|parents| parents.get(1)?.data().crypto.as_ref());
         if data.crypto.as_ref().zip(parent).is_some_and(|(own, parent)| Arc::ptr_eq(own, parent)) {

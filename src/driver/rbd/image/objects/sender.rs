@@ -18,7 +18,7 @@ use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
 use crate::backend::rados::{AllocHint, Operation, Payload, PoolHandle};
 use crate::driver::rbd::cluster::window::for_each;
-use crate::driver::rbd::error::{cancelled_as_full, is_full, Error};
+use crate::driver::rbd::error::{cancelled_as_full, is_full, is_object_or_pool_gone, Error};
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::image::chain::ReadAhead;
 use crate::driver::rbd::image::state::{ImageState, TimedOut, WhenFull, WriteContext};
@@ -256,7 +256,7 @@ impl Sender {
         let start =
             |object: &u64| data.pool.exists_in_order(rq, data.identity.names.name(*object).as_c_str());
         let completed = |object: &u64, ret| match Errno::check(ret) {
-            Err(errno) if errno != Errno::ENOENT => Err(self.state.header().check(errno)),
+            Err(errno) if !is_object_or_pool_gone(errno) => Err(self.state.header().check(errno)),
             _ => {
                 self.state.timed_out().remove(*object);
                 Ok(())

@@ -5,7 +5,7 @@
 
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::error::{is_object_or_pool_gone, unless_gone, Error};
 use crate::driver::rbd::format::features::OpFeatures;
 use crate::driver::rbd::format::records::{ChildSpec, ParentSpec};
 use crate::driver::rbd::format::{calls, clones, names, replies};
@@ -27,10 +27,14 @@ pub(super) async fn detach_child(
     }
     let child =
         ChildSpec { pool: pool.id(), image_id: id.to_vec(), namespace: pool.namespace().to_bytes().to_vec() };
-    let parent = Header::of_parent(pool.cluster(), spec)?;
-    unless_gone(parent.call(rq, &clones::child_detach(spec.snapshot, &child)).await)?;
-    let Some(replies) = unless_gone(parent.ask(rq, &[calls::snapshot_get(spec.snapshot)]).await)? else {
-        return Ok(None);
+    let detach = async {
+        let parent = Header::of_parent(pool.cluster(), spec)?;
+        unless_gone(parent.call(rq, &clones::child_detach(spec.snapshot, &child)).await)?;
+        let replies = parent.ask(rq, &[calls::snapshot_get(spec.snapshot)]).await?;
+        Ok::<_, Error>(replies::snapshot(replies.bytes(0))?.is_orphan().then(|| spec.clone()))
     };
-    Ok(replies::snapshot(replies.bytes(0))?.is_orphan().then(|| spec.clone()))
+    match detach.await {
+        Err(Error::Errno(errno)) if is_object_or_pool_gone(errno) => Ok(None),
+        detached => detached,
+    }
 }

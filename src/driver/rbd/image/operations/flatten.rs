@@ -61,7 +61,7 @@ pub(super) async fn restore_luks_magic(task: Task<'_>, context: &WriteContext) -
 }
 
 /// The LUKS header of a clone that has a key of its own, without the key slots.
-pub(super) async fn own_luks_header(task: Task<'_>) -> Result<Option<Vec<u8>>, Errno> {
+pub(super) async fn own_luks_header(task: Task<'_>) -> Result<Option<Vec<u8>>, Error> {
     let read =
         async |length| read_start(task.rq, task.chain.ancestry().walk(task.state.data()), 0, length).await;
     let start = read(START_SIZE).await?;

@@ -10,7 +10,7 @@ use super::snapshot;
 use super::task::Task;
 use crate::backend::rados::PoolHandle;
 use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::error::{unless_gone, unless_object_or_pool_gone, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
@@ -81,8 +81,10 @@ async fn check_no_clones(task: Task<'_>, snapshot: u64) -> Result<(), Error> {
             .collect::<Result<Vec<_>, Errno>>()
     };
     for pool in spawn_blocking(rq, open_all).await??.iter().flatten() {
-        if unless_gone(Lookup { rq, pool }.ask(names::CHILDREN, &[clones::get_children(&parent)]).await)?
-            .is_some()
+        if unless_object_or_pool_gone(
+            Lookup { rq, pool }.ask(names::CHILDREN, &[clones::get_children(&parent)]).await,
+        )?
+        .is_some()
         {
             return Err(Errno::EBUSY.into());
         }

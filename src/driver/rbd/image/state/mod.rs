@@ -13,7 +13,7 @@ pub(crate) use context::{ContextLock, ExclusiveGuard, Purpose, SharedGuard, When
 pub(crate) use timed_out::TimedOut;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
@@ -51,8 +51,8 @@ pub(crate) struct ImageState {
     /// All snapshots of all kinds, the oldest first.
     snapshots: Mutex<Arc<Vec<Snapshot>>>,
     is_writable: AtomicBool,
-    /// Another client has removed the image, or the snapshot that is read.
-    is_removed: AtomicBool,
+    /// See [`ImageState::set_removed`].
+    removed: OnceLock<Errno>,
 }
 
 impl ImageState {
@@ -79,7 +79,7 @@ impl ImageState {
             refreshes_required: Mutex::new(0),
             snapshots: Mutex::new(Arc::new(snapshots)),
             is_writable: AtomicBool::new(access == Access::Write),
-            is_removed: AtomicBool::new(false),
+            removed: OnceLock::new(),
         }
     }
 
@@ -279,9 +279,10 @@ impl ImageState {
             || self.is_watched()
     }
 
-    /// Records that another client has removed the image or the snapshot, and tells the user once.
-    pub(crate) fn set_removed(&self) {
-        if !self.is_removed.swap(true, Ordering::AcqRel) {
+    /// Records that the image or the snapshot is gone. `errno` is `ENOENT` if another client has removed it,
+    /// which this logs once; or `ENODEV` if the header's pool was deleted, which the backend has logged.
+    pub(crate) fn set_removed(&self, errno: Errno) {
+        if self.removed.set(errno).is_ok() && errno == Errno::ENOENT {
             let what =
                 if self.data.snapshot.is_some() { "the snapshot that is read here" } else { "the image" };
             self.stats().error(&format!(
@@ -292,11 +293,8 @@ impl ImageState {
     }
 
     /// # Errors
-    /// `ENOENT` after [`ImageState::set_removed`].
+    /// The errno of [`ImageState::set_removed`].
     pub(crate) fn check_not_removed(&self) -> Result<(), Errno> {
-        if self.is_removed.load(Ordering::Acquire) {
-            return Err(Errno::ENOENT);
-        }
-        Ok(())
+        self.removed.get().map_or(Ok(()), |errno| Err(*errno))
     }
 }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 
 use super::maintenance;
 use crate::backend::rados::{Ack, Watcher};
+use crate::driver::rbd::error::is_object_or_pool_gone;
 use crate::driver::rbd::format::notify::{encode_response, Message, Notification};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
@@ -41,8 +42,8 @@ impl Notifications {
             }
         };
         let failed = |errno: Errno| {
-            if owner.header.check(errno) == Errno::ENOENT {
-                image.state.set_removed();
+            if is_object_or_pool_gone(owner.header.check(errno)) {
+                image.state.set_removed(errno);
             }
         };
         owner.watcher.keep_registered(&owner.header, &Self::of(image), renewed, failed);
