@@ -12,7 +12,7 @@ from lib.cell import CRASH_SIGNALS
 from lib.harness import Environment
 from lib.qmp import QmpError
 from scenario import Step, features
-from storage import FAULTS, space_of
+from storage import FAULTS, POOL_LOSSES, space_of
 from verdict import Cost, Run, Status
 from vm import Failed
 from world import beside
@@ -38,6 +38,7 @@ def fault_of(w, step):
     w.arrange(before)
     w.is_healthy.clear()
     w.is_recovering = True
+    w.has_lost_pool |= step.fault.kind in POOL_LOSSES
     w.log(f"{{ {meanwhile}; }} & fault=$!")
     try:
         with beside(end):
@@ -92,7 +93,7 @@ def play_step(w, step):
     outcome.is_overloaded = min(os.getloadavg()[:2]) > os.cpu_count()
     # A second writer that has failed may have written a part. That shows only in a later read.
     w.is_corrupt |= w.has_failed_writer and bool(outcome.wrong)
-    outcome.is_corrupt = w.is_corrupt
+    outcome.is_corrupt, outcome.has_lost_pool = w.is_corrupt, w.has_lost_pool
     outcome.leaves_watch = w.driver == "rbd" and step.is_kill()
     if steps.KINDS[step.kind].feature == "guest":
         outcome.changes_data |= not w.content.keeps(content)

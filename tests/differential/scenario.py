@@ -6,7 +6,7 @@ import random
 
 from content import MIB
 from steps import KINDS
-from storage import DOUBLE_FAULTS, FAILURES, LARGE, STORAGES
+from storage import DOUBLE_FAULTS, FAILURES, LARGE, POOL_LOSSES, STORAGES
 from vm import DEPTH
 
 # Below and above the timeouts of the drivers and the libraries: 3, 5, 15, 30, 42 and 60 s.
@@ -40,6 +40,14 @@ BURST = {
 READERS, WRITERS = ("img_inspect", "img_copy", "img_copy"), ("img_write", "img_snapshot", "img_resize")
 BESIDE = {"qcow2": (*READERS, "migrate", "requests"), "raw": (*READERS, *WRITERS, "migrate", "requests")}
 
+# The work that meets the loss of a pool. A copy has to outlive that pool.
+READING = (
+    ("read_back", {}),
+    ("requests", {"kind": ("read", "mixed"), "then": ("", "flush")}),
+    ("mirror", {"is_local": (True,)}),
+    ("backup", {"is_local": (True,)}),
+)
+
 # `start` is "early" (a second or two before its step), "before" or "midway".
 Fault = collections.namedtuple("Fault", "kind servers seconds start")
 
@@ -60,7 +68,8 @@ INSPECT = Step(0, "inspect")
 
 
 class Scenario(collections.namedtuple("Scenario", "driver seed disk steps")):
-    """`disk` has a value for each key of CHOICES. For `beside_c` see Generator.full_storage."""
+    """`disk` has a value for each key of CHOICES. For `beside_c` see Generator.full_storage, and for
+    `has_data_pool` Generator.lost_pool."""
 
     # Every run ends with these steps, also if it has left out others.
     ENDING = (
@@ -216,11 +225,28 @@ class Generator:
             step = self._step(name, **BURST) if name == "requests" else self._step(name)
             self._add(write, step._replace(fault=Fault(kind, servers, seconds, "before")), write, INSPECT)
 
+    def lost_pool(self):
+        """Under a running VM a pool is deleted, or gets the flag eio: the image's pool, or the data pool of
+        the image or of its parent."""
+        chance = self._chance
+        self.disk["has_data_pool"] = chance.random() < 0.5
+        pool = chance.choice(("rbd", "data", "data")) if self.disk["has_data_pool"] else "rbd"
+        first, *later = (self._step(name, **choices) for name, choices in chance.sample(READING, 3))
+        start = chance.choice(("before", "midway")) if KINDS[first.kind].has_middle else "before"
+        self._add(
+            self._step("requests", kind=("write",), then=("", "flush")),
+            first._replace(fault=Fault(*chance.choices(POOL_LOSSES, (3, 1)), pool, 2, start)),
+            *later,
+            self._step("requests", **BURST),
+        )
+
 
 def generate(driver, seed):
     generator = Generator(driver, seed)
     if seed % 8 == 5 and driver in ("rbd", "gluster"):
         generator.full_storage()
+    elif seed % 16 == 9 and driver == "rbd":
+        generator.lost_pool()
     elif seed % 3:
         generator.history()
     else:

@@ -169,7 +169,8 @@ def quit_(w, how):
     if w.vm:
         if how != "SIGKILL":
             await_exit(w, w.vm, how)
-            w.content = w.content.flushed()
+            # A client of librados doesn't learn that the flag eio was cleared, so its last flush fails.
+            w.content = w.content if w.has_lost_pool else w.content.flushed()
         w.forget_vm()
 
 

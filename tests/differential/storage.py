@@ -41,6 +41,12 @@ FAULTS = {
         "each fill {servers}",
         "sleep {seconds}; reset_connections {servers}; each free_space {servers}",
     ),
+    # The "server" is a pool.
+    "deleted": ("c ceph osd pool rm {servers} {servers} --yes-i-really-really-mean-it", "true"),
+    "eio": (
+        "c ceph osd pool set {servers} eio true",
+        "sleep {seconds}; c ceph osd pool set {servers} eio false",
+    ),
     "frozen": ("freeze {vm} || true", "sleep {seconds}; thaw {vm} || true"),
     "locked": (
         "c rbd lock add disk script || true",
@@ -49,6 +55,7 @@ FAULTS = {
 }
 OUTAGES = ("slow", "very slow", "silent", "silent", "silent", "reset", "crashed", "down", "down")
 DOUBLE_FAULTS = ("full after a reset", "full until a reset")
+POOL_LOSSES = ("deleted", "eio")
 # The faults that make requests fail.
 FAILURES = ("reset", "crashed", "down", "full", *DOUBLE_FAULTS)
 # The size of a disk that is nearly all holes. A job that copies the holes shows in the costs.
@@ -189,17 +196,21 @@ class RbdStorage(Storage):
             self._ceph.start()
             self._ceph.command("config set", who="osd", name="osd_delete_sleep", value="0.001")
             self.variables = {"QBR_CEPH": self.name, "CEPH_CONF": self._ceph.conf}
-        self._ceph.command("osd pool rm", pool="rbd", pool2="rbd", yes_i_really_really_mean_it=True)
+        for pool in ("rbd", "data"):
+            self._ceph.command("osd pool rm", pool=pool, pool2=pool, yes_i_really_really_mean_it=True)
         self._ceph.command("osd pool create", pool="rbd", pg_num=1)
         self._ceph.command("osd blocklist clear")
         world.log('ceph_server start --store bluestore; ceph_server pool rbd; eval "$(ceph_server env)"')
         self._layout = layout = world.disk["layout"]
-        lines = [
-            f"import {self.LAYOUTS[layout]} {world.path('initial')} {'base' if layout == 'clone' else 'disk'}"
-        ]
+        options = self.LAYOUTS[layout]
+        if world.disk.get("has_data_pool"):
+            world.log("ceph_server pool data")
+            self._ceph.command("osd pool create", pool="data", pg_num=1)
+            options += " --data-pool data"
+        lines = [f"import {options} {world.path('initial')} {'base' if layout == 'clone' else 'disk'}"]
         if layout == "encrypted":
             world.arrange("echo -n passphrase > passphrase")
-            self._rbd(world, f"create -s {(world.disk['size'] + self.HEADER) // MIB} disk")
+            self._rbd(world, f"create {options} -s {(world.disk['size'] + self.HEADER) // MIB} disk")
             self._rbd(world, f"encryption format disk luks1 {world.path('passphrase')}")
             world.tool(f"qemu-img convert -n -f raw -O raw initial '{self.url('disk')}'", "c")
             lines = []
@@ -229,6 +240,8 @@ class RbdStorage(Storage):
         return collections.Counter(op=operations(self._ceph))
 
     def inspect(self, world):
+        if "rbd" not in self._ceph.command("osd pool ls"):
+            return {}
         world.log("c rbd lock ls disk; c rbd status disk; c rbd info disk; c ceph osd blocklist ls")
         return json.loads(self._ceph.in_pool("rbd", RBD_STATE))
 
@@ -239,8 +252,10 @@ class RbdStorage(Storage):
         return {name: count for name, count in self.inspect(world).items() if name == "invalid object maps"}
 
     def space(self):
-        (pool,) = self._ceph.command("osd dump")["pools"]
-        return self._ceph.command("dump_pool_statfs", 0, poolid=pool["pool"])["allocated"]
+        pools = self._ceph.command("osd dump")["pools"]
+        return sum(
+            self._ceph.command("dump_pool_statfs", 0, poolid=one["pool"])["allocated"] for one in pools
+        )
 
     def destroy(self):
         if self._ceph:

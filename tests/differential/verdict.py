@@ -45,6 +45,9 @@ class Outcome:
     # A second writer has changed the qcow2 image of a running VM in an earlier step. With any driver, data
     # and errors then depend on what the VM has cached, and so on timing.
     is_corrupt: bool = False
+    # A pool was deleted, or has had the flag eio. QEMU's driver then reports success for writes that it has
+    # lost, so costs can't be compared.
+    has_lost_pool: bool = False
     # A mixed run has started no process with our drivers yet. So they are not to blame for this step.
     is_only_c: bool = False
     # The name of the VM at the start of the step.
@@ -123,6 +126,8 @@ def costs(c, ours):
         their = c.outcomes.get(number)
         if not their or their.is_corrupt or max(our.status, their.status) >= Status.BLOCKED:
             continue
+        if their.has_lost_pool:
+            return
         allowed = FACTOR * their.seconds + SECONDS + min(max(lead or 0, 0), WATCH)
         lead = 0 if our.leaves_watch else None if lead is None else lead + their.seconds - our.seconds
         if our.is_only_c:

@@ -75,7 +75,7 @@ class World:
         # A fault has ended, and no inspection has waited for the recovery yet.
         self.is_recovering = False
         # See Outcome.
-        self.is_corrupt = self.has_failed_writer = False
+        self.is_corrupt = self.has_failed_writer = self.has_lost_pool = False
         self._is_only_c = sides == "mixed"
         # Clear while a fault lasts.
         self.is_healthy = threading.Event()
