@@ -319,16 +319,19 @@ price() {
 
 # install_once RUNNER...: one attempt of try_packages. It asks apt first, as new lists change the answer.
 install_once() {
-    local plan changed package
+    local plan changed package protected='ceph|gluster|qemu|libvirt'
     local simulate=("${apt[@]}" --simulate --ignore-hold --allow-change-held-packages install "${missing[@]}")
     plan=$("${simulate[@]}" 2>&1) || { "$@" "${simulate[@]}"; return 1; }
     # A new package has no old version in brackets. apt also finishes each upgrade that was interrupted.
     mapfile -t changed < <(awk '$1 ~ /^(Inst|Remv|Purg)$/ && $3 ~ /^\[/ { print $2 }' <<< "$plan"
         dpkg-query -W -f '${db:Status-Abbrev} ${binary:Package} ${Config-Version}\n' |
             awk '$1 ~ /^.[UFH]/ && NF == 3 { print $2 }')
+    # An upgrade of a running systemd restarts its services, such as systemd-networkd.
+    [[ ! -d /run/systemd/system ]] || protected+='|^systemd$'
     if ((${#changed[@]})) && ! is_private_tree; then
         harm=$(dpkg-query -W -f '${Package} ${source:Package}\n' "${changed[@]}" |
-            awk '$2 ~ /ceph|gluster|qemu|libvirt/ { printf " %s", $1 }') || die "dpkg-query has failed"
+            awk -v protected="$protected" '$2 ~ protected { printf " %s", $1 }') ||
+            die "dpkg-query has failed"
         harm=${harm:+installing what is missing $where would upgrade or remove$harm}
         [[ -z $harm ]] || return 1
     fi

@@ -5,6 +5,7 @@
 The host is an overlay of this one, in memory. Its real apt and dpkg know only a few empty packages.
 """
 
+import itertools
 import os
 import subprocess
 import sys
@@ -97,6 +98,23 @@ def servers_and_hypervisor_are_not_upgraded():
         check_refusal(f"old_server {source}; apt-get -qq update")
 
 
+def running_systemd_is_not_upgraded():
+    check_refusal("old_server systemd; mkdir -p /run/systemd/system")
+
+
+def systemd_is_upgraded_in_a_chroot():
+    said = host("old_server systemd; lib 'need_packages librados-dev'; changes")
+    assert "changes: 3" in said and "this upgrades" in said, said
+
+
+def systemd_is_upgraded_in_a_container():
+    said = host(
+        """old_server systemd; touch /sbin/init /.dockerenv
+        without_mounts bash -ec 'source scripts/lib.sh; need_packages librados-dev'; changes"""
+    )
+    assert "changes: 3" in said and "installing in this container" in said, said
+
+
 def update_that_only_the_second_attempt_finds_is_not_installed():
     check_refusal("old_server ceph")
 
@@ -141,9 +159,9 @@ def asking_for_the_price_installs_nothing():
 
 
 def demo_and_check_continue_in_the_tree():
-    for command in ("demo", "check"):
+    for command, source in itertools.product(("demo", "check"), ("ceph", "systemd")):
         said = host(
-            f"""old_server ceph
+            f"""old_server {source}; mkdir -p /run/systemd/system
             stub tools/dpkg-query '[[ $* != *Abbrev* || $* == *rados-dev ]] || exec echo ii
                 exec /usr/bin/dpkg-query "$@"'
             for name in rustc cargo; do stub tools/$name 'echo rust 1.85.0'; done
@@ -220,6 +238,9 @@ def file_system_without_devices_is_named():
 
 TESTS = [
     servers_and_hypervisor_are_not_upgraded,
+    running_systemd_is_not_upgraded,
+    systemd_is_upgraded_in_a_chroot,
+    systemd_is_upgraded_in_a_container,
     update_that_only_the_second_attempt_finds_is_not_installed,
     held_server_is_named,
     server_is_not_removed,
