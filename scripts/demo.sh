@@ -85,16 +85,18 @@ typed() {
 # With "stock" first, as it is without our module.
 took=0 url='' modules='' loader='' ceph_conf=''
 on_debian() {
-    local ours=("QEMU_MODULE_DIR=$modules" "LD_PRELOAD=$loader") prefix='' status=0
+    local variables=("QEMU_MODULE_DIR=$modules" "LD_PRELOAD=$loader") prefix='' status=0
     if [[ $1 == stock ]]; then
         shift
-        ours=() prefix="env -u QEMU_MODULE_DIR ${loader:+-u LD_PRELOAD }"
+        # Our package keeps QEMU's modules there. Without the package, QEMU continues in its own directory.
+        variables=(QEMU_MODULE_DIR=/usr/lib/qemu-block-rs/off LD_PRELOAD=)
+        prefix="${variables[0]} ${loader:+LD_PRELOAD= }"
     fi
     shown "debian$release" "$prefix$(typed "$@")"
     rm -f "$DEMO/took"
     # The clock runs inside, so that entering the tree is not counted.
     # shellcheck disable=SC2016
-    debian "CEPH_CONF=$ceph_conf" "${ours[@]}" bash -c 'start=${EPOCHREALTIME/./}
+    debian "CEPH_CONF=$ceph_conf" "${variables[@]}" bash -c 'start=${EPOCHREALTIME/./}
         "$@"
         status=$?
         echo $((${EPOCHREALTIME/./} - start)) > took

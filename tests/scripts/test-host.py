@@ -16,7 +16,7 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 ENTER = """
 cd "$1"; mount -t tmpfs layers .; cd "$PWD"; mkdir upper work root
 mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work host root || exit 77
-cd root; mkdir -p qbr/tools; cp -r "$2/scripts" qbr/
+cd root; mkdir -p qbr/tools; cp -r "$2/scripts" "$2/packaging" qbr/
 rm -f .complete .dockerenv sbin/init
 for path in run tmp etc/apt var/cache/apt var/lib/apt var/lib/dpkg; do mount -t tmpfs empty $path; done
 mount -t proc proc proc; mount --rbind /dev dev
@@ -171,6 +171,21 @@ def demo_and_check_continue_in_the_tree():
         assert "in the tree: " in said and command in said.splitlines()[-2] and "changes: 0" in said, said
 
 
+def demo_compares_with_qemus_driver_on_a_switched_host():
+    """Only the demo's functions run. The stub of qemu-img looks for a module as QEMU does."""
+    said = host(
+        r"""export MODULES=/usr/lib/test/qemu DEB_HOST_MULTIARCH=test
+        mkdir -p $MODULES /usr/lib/qemu-block-rs/off build/demo
+        echo ours > $MODULES/block-rbd.so; echo theirs > $MODULES/block-rbd.so.distrib
+        while read -r target link; do ln -sf "/${target@P}" "/$link"; done \
+            < packaging/debian/qemu-block-rs.links
+        stub tools/qemu-img 'cat "$QEMU_MODULE_DIR/block-rbd.so" 2> /dev/null || cat $MODULES/block-rbd.so'
+        sed -i '/^# --- set-up/i tree=; cd "$DEMO"; on_debian stock qemu-img; exit' scripts/demo.sh
+        QBR_HOST_NETWORK=own scripts/demo.sh; cat build/demo/output"""
+    )
+    assert said.endswith("\ntheirs\n"), said
+
+
 def container(prepare):
     """What the demo says without the right to mount. It ends where it would install the servers."""
     stubs = "stub scripts/servers/root.sh 'echo installing servers >&2; exit 1'"
@@ -250,6 +265,7 @@ TESTS = [
     other_upgrades_are_named,
     asking_for_the_price_installs_nothing,
     demo_and_check_continue_in_the_tree,
+    demo_compares_with_qemus_driver_on_a_switched_host,
     container_runs_the_servers_if_no_init_system_runs,
     refusal_of_a_container_names_the_condition,
     servers_in_a_container_get_debians_python,
