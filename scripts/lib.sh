@@ -135,9 +135,10 @@ claim_build() {
         ((EUID)) || [[ -z ${SUDO_UID:-} ]] || chown "$SUDO_UID${SUDO_GID:+:$SUDO_GID}" "$QBR_BUILD"
     fi
     # A tree builds in a subdirectory.
-    [[ -z $(ls -A "$QBR_BUILD/") || -e $mark ]] || is_in_checkout ||
+    [[ -z $(ls -A "$QBR_BUILD/" || echo unknown) || -e $mark ]] || is_in_checkout ||
         [[ ${QBR_BUILD##*/} == in-@(bookworm|trixie)* && -e $QBR_BUILD/../.qbr-build ]] ||
-        die "$QBR_BUILD has files that are not ours; QBR_BUILD has to name a new or an empty directory"
+        die "$QBR_BUILD has files that are not ours, or can't be listed;" \
+            "QBR_BUILD has to name a new or an empty directory"
     [[ -e $mark || ! -w $QBR_BUILD ]] || : > "$mark"
 }
 

@@ -156,6 +156,15 @@ def build_directory_of_root_leads_to_sudo(bench):
     assert "sudo was called" in said, said
 
 
+def build_directory_that_the_user_may_not_list_is_refused(bench):
+    bench.write("own/disk.img", "")
+    os.chmod(os.path.join(bench.folder, "own"), 0o733)
+    bench.write("tools/sudo", '#!/bin/sh\nrm "$5"; echo "sudo was called"\n')
+    status, said = bench.run(USER, "env", "QBR_NO_ROOT=", "QBR_BUILD=own", "scripts/clean.sh")
+    assert status == 1 and "can't be listed" in said and "sudo was called" not in said, said
+    assert os.listdir(os.path.join(bench.folder, "own")) == ["disk.img"]
+
+
 def write_stubs(bench):
     for name, text in STUBS.items():
         bench.write(name, f"#!/bin/sh\n{text}\n")
@@ -195,6 +204,7 @@ TESTS = [
     installation_says_where_it_installs,
     user_writes_to_a_build_directory_that_sudo_has_created,
     build_directory_of_root_leads_to_sudo,
+    build_directory_that_the_user_may_not_list_is_refused,
 ]
 
 
