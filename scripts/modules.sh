@@ -70,9 +70,7 @@ src=$("$QBR_TOP/scripts/build/qemu-source.sh" "${QEMU_SOURCE:-installed}")
 # meson checks this too, but a warning would stay in its log.
 python3 "$QBR_TOP/scripts/build/review-qemu.py" --check "$src" "${DRIVERS[@]}" ||
     die "the drivers don't fit this QEMU"
-headers=$QBR_BUILD/modules-work/qemu
-"$QBR_TOP/scripts/build/qemu-headers.sh" --release-config --pkgversion "$pkgversion" --to "$headers" "$src" \
-    > /dev/null
+headers=$("$QBR_TOP/scripts/build/qemu-headers.sh" --release-config --pkgversion "$pkgversion" "$src")
 
 if [[ -z ${QBR_ARCHIVE:-} ]]; then
     "$QBR_TOP/scripts/build/archive.sh" ${dev:+--dev} > /dev/null

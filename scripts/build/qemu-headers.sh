@@ -2,10 +2,10 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Configure a QEMU source tree just far enough to compile block drivers against it, without building QEMU.
 #
-#   scripts/build/qemu-headers.sh [--pkgversion TEXT] [--to FOLDER] [--release-config] VERSION|SOURCE-FOLDER
+#   scripts/build/qemu-headers.sh [--pkgversion TEXT] [--release-config] VERSION|SOURCE-FOLDER
 #
-# Prints the configured folder (default build/headers/NAME-OF-SOURCE). The compiler flags for an adapter are
-# in FOLDER/adapter-cflags, one per line. All paths are absolute.
+# Prints the configured folder: build/headers/NAME-OF-SOURCE, or build/modules-work/qemu for --release-config.
+# The compiler flags for an adapter are in FOLDER/adapter-cflags, one per line. All paths are absolute.
 # VERSION is what scripts/build/qemu-source.sh takes. --release-config: the modules are to run in Debian's own
 # executables, so a feature of Debian's build that shows in QEMU's headers must not be left out.
 set -euo pipefail
@@ -20,9 +20,8 @@ export PYTHONDONTWRITEBYTECODE=1
 release='' pkgversion='' folder='' what=''
 while [[ $# -gt 0 ]]; do
     case $1 in
-    --release-config) release=1 ;;
+    --release-config) release=1 folder=$QBR_BUILD/modules-work/qemu ;;
     --pkgversion) pkgversion=$2; shift ;;
-    --to) folder=$2; shift ;;
     -*) die "unknown option $1; usage: $(sed -n '5s/^# *//p' "${BASH_SOURCE[0]}")" ;;
     *) what=$1 ;;
     esac

@@ -66,6 +66,16 @@ def directory_with_files_of_the_user_is_refused_and_unchanged():
         assert "own has files that are not ours" in said and sh("ls -lAR --full-time own") == before, said
 
 
+def headers_of_qemu_do_not_replace_a_directory_of_the_user():
+    sh(
+        """mkdir own qemu; touch own/a; echo 7.2.0 > qemu/VERSION
+        echo 'echo "$PWD/qemu"' > scripts/build/qemu-source.sh
+        QBR_NO_INSTALL=1 QBR_UNTESTED_QEMU=1 scripts/build/qemu-headers.sh --to "$PWD/own" qemu""",
+        status=1,
+    )
+    assert files("own") == ["a"], files("own")
+
+
 def link_in_place_of_the_build_directory_is_not_the_checkouts_own():
     sh("mkdir own; touch own/a; ln -s own build; scripts/clean.sh", status=1)
     assert files("own") == ["a"], files("own")
@@ -165,6 +175,7 @@ TESTS = [
     second_run_does_nothing,
     new_or_empty_directory_is_used_and_emptied,
     directory_with_files_of_the_user_is_refused_and_unchanged,
+    headers_of_qemu_do_not_replace_a_directory_of_the_user,
     link_in_place_of_the_build_directory_is_not_the_checkouts_own,
     tree_builds_in_a_subdirectory,
     mark_of_the_parent_does_not_count_for_other_directories,
