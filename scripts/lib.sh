@@ -57,8 +57,8 @@
 # Other users read what is built: the builder of a package, QEMU, and some tests.
 umask 022
 QBR_TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
-QBR_BUILD=${QBR_BUILD:-$QBR_TOP/build}
-case $QBR_BUILD in /*) ;; *) QBR_BUILD=$PWD/$QBR_BUILD ;; esac
+# Without "..", a path that does not exist can't come to name a directory that does.
+QBR_BUILD=$(realpath -ms -- "${QBR_BUILD:-$QBR_TOP/build}") || exit
 QBR_LOG=$QBR_BUILD/log
 export QBR_BUILD
 PATH=$PATH:/usr/sbin:/sbin

@@ -165,6 +165,15 @@ def build_directory_that_the_user_may_not_list_is_refused(bench):
     assert os.listdir(os.path.join(bench.folder, "own")) == ["disk.img"]
 
 
+def refused_build_directory_keeps_its_owner_with_sudo(bench):
+    bench.write("own/disk.img", "")
+    status, said = bench.run((), "env", f"SUDO_UID={NOBODY}", "QBR_BUILD=own/new/..", "scripts/clean.sh")
+    assert status == 1 and "not ours" in said, said
+    own = os.path.join(bench.folder, "own")
+    assert os.stat(own).st_uid == 0, "the owner has changed"
+    assert os.listdir(own) == ["disk.img"]
+
+
 def write_stubs(bench):
     for name, text in STUBS.items():
         bench.write(name, f"#!/bin/sh\n{text}\n")
@@ -205,6 +214,7 @@ TESTS = [
     user_writes_to_a_build_directory_that_sudo_has_created,
     build_directory_of_root_leads_to_sudo,
     build_directory_that_the_user_may_not_list_is_refused,
+    refused_build_directory_keeps_its_owner_with_sudo,
 ]
 
 
