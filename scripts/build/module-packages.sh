@@ -24,16 +24,12 @@ ARCHITECTURE=$(tree_architecture "$suite")
 
 # in_overlay ARG...: runs this script in an overlay that is in memory, and ends with the script.
 in_overlay() {
-    mkdir -p "$QBR_BUILD/deb/overlay"
+    local layers=$QBR_BUILD/deb/overlay
+    mkdir -p "$layers"
     # shellcheck disable=SC2016
-    unshare --mount --propagation private sh -ec '
-        mount -t tmpfs overlay "$1"
-        mkdir "$1/upper" "$1/work" "$1/root"
-        mount -t overlay overlay -o "lowerdir=$0,upperdir=$1/upper,workdir=$1/work" "$1/root"
-        shift
-        exec "$@"' "$QBR_BUILD/roots/$suite" "$QBR_BUILD/deb/overlay" \
-        "$QBR_TOP/scripts/servers/in-root" "$QBR_BUILD/deb/overlay/root" DEBIAN_FRONTEND=noninteractive \
-        "$SELF" "$suite" "$@"
+    unshare --mount --propagation private sh -ec 'mount -t tmpfs layers "$0"; exec "$@"' "$layers" \
+        "$QBR_TOP/scripts/servers/overlay.sh" "$QBR_BUILD/roots/$suite" "$layers" "$layers/root" \
+        "$QBR_TOP/scripts/servers/in-root" "$layers/root" DEBIAN_FRONTEND=noninteractive "$SELF" "$suite" "$@"
 }
 
 # The name of a package can't have a colon or a tilde.

@@ -28,6 +28,7 @@ from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, Cell, Tree, kill_all  # noqa: E402
 from lib.gluster import Gluster  # noqa: E402
 from lib.harness import Failure, Skip, check, check_equal, wait_for  # noqa: E402
+from lib.overlay import MountError, Overlay  # noqa: E402
 from lib.qmp import Daemon, Machine, QmpError  # noqa: E402
 import virt  # noqa: E402
 
@@ -87,36 +88,27 @@ class Scratch(Cell):
         self.release = tree or suite
         self.base = os.path.join(BUILD, "packages", name or self.release)
         self.suite = os.path.join(self.base, "root")
+        self.overlay = None
 
     def mount(self):
         """In memory where the file system can't hold the differences, as that of a container."""
-        lower = os.path.join(BUILD, "roots", self.release)
         layers = os.path.join(self.base, "layers")
         shutil.rmtree(self.base, ignore_errors=True)
         os.makedirs(os.path.dirname(self.base), 0o700, exist_ok=True)
-        os.makedirs(self.suite)
         os.makedirs(layers)
-        for attempt in ("disk", "memory"):
-            if attempt == "memory":
-                subprocess.run(["mount", "-t", "tmpfs", "layers", layers], check=True)
-            for name in ("upper", "work"):
-                os.makedirs(os.path.join(layers, name))
-            options = f"lowerdir={lower},upperdir={layers}/upper,workdir={layers}/work"
-            if (
-                subprocess.run(
-                    ["mount", "-t", "overlay", "overlay", "-o", options, self.suite],
-                    check=False,
-                    stderr=subprocess.DEVNULL,
-                ).returncode
-                == 0
-            ):
-                # The rebuild runs apt as a user of its own.
-                os.chmod(self.path("/etc/apt"), 0o755)
-                # apt locks its cache, so copies of one tree can't share it.
-                with open(self.path("/etc/apt/apt.conf.d/91own-cache"), "w", encoding="utf-8") as file:
-                    file.write('Dir::Cache::archives "/var/cache/apt/archives/";\n')
-                return
-        raise Skip("this kernel has no overlay file system")
+        try:
+            self.overlay = Overlay(self.release, layers, self.suite)
+        except MountError:
+            subprocess.run(["mount", "-t", "tmpfs", "layers", layers], check=True)
+            try:
+                self.overlay = Overlay(self.release, layers, self.suite)
+            except MountError as error:
+                raise Skip(f"there is no overlay of the tree: {error}".splitlines()[0]) from error
+        # The rebuild runs apt as a user of its own.
+        os.chmod(self.path("/etc/apt"), 0o755)
+        # apt locks its cache, so copies of one tree can't share it.
+        with open(self.path("/etc/apt/apt.conf.d/91own-cache"), "w", encoding="utf-8") as file:
+            file.write('Dir::Cache::archives "/var/cache/apt/archives/";\n')
 
     def remove(self):
         logs = glob.glob(self.path("/var/log/libvirt/qemu/*"))
@@ -126,6 +118,9 @@ class Scratch(Cell):
         subprocess.run(
             ["umount", "--lazy", os.path.join(self.base, "layers")], check=False, stderr=subprocess.DEVNULL
         )
+        if self.overlay:
+            self.overlay.close()
+            self.overlay = None
         shutil.rmtree(self.base, ignore_errors=True)
 
     def path(self, name):
@@ -508,13 +503,14 @@ def main():
     def prepare():
         ceph.destroy()
         gluster.destroy()
-        tree.mount()
         ceph.start()
         ceph.pool("rbd")
         ceph.rbd("create", "-s", "16M", "a")
         ceph.rbd("create", "-s", "16M", "b")
         gluster.start()
         gluster.volume("vol", "plain")
+        # The start of a server may install packages in the tree, and would wait for the overlay.
+        tree.mount()
         tree.run("qemu-img", "create", "-f", "raw", gluster.url("vol", "a.img"), "16M", cwd="/")
         life = Life(tree, ceph, gluster)
         life.prepare()

@@ -308,13 +308,14 @@ def main():
 
         def prepare():
             old_packages = build_release("".join(sys.argv[1:]))
-            tree.mount()
             ceph.destroy()
             ceph.start()
             ceph.pool("rbd")
             ceph.rbd("create", "-s", f"{SIZE}B", "vm")
             gluster.start()
             gluster.volume("vol", "replica3")
+            # The build and the servers may install packages in the tree, and would wait for the overlay.
+            tree.mount()
             t = Context(Cell("debian13", is_stock=True), None, tree.base, "upgrade")
             servers = [Server(t, f"server-{name}", HEADER + SIZE) for name in "abc"]
             return Upgrade(tree, ceph, gluster, servers, old_packages)

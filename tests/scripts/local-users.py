@@ -8,7 +8,6 @@ The host is a set of namespaces, with a copy of the scripts that every user can 
 """
 
 import contextlib
-import fcntl
 import os
 import re
 import shlex
@@ -19,7 +18,11 @@ import sys
 import tempfile
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-BUILD = os.path.abspath(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"))
+sys.path.insert(0, os.path.join(TOP, "tests", "qemu"))
+sys.dont_write_bytecode = True
+
+from lib.overlay import MountError, Overlay  # noqa: E402
+
 # The user who runs the commands with sudo, and another one.
 CALLER, OTHER = 64991, 64992
 PASSWORD = "open-sesame"
@@ -277,33 +280,21 @@ TESTS = [
 
 
 def prepare(directory):
-    """Change to a checkout in memory, whose tree is an overlay of the real one."""
+    """Change to a checkout in memory, whose tree is an overlay of the real one. Returns the overlay."""
     os.umask(0o022)
     must(f"mount -t tmpfs -o mode=755 checkout {directory}")
     os.chdir(directory)
     for name in ("scripts", "tools", "tests/qemu/lib"):
         shutil.copytree(os.path.join(TOP, name), name)
-    tree = os.path.join(BUILD, "roots", "trixie")
-    # Other steps install packages with this lock. The tree must not change below the overlay.
-    with contextlib.suppress(FileNotFoundError):
-        fcntl.flock(os.open(f"{tree}/.complete", os.O_RDONLY), fcntl.LOCK_SH)
-    must(
-        """chmod -R go=rX .; mkdir -p upper overlay-work build/roots/trixie
-        ip link set lo up; ip address add 127.0.0.2/8 dev lo
-        mount -t overlay -o "lowerdir=$TREE,upperdir=upper,workdir=overlay-work" tree build/roots/trixie ||
-            exit 77""",
-        TREE=tree,
-    )
+    must("chmod -R go=rX .; ip link set lo up; ip address add 127.0.0.2/8 dev lo")
+    try:
+        return Overlay("trixie", "layers", "build/roots/trixie")
+    except MountError as error:
+        print(error)
+        sys.exit(77)
 
 
-def main():
-    if len(sys.argv) == 1:
-        with tempfile.TemporaryDirectory() as directory:
-            # No server outlives the namespace of the process ids.
-            namespaces = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-            words = [*namespaces, sys.executable, "-B", __file__, directory]
-            return subprocess.run(words, check=False).returncode
-    prepare(sys.argv[1])
+def run_tests():
     failed = 0
     for test in TESTS:
         name = f"local users: {test.__name__.replace('_', ' ')}"
@@ -314,6 +305,17 @@ def main():
             failed += 1
             print(f"not ok - {name}\n# " + str(error).strip().replace("\n", "\n# "), flush=True)
     return 1 if failed else 0
+
+
+def main():
+    if len(sys.argv) == 1:
+        with tempfile.TemporaryDirectory() as directory:
+            # No server outlives the namespace of the process ids.
+            namespaces = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
+            words = [*namespaces, sys.executable, "-B", __file__, directory]
+            return subprocess.run(words, check=False).returncode
+    with contextlib.closing(prepare(sys.argv[1])):
+        return run_tests()
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ bare Debian 13, as root with Docker's default capabilities. The last two need th
 cell debian13, whose archive they use. The tests depend on each other, so the first that fails is the last.
 """
 
-import fcntl
+import contextlib
 import os
 import re
 import shlex
@@ -21,7 +21,12 @@ import tempfile
 import pexpect
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-BUILD = os.path.abspath(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"))
+sys.path.insert(0, os.path.join(TOP, "tests", "qemu"))
+sys.dont_write_bytecode = True
+
+from lib.cell import BUILD  # noqa: E402
+from lib.overlay import Overlay  # noqa: E402
+
 PASSWORD = "open-sesame"
 SOURCE = "/home/me/source"
 # The commands print something twice a minute. The rest is for an overloaded host.
@@ -154,23 +159,18 @@ def sh(script):
     subprocess.run(["bash", "-ec", script], stdin=subprocess.DEVNULL, stdout=sys.stderr, check=True)
 
 
-def bare_debian(place, directory):
+def bare_debian(cleanup, place, directory):
     """Create the host or the container in the directory. Returns the words that enter it."""
     root = f"{directory}/root"
     enter = [f"{TOP}/scripts/servers/in-root", root]
     top, build, source = map(shlex.quote, (TOP, BUILD, root + SOURCE))
     excluded = shlex.quote(f"--exclude=./{os.path.relpath(BUILD, TOP)}")
+    sh(f"mount -t tmpfs layers {shlex.quote(directory)}")
+    cleanup.callback(Overlay("trixie-bare", f"{directory}/bare", root).close)
     if place == "sudo":
-        # Other steps install packages with this lock. The tree must not change below the overlay.
-        fcntl.flock(os.open(f"{BUILD}/roots/trixie/.complete", os.O_RDONLY), fcntl.LOCK_SH)
+        cleanup.callback(Overlay("trixie", f"{directory}/tree", f"{directory}/trixie").close)
     sh(
-        f"""cd {shlex.quote(directory)}; mount -t tmpfs layers .; cd "$PWD"
-        overlay() {{
-            mkdir -p "$2" "$3"/{{upper,work}}
-            mount -t overlay -o "lowerdir=$1,upperdir=$3/upper,workdir=$3/work" tree "$2"
-        }}
-        overlay {build}/roots/trixie-bare root bare
-        overlay {build}/roots/trixie trixie tree
+        f"""cd {shlex.quote(directory)}
         mkdir -p {source}/build/{{src,roots/trixie}}
         tar -c -C {top} --exclude=./{{.git,build,target}} {excluded} . | tar -x -C {source}
         cp {build}/in-trixie/tested.a {source}/
@@ -209,7 +209,9 @@ def main():
     place, *directory = sys.argv[1:]
     if directory:
         os.chdir(TOP)
-        return run(place, Terminal() if place == "host" else Terminal(*bare_debian(place, *directory)))
+        with contextlib.ExitStack() as cleanup:
+            wrapper = () if place == "host" else bare_debian(cleanup, place, *directory)
+            return run(place, Terminal(*wrapper))
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.TemporaryDirectory() as folder:
         # No process and no mount outlives these namespaces.

@@ -230,6 +230,32 @@ def tree_recovers_from_an_interrupted_installation():
     assert "status 1\ninterrupted" in said and said.endswith("\ninstalled\n"), said
 
 
+# overlay CMD...: run it with an overlay of /tmp/tree on /tmp/copy.
+OVERLAY = """mkdir /tmp/tree; touch /tmp/tree/.complete
+    overlay() { scripts/servers/overlay.sh /tmp/tree /tmp/layers /tmp/copy "$@"; }"""
+
+
+def overlay_waits_for_an_installation_in_the_tree():
+    said = host(
+        f"""{OVERLAY}; exec 9< /tmp/tree/.complete; flock 9
+        overlay ls /tmp/copy &
+        until grep -q -e '-> FLOCK' /proc/locks; do kill -0 $!; done
+        touch /tmp/tree/installed; test ! -e /tmp/copy; flock -u 9; wait $!"""
+    )
+    assert said == "installed\n", said
+
+
+def installation_in_the_tree_waits_until_the_command_of_an_overlay_ends():
+    attempt = "flock -n /tmp/tree/.complete echo free || echo locked"
+    said = host(f"{OVERLAY}; overlay sh -c '{attempt}'; {attempt}")
+    assert said == "locked\nfree\n", said
+
+
+def installation_in_an_overlay_does_not_wait():
+    said = host(f"{OVERLAY}; overlay flock -n /tmp/copy/.complete echo free")
+    assert said == "free\n", said
+
+
 # root.sh finds what it would install.
 BOOTSTRAP = """mkdir -p /usr/share/{keyrings,debootstrap/scripts}; export QBR_NO_INSTALL=1
     touch /usr/share/debootstrap/scripts/trixie"""
@@ -270,6 +296,9 @@ TESTS = [
     refusal_of_a_container_names_the_condition,
     servers_in_a_container_get_debians_python,
     tree_recovers_from_an_interrupted_installation,
+    overlay_waits_for_an_installation_in_the_tree,
+    installation_in_the_tree_waits_until_the_command_of_an_overlay_ends,
+    installation_in_an_overlay_does_not_wait,
     killed_debootstrap_leaves_no_mount,
     file_system_without_devices_is_named,
 ]
