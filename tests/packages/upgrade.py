@@ -34,8 +34,8 @@ from lib.quorum_tool import HEADER  # noqa: E402
 from lib.virtio import Mix, QueueGuest, storm  # noqa: E402
 from run import Scratch, in_own_mount_namespace, run_steps  # noqa: E402
 
-# Version 0.7.0.
-RELEASE = "35415438"
+# Version 0.7.1.
+RELEASE = "de9ff79a"
 SIZE, UNITS, QUEUES = 4 << 20, 256, 2
 
 
