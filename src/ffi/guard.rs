@@ -59,11 +59,12 @@ impl<T> Node<T> {
     }
 }
 
-/// Stores a new state in `*slot`. A previous state is leaked, as requests may still use it.
+/// Stores a new state in `*slot`. A previous state is leaked, as requests may still use it. Several
+/// iothreads share the state, and any thread may drop it.
 ///
 /// # Safety
 /// `slot` is NULL or valid for writes.
-pub(super) unsafe fn store<T>(slot: *mut *mut c_void, state: T, stats: Stats) {
+pub(super) unsafe fn store<T: Send + Sync>(slot: *mut *mut c_void, state: T, stats: Stats) {
     // SAFETY: the caller's promise.
     if let Some(slot) = unsafe { slot.as_mut() } {
         *slot = Node::into_raw(state, stats);

@@ -18,7 +18,7 @@ use crate::sys::host::{BDRVReopenState, BlockDriverState, Error};
 ///
 /// # Safety
 /// Pointers as the block layer passes them, for a node whose state is a `T`.
-pub(super) unsafe fn prepare<T, E: ToErrno + Explain + From<Errno>>(
+pub(super) unsafe fn prepare<T: Send + Sync, E: ToErrno + Explain + From<Errno>>(
     export: &'static CStr,
     state: *mut BDRVReopenState,
     errp: *mut *mut Error,
