@@ -10,7 +10,8 @@ use super::memory::Memory;
 use super::pool::{Pool, PoolGuard, Pooled};
 use super::request::Request;
 use crate::errno::Errno;
-use crate::iov::{GuestIov, Span};
+use crate::iov::Span;
+use crate::range::check_within;
 
 /// Private memory for one request.
 ///
@@ -77,47 +78,37 @@ impl Buffer {
             .then(|| unsafe { Span::from_raw(self.memory.base().as_ptr(), length) })
     }
 
-    /// Copies `length` bytes from offset `at` of the guest's vector to offset `to` of the buffer.
-    pub fn copy_from(&mut self, iov: &GuestIov<'_>, at: usize, to: usize, length: usize) {
-        let fits = to.checked_add(length).is_some_and(|end| end <= self.memory.bytes());
-        if fits && !self.lent.load(Ordering::Relaxed) {
-            let target = self.memory.base().as_ptr().wrapping_add(to);
-            // SAFETY: the target is within the buffer, which is borrowed mutably and not lent (type
-            // invariant).
-            unsafe { iov.copy_out(at, target, length) }
-        }
-    }
-
     /// The mutable form of [`Buffer::bytes`].
-    #[must_use]
-    pub fn bytes_mut(&mut self, at: usize, length: usize) -> &mut [u8] {
-        let fits = at.checked_add(length).is_some_and(|end| end <= self.memory.bytes());
-        if !fits || self.lent.load(Ordering::Relaxed) {
-            return &mut [];
-        }
-        let start = self.memory.base().as_ptr().wrapping_add(at);
+    ///
+    /// # Errors
+    /// As for [`Buffer::bytes`].
+    pub fn bytes_mut(&mut self, at: usize, length: usize) -> Result<&mut [u8], Errno> {
+        let start = self.start_of(at, length)?;
         #[expect(clippy::disallowed_methods, reason = "private memory")]
         // SAFETY: the range is within the mapping, which the kernel has zeroed. The buffer is borrowed
         // mutably, and not lent.
-        unsafe {
-            std::slice::from_raw_parts_mut(start, length)
-        }
+        Ok(unsafe { std::slice::from_raw_parts_mut(start, length) })
     }
 
-    /// `length` bytes from offset `at`. Empty if the range exceeds the buffer, or the buffer is lent.
-    #[must_use]
-    pub fn bytes(&self, at: usize, length: usize) -> &[u8] {
-        let fits = at.checked_add(length).is_some_and(|end| end <= self.memory.bytes());
-        if !fits || self.lent.load(Ordering::Relaxed) {
-            return &[];
-        }
-        let start = self.memory.base().as_ptr().wrapping_add(at);
+    /// `length` bytes from offset `at`.
+    ///
+    /// # Errors
+    /// `EIO` if the range exceeds the buffer, or the buffer is lent.
+    pub fn bytes(&self, at: usize, length: usize) -> Result<&[u8], Errno> {
+        let start = self.start_of(at, length)?;
         #[expect(clippy::disallowed_methods, reason = "private memory")]
         // SAFETY: the range is within the mapping, which the kernel has zeroed. The buffer is not lent (type
         // invariant).
-        unsafe {
-            std::slice::from_raw_parts(start, length)
+        Ok(unsafe { std::slice::from_raw_parts(start, length) })
+    }
+
+    /// The first byte of a range that may be accessed.
+    fn start_of(&self, at: usize, length: usize) -> Result<*mut u8, Errno> {
+        check_within(at, length, self.memory.bytes())?;
+        if self.lent.load(Ordering::Relaxed) {
+            return Err(Errno::EIO);
         }
+        Ok(self.memory.base().as_ptr().wrapping_add(at))
     }
 }
 
@@ -152,5 +143,32 @@ impl Lent<'_> {
         if !rq.in_flight() {
             self.0.lent.store(false, Ordering::Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::block_on;
+
+    #[test]
+    fn range_beyond_the_buffer_is_an_error() {
+        let mut buffer = Buffer::with_length(8).unwrap();
+        buffer.bytes_mut(6, 2).unwrap().fill(1);
+        assert_eq!(buffer.bytes(5, 3), Ok([0, 1, 1].as_slice()));
+        for (at, length) in [(6, 3), (9, 0), (usize::MAX, 2)] {
+            assert_eq!(buffer.bytes(at, length), Err(Errno::EIO));
+            assert_eq!(buffer.bytes_mut(at, length), Err(Errno::EIO));
+        }
+    }
+
+    #[test]
+    fn access_to_a_lent_buffer_is_an_error() {
+        let mut buffer = Buffer::with_length(8).unwrap();
+        drop(buffer.lend());
+        assert_eq!(buffer.bytes(0, 8), Err(Errno::EIO));
+        assert_eq!(buffer.bytes_mut(0, 8), Err(Errno::EIO));
+        block_on(async |rq| buffer.lend().returned(rq).await).unwrap();
+        assert!(buffer.bytes(0, 8).is_ok());
     }
 }

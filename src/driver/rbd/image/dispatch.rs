@@ -570,7 +570,8 @@ impl Image {
         };
         let read = self.restart(rq, Access::Read, attempt).await;
         lent.returned(rq).await;
-        read.map(|()| buffer.bytes(0, PROBE_SIZE).first_chunk().and_then(Probe::new).is_some())
+        read?;
+        Ok(buffer.bytes(0, PROBE_SIZE)?.first_chunk().and_then(Probe::new).is_some())
     }
 
     /// How the image is encrypted, also if this driver doesn't decrypt it.

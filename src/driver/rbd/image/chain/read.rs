@@ -362,7 +362,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             .ok_or(Errno::EIO)?;
         let bounced = match (*target, buffer) {
             (Target::Bounce(offset), Some(buffer)) => {
-                let read = buffer.bytes_mut(offset, as_len(stored.length));
+                let read = buffer.bytes_mut(offset, as_len(stored.length))?;
                 self.decrypt(part.depth, &stored, read, bytes)?;
                 Some(&*read)
             }
@@ -460,7 +460,8 @@ pub(crate) async fn read_raw(
     };
     let read = read.await;
     lent.returned(rq).await;
-    read.map(|()| buffer.bytes(0, range.len()).to_vec())
+    read?;
+    Ok(buffer.bytes(0, range.len())?.to_vec())
 }
 
 /// As [`read_raw`], for the first `length` bytes.

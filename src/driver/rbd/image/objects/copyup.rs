@@ -379,27 +379,29 @@ impl Copyup {
         let (content, mut extents) = (NewObject::new(replaced.clone())?, between(&holes, length));
         // Each extent costs a write, and a striped parent may have a hole in every other stripe unit. A hole
         // before the replaced bytes stays, as the parent's data may end there.
+        let mut zeroed = Ok(());
         extents.dedup_by(|next, last| {
             let gap = next.start.saturating_sub(last.end);
             let is_joined = gap < BLOCK && !replaced.contains(&next.start);
             if is_joined {
-                buffer.bytes_mut(last.end, gap).fill(0);
+                zeroed = zeroed.and(buffer.bytes_mut(last.end, gap).map(|gap| gap.fill(0)));
                 last.end = next.end;
             }
             is_joined
         });
+        zeroed?;
         if data.crypto.is_none() {
             let add = |content: NewObject, extent: &Range<usize>| {
-                content.add(buffer.bytes(extent.start, extent.len()), extent.start)
+                Ok(content.add(buffer.bytes(extent.start, extent.len())?, extent.start))
             };
-            return Ok(extents.iter().rev().fold(content, add));
+            return extents.iter().rev().try_fold(content, add);
         }
         // librbd decrypts a hole within an object to garbage, so holes are written as encrypted zeroes.
         let end = extents.last().map_or(0, |extent| extent.end);
         for hole in holes.iter().filter(|hole| hole.start < end) {
-            buffer.bytes_mut(hole.start, hole.len()).fill(0);
+            buffer.bytes_mut(hole.start, hole.len())?.fill(0);
         }
-        let plain = buffer.bytes(0, end);
+        let plain = buffer.bytes(0, end)?;
         Ok(content.add_encrypted(plain, &data.encrypted(object, 0, plain)?.unwrap_or_default()))
     }
 

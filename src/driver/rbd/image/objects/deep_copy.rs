@@ -370,9 +370,11 @@ impl DeepCopy {
             None => Err(Errno::EINVAL.into()),
         };
         lent.returned(rq).await;
-        holes?.into_iter().for_each(|hole| buffer.bytes_mut(hole.start, hole.len()).fill(0));
+        for hole in holes? {
+            buffer.bytes_mut(hole.start, hole.len())?.fill(0);
+        }
         let mut content = Vec::new();
-        let bytes = trim_zeroes(buffer.bytes(0, length));
+        let bytes = trim_zeroes(buffer.bytes(0, length)?);
         content.try_reserve_exact(bytes.len()).map_err(|_| Errno::ENOMEM)?;
         content.extend_from_slice(bytes);
         if !is_raw {

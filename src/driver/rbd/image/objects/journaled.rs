@@ -79,7 +79,7 @@ impl Journaled<'_> {
         let ranges = || self.layout().objects(range);
         let pieces = ranges().flat_map(|range| range.pieces());
         let sorted = pieces.flat_map(|piece| bytes.iter().skip(as_len(piece.at)).take(as_len(piece.length)));
-        buffer.bytes_mut(0, bytes.len()).iter_mut().zip(sorted).for_each(|(to, from)| *to = *from);
+        buffer.bytes_mut(0, bytes.len())?.iter_mut().zip(sorted).for_each(|(to, from)| *to = *from);
         let lent = buffer.lend();
         let change = |range: &ObjectRange, at| lent.span(at, as_len(range.length)).map(Change::Write);
         let result = self.write(&Options::WRITE, &changes(ranges, change)).await;

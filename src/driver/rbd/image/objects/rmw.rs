@@ -25,22 +25,22 @@ use crate::range::ByteRange;
 /// Reads `sector` into `buffer`, calls `modify`, and writes the sector.
 ///
 /// # Errors
-/// The librados error; a `Restart`, also if another client has changed the object.
+/// The librados error; that of `modify`; a `Restart`, also if another client has changed the object.
 pub(super) async fn write_sector(
     rq: &Request,
     objects: &Objects,
     context: &WriteContext,
     sector: ByteRange,
     buffer: &mut Buffer,
-    modify: impl FnOnce(&mut Buffer),
+    modify: impl FnOnce(&mut Buffer) -> Result<(), Errno>,
 ) -> Result<(), Error> {
     let state = objects.state();
     let range = state.layout().objects(sector).next().ok_or(Errno::EINVAL)?;
     let is_shared = state.owner().lock.state() == Lock::Disabled;
     let condition = if is_shared { Some(unchanged(rq, objects, context, range.object).await?) } else { None };
     read(rq, objects, sector, buffer).await?;
-    modify(buffer);
-    state.data().encrypt(range.object, range.offset, buffer.bytes_mut(0, sector.len()))?;
+    modify(buffer)?;
+    state.data().encrypt(range.object, range.offset, buffer.bytes_mut(0, sector.len())?)?;
     let lent = buffer.lend();
     let write = async {
         let change = Change::Write(lent.span(0, sector.len()).ok_or(Errno::EINVAL)?);

@@ -81,7 +81,7 @@ async fn trim(discard: Discard<'_>, whole: ObjectRange, block: u64, remove_empty
         Err(errno) if errno == Errno::ENOENT => return Ok(()),
         read => read?,
     };
-    let bytes = buffer.bytes(0, usize::try_from(length).map_err(|_| Errno::EIO)?);
+    let bytes = buffer.bytes(0, usize::try_from(length).map_err(|_| Errno::EIO)?)?;
     let end = bytes
         .iter()
         .rposition(|byte| *byte != 0)

@@ -63,7 +63,7 @@ impl Block {
             woken.await?;
         }
         let (buffer, length) = self.result.get().ok_or(Errno::EIO)?.as_ref().map_err(|errno| *errno)?;
-        Ok(buffer.bytes(0, *length))
+        buffer.bytes(0, *length)
     }
 
     /// The memory, for another block.
