@@ -27,7 +27,7 @@ use crate::host::pool::Pooled;
 use crate::host::request::Request;
 use crate::host::stats::Stats;
 use crate::iov::GuestIov;
-use crate::range::ByteRange;
+use crate::range::{check_within, ByteRange};
 use crate::sys::host::{
     qbr_host_child_run, qbr_host_child_start, QEMUIOVector, QbrChildIo, QbrChildOp, QBR_CHILD_BLOCK_STATUS,
     QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
@@ -201,10 +201,10 @@ impl ChildOperations {
     /// The result of a slot's last operation.
     ///
     /// # Errors
-    /// The child's error.
+    /// The child's error; `EIO` if there is no such slot.
     pub fn result(&self, slot: usize) -> Result<i64, Errno> {
         let slot = self.0.as_ref().and_then(|inner| inner.slots.get(slot));
-        Errno::check(slot.map_or(0, |slot| slot.result.load(Ordering::Relaxed)))
+        Errno::check(slot.ok_or(Errno::EIO)?.result.load(Ordering::Relaxed))
     }
 
     /// For how many bytes the block status of a slot holds.
@@ -214,54 +214,61 @@ impl ChildOperations {
         slot.map_or(0, |slot| slot.reach.load(Ordering::Relaxed))
     }
 
-    /// Copies guest memory to a slot's buffer. Does nothing if the buffer is shorter.
-    pub fn fill(&mut self, slot: usize, iov: &GuestIov<'_>) {
-        let Some(inner) = &mut self.0 else { return };
-        if slot < inner.slots.len() && iov.bytes() <= inner.capacity {
-            // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
-            unsafe { iov.copy_out(0, inner.buffer(slot), iov.bytes()) }
-        }
+    /// Copies guest memory to a slot's buffer.
+    ///
+    /// # Errors
+    /// As for [`ChildOperations::bytes`].
+    pub fn fill(&mut self, slot: usize, iov: &GuestIov<'_>) -> Result<(), Errno> {
+        let target = self.start_of(slot, 0, iov.bytes())?;
+        // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
+        unsafe { iov.copy_out(0, target, iov.bytes()) }
+        Ok(())
     }
 
-    /// Copies private memory to a slot's buffer. Does nothing if the buffer is shorter.
-    pub fn store(&mut self, slot: usize, bytes: &[u8]) {
-        let Some(inner) = &mut self.0 else { return };
-        if slot < inner.slots.len() && bytes.len() <= inner.capacity {
-            // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
-            unsafe { inner.buffer(slot).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) }
-        }
+    /// Copies private memory to a slot's buffer.
+    ///
+    /// # Errors
+    /// As for [`ChildOperations::bytes`].
+    pub fn store(&mut self, slot: usize, bytes: &[u8]) -> Result<(), Errno> {
+        let target = self.start_of(slot, 0, bytes.len())?;
+        // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
+        unsafe { target.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) }
+        Ok(())
     }
 
-    /// The first `bytes` bytes of a slot's buffer; empty if the buffer is shorter.
-    #[must_use]
-    pub fn bytes(&self, slot: usize, bytes: usize) -> &[u8] {
-        let Some(inner) = &self.0 else { return &[] };
-        if slot >= inner.slots.len() || bytes > inner.capacity {
-            return &[];
-        }
-        let start = inner.buffer(slot);
+    /// `length` bytes from offset `at` of a slot's buffer.
+    ///
+    /// # Errors
+    /// `EIO` if there is no such slot, or its buffer is shorter.
+    pub fn bytes(&self, slot: usize, at: usize, length: usize) -> Result<&[u8], Errno> {
+        let start = self.start_of(slot, at, length)?;
         // Neither the guest nor a child can write here: the memory is private, and no operation is in flight
         // during this borrow.
         #[expect(clippy::disallowed_methods, reason = "private memory")]
         // SAFETY: within the mapping of `count * capacity` bytes, which was initialised by the system; see
         // above.
-        unsafe {
-            std::slice::from_raw_parts(start, bytes)
-        }
+        Ok(unsafe { std::slice::from_raw_parts(start, length) })
     }
 
     /// Copies `bytes` bytes at offset `at` from one slot's buffer to the same offset in another slot's
     /// buffer.
-    pub fn copy(&mut self, from: usize, to: usize, at: usize, bytes: usize) {
-        let Some(inner) = &mut self.0 else { return };
-        let fits = at.checked_add(bytes).is_some_and(|end| end <= inner.capacity);
-        if from == to || from.max(to) >= inner.slots.len() || !fits {
-            return;
+    ///
+    /// # Errors
+    /// As for [`ChildOperations::bytes`].
+    pub fn copy(&mut self, from: usize, to: usize, at: usize, bytes: usize) -> Result<(), Errno> {
+        let (source, target) = (self.start_of(from, at, bytes)?, self.start_of(to, at, bytes)?);
+        if from != to {
+            // SAFETY: both ranges are within the mapping, and in different slots. The mutable borrow excludes
+            // all other access.
+            unsafe { target.copy_from_nonoverlapping(source, bytes) }
         }
-        let place = |slot: usize| inner.buffer(slot).wrapping_add(at);
-        // SAFETY: both ranges are within the mapping, and in different slots. The mutable borrow excludes all
-        // other access.
-        unsafe { place(to).copy_from_nonoverlapping(place(from), bytes) }
+        Ok(())
+    }
+
+    /// The first byte of a range that is within a slot's buffer.
+    fn start_of(&self, slot: usize, at: usize, length: usize) -> Result<*mut u8, Errno> {
+        let inner = self.0.as_deref().filter(|inner| slot < inner.slots.len()).ok_or(Errno::EIO)?;
+        check_within(at, length, inner.capacity).map(|()| inner.buffer(slot).wrapping_add(at))
     }
 }
 
@@ -622,4 +629,28 @@ unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChil
         unsafe { (*request).complete_operation() }
     }
     next.cast()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_beyond_a_buffer_is_an_error() {
+        let mut operations = ChildOperations::new(2, 4).unwrap();
+        assert_eq!((operations.store(0, b"abcd"), operations.copy(0, 1, 2, 2)), (Ok(()), Ok(())));
+        assert_eq!(operations.store(1, b"vwxyz"), Err(Errno::EIO));
+        assert_eq!(operations.copy(0, 1, 1, 4), Err(Errno::EIO));
+        assert_eq!(operations.bytes(0, 1, 4), Err(Errno::EIO));
+        assert_eq!(operations.bytes(1, 1, 3), Ok(b"\0cd".as_slice()));
+    }
+
+    #[test]
+    fn missing_slot_is_an_error() {
+        let mut operations = ChildOperations::new(2, 4).unwrap();
+        assert_eq!(operations.store(2, b"a"), Err(Errno::EIO));
+        assert_eq!(operations.copy(2, 0, 0, 1), Err(Errno::EIO));
+        assert_eq!(operations.bytes(2, 0, 1), Err(Errno::EIO));
+        assert_eq!(operations.result(2), Err(Errno::EIO));
+    }
 }

@@ -253,7 +253,8 @@ mod tests {
     fn acquire_again_gets_the_same_memory() {
         let pool = Pool::<ChildOperations>::new();
         let address = |pool: &Pool<ChildOperations>| {
-            block_on(async |rq| acquire(pool, rq, 3, 5000).await.bytes(0, 1).as_ptr().addr()).unwrap()
+            block_on(async |rq| acquire(pool, rq, 3, 5000).await.bytes(0, 0, 1).unwrap().as_ptr().addr())
+                .unwrap()
         };
         assert_eq!(address(&pool), address(&pool));
         assert_eq!(free_bytes(&pool), 3 * 8192);

@@ -5,6 +5,7 @@
 
 use crate::driver::quorum::ledger::{ChildId, Ranges, Section};
 use crate::driver::quorum::mirror::Replica;
+use crate::errno::Errno;
 use crate::host::graph::ChildOperations;
 use crate::range::{ByteRange, Exact};
 
@@ -33,13 +34,16 @@ pub(crate) struct Tally {
 impl Tally {
     /// Votes on each sector of consecutive `sections`, and copies the winning versions to the slot
     /// [`WINNER`]. `answered` has the children whose slots have the data, with their indices.
+    ///
+    /// # Errors
+    /// `EIO` if the sections exceed the buffers.
     // DIVERGES: each sector is voted on, so children that are wrong in different sectors don't fail the read;
     // the C driver votes on the whole range, on which no two children may agree.
     pub(crate) fn count(
         operations: &mut ChildOperations,
         answered: &[(usize, &Replica)],
         sections: &[Section],
-    ) -> Self {
+    ) -> Result<Self, Errno> {
         let mut tally = Self {
             may_return: true,
             may_repair: true,
@@ -52,7 +56,7 @@ impl Tally {
         let mut at: usize = 0;
         for section in sections {
             let is_unanimous = {
-                let answers = answers(operations, answered, at, section.range);
+                let answers = answers(operations, answered, at, section.range)?;
                 let mut of_sources = answers.iter().filter(|(child, _)| section.sources.contains(child));
                 of_sources.next().is_none_or(|(_, first)| of_sources.all(|(_, other)| other == first))
             };
@@ -60,14 +64,14 @@ impl Tally {
             let pieces: Vec<ByteRange> =
                 if is_unanimous { vec![section.range] } else { section.range.sectors().collect() };
             for piece in pieces {
-                tally.add(operations, answered, section, at, piece);
+                tally.add(operations, answered, section, at, piece)?;
                 at = at.plus(piece.len());
             }
         }
         tally.losers.extend(tally.differences.iter().map(|(index, _)| index));
         tally.losers.sort_unstable();
         tally.losers.dedup();
-        tally
+        Ok(tally)
     }
 
     /// Votes on one piece of a section, which is at `at` in the buffers.
@@ -78,20 +82,20 @@ impl Tally {
         section: &Section,
         at: usize,
         piece: ByteRange,
-    ) {
-        let answers = answers(operations, answered, at, piece);
+    ) -> Result<(), Errno> {
+        let answers = answers(operations, answered, at, piece)?;
         let winner = section.elect(&answers);
         self.may_return &= winner.is_some_and(|winner| winner.may_return);
         self.may_repair &= winner.is_some_and(|winner| winner.may_repair);
-        let Some(winner) = winner else { return };
+        let Some(winner) = winner else { return Ok(()) };
         self.is_disputed |= !winner.is_unanimous && !section.is_unsettled;
         self.ties.extend(winner.is_tie.then_some(piece));
         self.copyable.extend(winner.may_copy.then_some(piece));
-        let Some(((from, _), (_, right))) = answered.iter().zip(&answers).nth(winner.answer) else { return };
+        let ((from, _), (_, right)) = answered.iter().zip(&answers).nth(winner.answer).ok_or(Errno::EIO)?;
         for ((index, _), (_, data)) in answered.iter().zip(&answers) {
             self.differences.extend((data != right).then_some((*index, piece)));
         }
-        operations.copy(*from, WINNER, at, piece.len());
+        operations.copy(*from, WINNER, at, piece.len())
     }
 }
 
@@ -101,7 +105,9 @@ fn answers<'a>(
     answered: &[(usize, &Replica)],
     at: usize,
     piece: ByteRange,
-) -> Vec<(ChildId, &'a [u8])> {
-    let data = |index: usize| operations.bytes(index, at.plus(piece.len())).get(at..).unwrap_or_default();
-    answered.iter().map(|(index, replica)| (replica.id, data(*index))).collect()
+) -> Result<Vec<(ChildId, &'a [u8])>, Errno> {
+    answered
+        .iter()
+        .map(|(index, replica)| Ok((replica.id, operations.bytes(*index, at, piece.len())?)))
+        .collect()
 }

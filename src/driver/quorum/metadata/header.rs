@@ -170,7 +170,7 @@ pub(super) async fn heartbeat(rq: &Request, fanout: &Fanout, child: ChildId) -> 
     let index = replicas.iter().position(|replica| replica.id == child)?;
     let mut operations = ChildOperations::new(replicas.len(), PAGE).ok()?;
     fanout.run_heartbeat(rq, &mut operations, range(CLAIM, SECTOR), index).await.ok()?;
-    decode_claim(operations.bytes(index, SECTOR)).map(|(_, session)| session)
+    decode_claim(operations.bytes(index, 0, SECTOR).ok()?).map(|(_, session)| session)
 }
 
 fn decode_claim(bytes: &[u8]) -> Option<(Label, u64)> {
@@ -249,7 +249,7 @@ async fn write_padded(
     let replicas = fanout.mirror().replicas();
     let index = replicas.iter().position(|replica| replica.id == child).ok_or(Errno::EIO)?;
     let mut operations = ChildOperations::new(replicas.len(), range.len().next_multiple_of(PAGE))?;
-    operations.store(0, &bytes);
+    operations.store(0, &bytes)?;
     let job = Job { op: Op::Copy { from: 0, flags: QBR_REQ_FUA }, range, event: None };
     fanout.run_on_headers(rq, &mut operations, job, |other| other == index).await?;
     operations.result(index).map(drop)
@@ -271,7 +271,7 @@ async fn read<T>(
     let job = Job { op: Op::Read, range, event: None };
     fanout.run_on_headers(rq, &mut operations, job, |index| replicas.get(index).is_some_and(&chosen)).await?;
     let answer = |(index, replica): (usize, &Replica)| {
-        (replica.id, operations.result(index).map(|_| decode(operations.bytes(index, range.len()))))
+        (replica.id, operations.result(index).and(operations.bytes(index, 0, range.len())).map(&decode))
     };
     Ok(replicas.iter().enumerate().filter(|(_, replica)| chosen(replica)).map(answer).collect())
 }

@@ -103,7 +103,8 @@ async fn has_data(rq: &Request, metadata: &Metadata, range: ByteRange, data: &[u
         let sources = mirror.replicas().iter().enumerate().filter(|(index, replica)| {
             section.sources.contains(&replica.id) && operations.result(*index).is_ok()
         });
-        let is_equal = sources.map(|(index, _)| operations.bytes(index, range.len()) == expected).max();
+        let is_equal =
+            sources.map(|(index, _)| operations.bytes(index, 0, range.len()) == Ok(expected)).max();
         if !is_equal.ok_or_else(|| fanout.error_of(&operations))? {
             return Ok(false);
         }

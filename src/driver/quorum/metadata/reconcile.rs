@@ -98,7 +98,7 @@ async fn vote(
     if !answered.iter().any(|own| is_source(&own)) || !mirror.ledger().can_reconcile() {
         return Ok(Reconciliation::Unreadable(range, fanout.error_of(&operations)));
     }
-    let mut tally = Tally::count(&mut operations, &answered, &[section]);
+    let mut tally = Tally::count(&mut operations, &answered, &[section])?;
     // The resync overwrites the other members later.
     tally.losers.retain(|index| answered.iter().filter(is_source).any(|(own, _)| own == index));
     let has_answered = |index| answered.iter().any(|(own, _)| *own == index);

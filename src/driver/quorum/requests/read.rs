@@ -161,27 +161,29 @@ impl Requests {
         let mut answers = self.ask_all(rq, read.range, Some(read.event)).await?;
         self.check_answers(&answers.operations, read)?;
         let count = self.mirror().replicas().len();
-        if answers.sections.is_none() && copy_if_equal(&answers.operations, count, read.iov, read.range.len())
+        if answers.sections.is_none()
+            && copy_if_equal(&answers.operations, count, read.iov, read.range.len())?
         {
             return Ok(());
         }
         // Children that are known to be outdated explain a difference.
-        let explained = answers.sections.is_some().then(|| self.tally(&mut answers, read.range));
+        let explained =
+            answers.sections.is_some().then(|| self.tally(&mut answers, read.range)).transpose()?;
         let tally = match explained.filter(|tally| !tally.is_disputed) {
             Some(tally) => tally,
             None => {
                 answers = self.ask_again(rq, read, answers).await?;
                 self.check_answers(&answers.operations, read)?;
                 if self.mirror().options().blkverify {
-                    verify(&answers.operations, read.range);
+                    verify(&answers.operations, read.range)?;
                 }
-                self.tally(&mut answers, read.range)
+                self.tally(&mut answers, read.range)?
             }
         };
         if !tally.may_return {
             return Err(Miss::Children(Errno::EIO));
         }
-        read.iov.writer().write(answers.operations.bytes(WINNER, read.range.len()));
+        read.iov.writer().write(answers.operations.bytes(WINNER, 0, read.range.len())?);
         for replica in tally.losers.iter().filter_map(|index| self.mirror().replicas().get(*index)) {
             read.event.bad(replica.child, None);
         }
@@ -254,7 +256,7 @@ impl Requests {
             .collect()
     }
 
-    fn tally(&self, answers: &mut Answers<'_>, range: ByteRange) -> Tally {
+    fn tally(&self, answers: &mut Answers<'_>, range: ByteRange) -> Result<Tally, Errno> {
         let sections =
             answers.sections.take().unwrap_or_else(|| vec![self.mirror().ledger().section_of_all(range)]);
         let answered = self.answered(&answers.operations);
@@ -338,8 +340,10 @@ impl Requests {
                 let mut operations = self.fanout().buffers(rq, range.len()).await?;
                 let job = Job { op: Op::Read, range, event: Some(event) };
                 self.fanout().run(rq, &mut operations, job, |other| other == index).await?;
-                let copy = |_| iov.copy_in(at, operations.bytes(index, range.len()), range.len());
-                result = operations.result(index).map(copy);
+                result = operations.result(index).map(drop);
+                if result.is_ok() {
+                    iov.copy_in(at, operations.bytes(index, 0, range.len())?, range.len());
+                }
             } else {
                 let (child, range) = (replica.child, range.shift(self.mirror().data_offset()));
                 let note = |errno: &Errno| {
@@ -377,25 +381,30 @@ fn succeeded(operations: &ChildOperations, count: usize) -> impl Iterator<Item =
 
 /// Copies the data to the guest if all successful children agree. After a return of false the guest's memory
 /// may hold a prefix on which they agree.
-fn copy_if_equal(operations: &ChildOperations, count: usize, iov: &GuestIov<'_>, bytes: usize) -> bool {
-    let mut others = succeeded(operations, count).map(|index| operations.bytes(index, bytes).chunks(PIECE));
-    let Some(first) = others.next() else { return false };
-    let mut writer = iov.writer();
-    for (number, piece) in first.enumerate() {
-        let same = |mut other: std::slice::Chunks<'_, u8>| other.nth(number) == Some(piece);
-        if !others.clone().all(same) {
-            return false;
+fn copy_if_equal(
+    operations: &ChildOperations,
+    count: usize,
+    iov: &GuestIov<'_>,
+    bytes: usize,
+) -> Result<bool, Errno> {
+    let mut others = succeeded(operations, count);
+    let Some(first) = others.next() else { return Ok(false) };
+    let (mut writer, mut at) = (iov.writer(), 0);
+    for piece in operations.bytes(first, 0, bytes)?.chunks(PIECE) {
+        if !others.clone().all(|other| operations.bytes(other, at, piece.len()) == Ok(piece)) {
+            return Ok(false);
         }
         writer.write(piece);
+        at = at.plus(piece.len());
     }
-    true
+    Ok(true)
 }
 
 /// Ends the process if the two children differ, as blkverify promises.
-fn verify(operations: &ChildOperations, range: ByteRange) {
-    let (one, two) = (operations.bytes(0, range.len()), operations.bytes(1, range.len()));
+fn verify(operations: &ChildOperations, range: ByteRange) -> Result<(), Errno> {
+    let (one, two) = (operations.bytes(0, 0, range.len())?, operations.bytes(1, 0, range.len())?);
     if one == two {
-        return;
+        return Ok(());
     }
     let differs = one.iter().zip(two).position(|(one, two)| one != two).unwrap_or(0);
     let at = range.offset().plus(i64::try_from(differs).unwrap_or(0));

@@ -212,10 +212,10 @@ impl Requests {
         let op = bounced.map_or(op, |(_, flags)| Op::Copy { from: 0, flags });
         let fill = |operations: &mut ChildOperations| {
             let Some((iov, _)) = bounced else { return Ok(()) };
-            operations.fill(0, iov);
+            operations.fill(0, iov)?;
             // DIVERGES: a write that would make plain children look like members fails; the C driver knows no
             // superblocks.
-            if operations.bytes(0, range.len()).starts_with(LABEL_MAGIC) {
+            if operations.bytes(0, 0, range.len())?.starts_with(LABEL_MAGIC) {
                 return Err(Errno::EPERM);
             }
             Ok(())

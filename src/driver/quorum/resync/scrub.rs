@@ -13,6 +13,7 @@ use crate::driver::quorum::ledger::{ChildId, Event, Ranges};
 use crate::driver::quorum::metadata::Metadata;
 use crate::driver::quorum::mirror::Mirror;
 use crate::driver::quorum::vote;
+use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp, ScrubReport};
 use crate::host::stats::Stats;
 use crate::host::{Mutex, Request};
@@ -91,7 +92,7 @@ enum Finding {
     Compared { differences: Differences, is_complete: bool },
     /// The children differ in these ranges, but a write or a failure may explain that.
     Disturbed { ranges: Ranges, is_complete: bool },
-    /// A child has failed the read, or memory is short.
+    /// A child has failed the read, or the buffers are missing or too short.
     Failed,
 }
 
@@ -333,7 +334,9 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
         return Finding::Failed;
     }
     let is_complete = sources.len() == count;
-    let differences = vote_on_sectors(&operations, &sources, range, is_complete);
+    let Ok(differences) = vote_on_sectors(&operations, &sources, range, is_complete) else {
+        return Finding::Failed;
+    };
     let answered: Vec<ChildId> = sources.iter().map(|source| source.replica.id).collect();
     if !reading.begin_repair() || mirror.ledger().has_revised(&answered, began) {
         return Finding::Disturbed {
@@ -358,18 +361,18 @@ fn vote_on_sectors(
     sources: &[Target<'_>],
     range: ByteRange,
     is_complete: bool,
-) -> Differences {
-    let buffers: Vec<&[u8]> =
-        sources.iter().map(|source| operations.bytes(source.index, range.len())).collect();
+) -> Result<Differences, Errno> {
+    let read = |at, length| -> Result<Vec<&[u8]>, Errno> {
+        sources.iter().map(|source| operations.bytes(source.index, at, length)).collect()
+    };
     let mut differences = Differences::new();
-    if buffers.windows(2).all(|pair| pair.first() == pair.last()) {
-        return differences;
+    if read(0, range.len())?.windows(2).all(|pair| pair.first() == pair.last()) {
+        return Ok(differences);
     }
     let id = |position: usize| sources.get(position).map(|source| source.replica.id);
     for sector in range.sectors() {
         let at = ByteRange::between(range.offset(), sector.offset()).len();
-        let data = buffers.iter().filter_map(|buffer| buffer.get(at..at.plus(sector.len())));
-        let votes = vote::on_content(data.enumerate());
+        let votes = vote::on_content(read(at, sector.len())?.into_iter().enumerate());
         let Some(winner) = votes.winner().filter(|winner| winner.children.len() < sources.len()) else {
             continue;
         };
@@ -379,5 +382,5 @@ fn vote_on_sectors(
         });
         differences.entry(split).or_default().add(sector);
     }
-    differences
+    Ok(differences)
 }

@@ -31,7 +31,8 @@ pub(super) enum Reason {
 pub(super) enum Outcome {
     /// That many bytes were written.
     Copied(i64),
-    /// A write or a failure has come in between, or memory is short. A later pass tries again.
+    /// A write or a failure has come in between, or the buffers are missing or too short. A later pass tries
+    /// again.
     Postponed,
     /// Too few sources could read the range.
     Unreadable(ByteRange),
@@ -162,7 +163,10 @@ impl<'a> Target<'a> {
             return Outcome::Postponed;
         }
         sources.retain(|(index, _)| operations.result(*index).is_ok());
-        let Tally { copyable, is_disputed, .. } = Tally::count(&mut operations, &sources, &[section]);
+        let Ok(Tally { copyable, is_disputed, .. }) = Tally::count(&mut operations, &sources, &[section])
+        else {
+            return Outcome::Postponed;
+        };
         if !reading.begin_repair() {
             return Outcome::Postponed;
         }
@@ -177,7 +181,9 @@ impl<'a> Target<'a> {
         if mirror.ledger().has_revised(&answered, began) {
             return Outcome::Postponed;
         }
-        let is_zero = is_zero(operations.bytes(WINNER, range.len()));
+        let Ok(is_zero) = operations.bytes(WINNER, 0, range.len()).map(is_zero) else {
+            return Outcome::Postponed;
+        };
         let op =
             if is_zero { Op::WriteZeroes(QBR_REQ_MAY_UNMAP) } else { Op::Copy { from: WINNER, flags: 0 } };
         let has_succeeded = self.run(rq, &mut operations, op, range).await.is_ok();
