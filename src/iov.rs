@@ -11,6 +11,8 @@ use std::ptr::NonNull;
 
 use libc::iovec;
 
+use crate::errno::Errno;
+use crate::range::check_within;
 use crate::sys::host::{qbr_host_qiov_elements, qbr_host_qiov_zero, QEMUIOVector};
 
 /// The memory of one request: QEMU's vector, borrowed for the request's life.
@@ -116,30 +118,40 @@ impl GuestIov<'_> {
         unsafe { element.read() }
     }
 
-    /// Copies `length` bytes from byte `at` on to `target`. The copy stops at the end of the vector.
+    /// Copies `length` bytes from byte `at` on to `target`.
+    ///
+    /// # Errors
+    /// `EIO` if the range exceeds the vector; then nothing is copied.
     ///
     /// # Safety
     /// `target` has room for `length` bytes, and nothing else accesses them during the call.
-    pub unsafe fn copy_out(&self, at: usize, target: *mut u8, length: usize) {
+    pub unsafe fn copy_out(&self, at: usize, target: *mut u8, length: usize) -> Result<(), Errno> {
         let mut done: usize = 0;
-        for (start, bytes) in self.parts(at, length) {
+        for (start, bytes) in self.parts(at, length)? {
             // SAFETY: `bytes` fits in both; private memory and the guest's don't overlap. The guest may race
             // with us, as with any device.
             unsafe { target.wrapping_add(done).copy_from_nonoverlapping(start, bytes) }
             done = done.saturating_add(bytes);
         }
+        Ok(())
     }
 
     /// Fills `target` with a copy of the bytes from byte `at` on.
-    pub fn copy_to(&self, at: usize, target: &mut [u8]) {
+    ///
+    /// # Errors
+    /// As for [`GuestIov::copy_out`].
+    pub fn copy_to(&self, at: usize, target: &mut [u8]) -> Result<(), Errno> {
         // SAFETY: pointer and length come from one exclusively borrowed slice.
         unsafe { self.copy_out(at, target.as_mut_ptr(), target.len()) }
     }
 
     /// Fills `length` bytes from byte `at` on with `bytes`, padded with zeroes.
-    pub fn copy_in(&self, at: usize, bytes: &[u8], length: usize) {
+    ///
+    /// # Errors
+    /// As for [`GuestIov::copy_out`].
+    pub fn copy_in(&self, at: usize, bytes: &[u8], length: usize) -> Result<(), Errno> {
         let mut rest = bytes;
-        for (start, part) in self.parts(at, length) {
+        for (start, part) in self.parts(at, length)? {
             let (now, later) = rest.split_at_checked(part).unwrap_or((rest, &[]));
             // SAFETY: within an element, whose memory is valid for 'rq (type invariant); as in `copy_out`.
             unsafe { start.copy_from_nonoverlapping(now.as_ptr(), now.len()) }
@@ -148,19 +160,21 @@ impl GuestIov<'_> {
             unsafe { start.wrapping_add(now.len()).write_bytes(0, zeroes) }
             rest = later;
         }
+        Ok(())
     }
 
     /// The pieces of memory that hold `length` bytes from byte `at` on.
-    fn parts(&self, at: usize, length: usize) -> impl Iterator<Item = (*mut u8, usize)> + '_ {
+    fn parts(&self, at: usize, length: usize) -> Result<impl Iterator<Item = (*mut u8, usize)> + '_, Errno> {
+        check_within(at, length, self.bytes)?;
         let (mut skip, mut left) = (at, length);
-        (0..self.count).filter_map(move |index| {
+        Ok((0..self.count).filter_map(move |index| {
             let element = self.element(index);
             let cut = skip.min(element.iov_len);
             skip = skip.saturating_sub(cut);
             let now = element.iov_len.saturating_sub(cut).min(left);
             left = left.saturating_sub(now);
             (now > 0).then(|| (element.iov_base.cast::<u8>().wrapping_add(cut), now))
-        })
+        }))
     }
 
     /// The elements without their first `skip` bytes: what is left to do after a short transfer.
@@ -279,12 +293,16 @@ impl Span<'_> {
         Some(bytes)
     }
 
-    /// Fills `target` with the bytes from `at` on, as far as the span has them.
-    pub fn copy_to(&self, at: usize, target: &mut [u8]) {
-        let Some(part) = self.part(at, target.len().min(self.length.saturating_sub(at))) else { return };
-        // SAFETY: source and target have `part.length` bytes, and a span is never a Rust slice. The guest may
+    /// Fills `target` with the first bytes of the span.
+    ///
+    /// # Errors
+    /// `EIO` if the span is shorter; then nothing is copied.
+    pub fn copy_to(&self, target: &mut [u8]) -> Result<(), Errno> {
+        check_within(0, target.len(), self.length)?;
+        // SAFETY: source and target have that many bytes, and a span is never a Rust slice. The guest may
         // race with us, as with any device.
-        unsafe { target.as_mut_ptr().copy_from_nonoverlapping(part.start, part.length) }
+        unsafe { target.as_mut_ptr().copy_from_nonoverlapping(self.start, target.len()) }
+        Ok(())
     }
 
     /// Whether all bytes are zeroes now.
@@ -344,17 +362,20 @@ impl ReadMemory<'_> {
     }
 
     /// Fills `length` bytes from byte `at` on with `bytes`, padded with zeroes.
-    pub fn copy_in(&self, at: usize, bytes: &[u8], length: usize) {
+    ///
+    /// # Errors
+    /// `EIO` if the range exceeds the memory; then nothing is copied.
+    pub fn copy_in(&self, at: usize, bytes: &[u8], length: usize) -> Result<(), Errno> {
         match self {
             Self::Guest(iov) => iov.copy_in(at, bytes, length),
             Self::Buffer(span) => {
-                if let Some(part) = span.part(at, length) {
-                    let there = bytes.get(..length).unwrap_or(bytes);
-                    // SAFETY: the part has `length` bytes, and `there` has no more. They don't overlap: a
-                    // buffer that is lent out as a span can't also be borrowed as a slice.
-                    unsafe { part.start.copy_from_nonoverlapping(there.as_ptr(), there.len()) }
-                    part.zero_from(there.len());
-                }
+                let part = span.part(at, length).ok_or(Errno::EIO)?;
+                let there = bytes.get(..length).unwrap_or(bytes);
+                // SAFETY: the part has `length` bytes, and `there` has no more. They don't overlap: a buffer
+                // that is lent out as a span can't also be borrowed as a slice.
+                unsafe { part.start.copy_from_nonoverlapping(there.as_ptr(), there.len()) }
+                part.zero_from(there.len());
+                Ok(())
             }
         }
     }
@@ -370,8 +391,11 @@ pub struct IovWriter<'rq> {
 }
 
 impl IovWriter<'_> {
-    /// Appends `bytes`. Bytes beyond the end of the vector are dropped.
-    pub fn write(&mut self, mut bytes: &[u8]) {
+    /// Appends `bytes`.
+    ///
+    /// # Errors
+    /// `EIO` if the vector ends first.
+    pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), Errno> {
         while !bytes.is_empty() && self.element < self.iov.count {
             let element = self.iov.element(self.element);
             let room = element.iov_len.saturating_sub(self.skip);
@@ -386,5 +410,51 @@ impl IovWriter<'_> {
                 (self.element, self.skip) = (self.element.saturating_add(1), 0);
             }
         }
+        bytes.is_empty().then_some(()).ok_or(Errno::EIO)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Calls `test` with a vector of two elements that has `abcdef`. Returns the bytes afterwards.
+    fn with_iov(test: impl FnOnce(&GuestIov<'_>)) -> [u8; 6] {
+        let mut memory = *b"abcdef";
+        let start = memory.as_mut_ptr();
+        let mut elements = [0, 3].map(|at| iovec { iov_base: start.wrapping_add(at).cast(), iov_len: 3 });
+        let elements = NonNull::from(&mut elements).cast();
+        test(&GuestIov { qiov: NonNull::dangling(), elements, count: 2, bytes: 6, _request: PhantomData });
+        memory
+    }
+
+    #[test]
+    fn copy_from_beyond_the_memory_fails_and_copies_nothing() {
+        with_iov(|iov| {
+            let mut target = [0; 4];
+            assert_eq!(iov.copy_to(3, &mut target), Err(Errno::EIO));
+            assert_eq!(iov.span(0, 3).unwrap().copy_to(&mut target), Err(Errno::EIO));
+            assert_eq!(target, [0; 4]);
+            assert_eq!((iov.copy_to(2, &mut target), &target), (Ok(()), b"cdef"));
+        });
+    }
+
+    #[test]
+    fn copy_to_beyond_the_memory_fails_and_copies_nothing() {
+        let memory = with_iov(|iov| {
+            assert_eq!(iov.copy_in(2, b"XY", 4), Ok(()));
+            for memory in [ReadMemory::Guest(iov), ReadMemory::Buffer(iov.span(0, 3).unwrap())] {
+                assert_eq!(memory.copy_in(1, b"Z", 6), Err(Errno::EIO));
+            }
+        });
+        assert_eq!(&memory, b"abXY\0\0");
+    }
+
+    #[test]
+    fn writer_fails_at_the_end_of_the_vector() {
+        with_iov(|iov| {
+            let mut writer = iov.writer();
+            assert_eq!((writer.write(b"UVWXYZ"), writer.write(b"!")), (Ok(()), Err(Errno::EIO)));
+        });
     }
 }

@@ -33,7 +33,7 @@ mod tests {
             ("src/host/", &["errno", "host", "iov", "options", "range", "sys"]),
             ("src/sys/", &["sys"]),
             ("src/abi.rs", &["sys"]),
-            ("src/iov.rs", &["sys"]),
+            ("src/iov.rs", &["errno", "range", "sys"]),
             ("src/range.rs", &["errno"]),
             ("src/errno.rs", &[]),
             ("src/options.rs", &[]),

@@ -126,15 +126,17 @@ fn is_free(block: &mut Arc<Block>) -> bool {
 impl Vacant {
     /// Fills the extent with the guest's bytes from byte `at` on. Without a `source` its content is
     /// arbitrary.
+    ///
+    /// # Errors
+    /// `EIO` if the guest's memory ends first.
     #[inline]
-    #[must_use]
-    pub fn fill(self, source: Option<(&GuestIov<'_>, usize)>) -> Extent {
+    pub fn fill(self, source: Option<(&GuestIov<'_>, usize)>) -> Result<Extent, Errno> {
         if let Some((iov, at)) = source {
             // SAFETY: the extent lies within its block. No other extent overlaps it (invariant of `Arena`),
             // and it has no clone yet.
-            unsafe { iov.copy_out(at, self.0.as_ptr(), self.0.bytes) }
+            unsafe { iov.copy_out(at, self.0.as_ptr(), self.0.bytes) }?;
         }
-        self.0
+        Ok(self.0)
     }
 }
 
@@ -170,7 +172,7 @@ mod tests {
     use super::*;
 
     fn take(arena: &mut Arena, bytes: usize) -> Option<Extent> {
-        arena.take(bytes).unwrap().map(|vacant| vacant.fill(None))
+        arena.take(bytes).unwrap().map(|vacant| vacant.fill(None).unwrap())
     }
 
     #[test]

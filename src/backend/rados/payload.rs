@@ -13,6 +13,7 @@ use super::pending::Effect;
 use super::pool::PoolHandle;
 use crate::errno::Errno;
 use crate::iov::Span;
+use crate::range::check_within;
 use crate::sys::rados::{
     qbr_payload, qbr_payload_copy, qbr_payload_free, qbr_payload_new, qbr_payload_submit,
 };
@@ -42,13 +43,17 @@ impl Payload {
         NonNull::new(raw).map(|raw| Self { raw, length: from.length() })
     }
 
-    /// Fills `to` with the bytes from `from` on, as far as there are any.
-    pub fn copy_to(&self, from: usize, to: &mut [u8]) {
-        let length = to.len().min(self.length.saturating_sub(from));
-        if length > 0 {
-            // SAFETY: the payload is valid, and both sides have `length` bytes.
-            unsafe { qbr_payload_copy(self.raw.as_ptr(), from, to.as_mut_ptr().cast(), length) }
+    /// Fills `to` with the first bytes of the payload.
+    ///
+    /// # Errors
+    /// `EIO` if the payload is shorter; then nothing is copied.
+    pub fn copy_to(&self, to: &mut [u8]) -> Result<(), Errno> {
+        check_within(0, to.len(), self.length)?;
+        if !to.is_empty() {
+            // SAFETY: the payload is valid, and both sides have that many bytes.
+            unsafe { qbr_payload_copy(self.raw.as_ptr(), 0, to.as_mut_ptr().cast(), to.len()) }
         }
+        Ok(())
     }
 }
 

@@ -221,7 +221,7 @@ impl Quorum {
         let requests = if is_fifo { &self.requests } else { self.enter(rq).await };
         requests.read(rq, iov, range).await?;
         if observing.is_some() {
-            self.start.note_read(iov, range);
+            self.start.note_read(iov, range)?;
         }
         Ok(())
     }

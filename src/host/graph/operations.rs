@@ -222,7 +222,6 @@ impl ChildOperations {
         let target = self.start_of(slot, 0, iov.bytes())?;
         // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
         unsafe { iov.copy_out(0, target, iov.bytes()) }
-        Ok(())
     }
 
     /// Copies private memory to a slot's buffer.

@@ -74,7 +74,7 @@ impl Kept {
     ) -> Result<Option<Room<'_>>, Errno> {
         let (change, bytes) = (self.begin_change(rq).await?, source.map_or(0, |_| range.len()));
         let vacant = self.state.lock().arena.take(bytes)?;
-        Ok(vacant.map(|vacant| Room { data: vacant.fill(source), bytes, _change: change }))
+        vacant.map(|vacant| Ok(Room { data: vacant.fill(source)?, bytes, _change: change })).transpose()
     }
 
     pub(crate) fn has_room(&self) -> bool {

@@ -58,10 +58,11 @@ impl Observation {
     }
 
     /// Remembers the result of a read.
-    pub(super) fn note_read(&self, iov: &GuestIov<'_>, range: ByteRange) {
+    pub(super) fn note_read(&self, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Errno> {
         let mut data = vec![0; range.len()];
-        iov.copy_to(0, &mut data);
+        iov.copy_to(0, &mut data)?;
         self.0.lock().reads.push((range, data));
+        Ok(())
     }
 
     /// Adds the node's `own` session. Returns whether another process has begun a session since the open.

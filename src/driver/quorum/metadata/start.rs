@@ -65,8 +65,8 @@ impl Start {
 
     /// Remembers the result of a read before the session.
     #[cold]
-    pub(crate) fn note_read(&self, iov: &GuestIov<'_>, range: ByteRange) {
-        self.observation.note_read(iov, range);
+    pub(crate) fn note_read(&self, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Errno> {
+        self.observation.note_read(iov, range)
     }
 
     /// Begins the session before a write or a resize.

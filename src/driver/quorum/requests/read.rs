@@ -183,7 +183,7 @@ impl Requests {
         if !tally.may_return {
             return Err(Miss::Children(Errno::EIO));
         }
-        read.iov.writer().write(answers.operations.bytes(WINNER, 0, read.range.len())?);
+        read.iov.writer().write(answers.operations.bytes(WINNER, 0, read.range.len())?)?;
         for replica in tally.losers.iter().filter_map(|index| self.mirror().replicas().get(*index)) {
             read.event.bad(replica.child, None);
         }
@@ -342,7 +342,7 @@ impl Requests {
                 self.fanout().run(rq, &mut operations, job, |other| other == index).await?;
                 result = operations.result(index).map(drop);
                 if result.is_ok() {
-                    iov.copy_in(at, operations.bytes(index, 0, range.len())?, range.len());
+                    iov.copy_in(at, operations.bytes(index, 0, range.len())?, range.len())?;
                 }
             } else {
                 let (child, range) = (replica.child, range.shift(self.mirror().data_offset()));
@@ -394,7 +394,7 @@ fn copy_if_equal(
         if !others.clone().all(|other| operations.bytes(other, at, piece.len()) == Ok(piece)) {
             return Ok(false);
         }
-        writer.write(piece);
+        writer.write(piece)?;
         at = at.plus(piece.len());
     }
     Ok(true)

@@ -169,8 +169,7 @@ impl Image {
         if self.is_cut_off(range) {
             Box::pin(self.check_end(rq, range)).await?;
         }
-        dirty.copy_to(iov);
-        Ok(())
+        Ok(dirty.copy_to(iov)?)
     }
 
     /// The block layer counts in sectors, also where the image ends within one.

@@ -280,12 +280,12 @@ impl DirtyObjects {
     /// `copy(from, to)` fills `to` with the bytes of the write from byte `from` on.
     ///
     /// # Errors
-    /// `ENOMEM`; then a part of the bytes may have been taken.
+    /// `ENOMEM`, or that of `copy`; then a part of the bytes may have been taken.
     pub(super) fn take(
         &self,
         limit: usize,
         pieces: impl Iterator<Item = Piece> + Clone,
-        copy: impl Fn(usize, &mut [u8]),
+        copy: impl Fn(usize, &mut [u8]) -> Result<(), Errno>,
     ) -> Result<Taken, Errno> {
         let mut state = self.state.lock();
         let before = self.bytes();
@@ -309,9 +309,7 @@ impl DirtyObjects {
             }
             let extents = object.newest()?;
             let had = extents.bytes();
-            extents.put_with(&self.pool, piece.offset, as_len(piece.length), |from, to| {
-                copy(piece.at.saturating_add(from), to)
-            })?;
+            extents.put_with(&self.pool, piece.offset, as_len(piece.length), |to| copy(piece.at, to))?;
             let has = extents.bytes();
             self.bytes.fetch_add(has.saturating_sub(had), Ordering::AcqRel);
             is_enough |= object.has_many();
@@ -325,14 +323,14 @@ impl DirtyObjects {
     }
 
     /// Takes the bytes of a write-around that has failed, whatever the limit is. `copy` is that of
-    /// [`DirtyObjects::take`].
+    /// [`Extents::put`].
     ///
     /// # Errors
-    /// `ENOMEM`.
+    /// `ENOMEM`, or that of `copy`.
     pub(super) fn put_failed(
         &self,
         range: &ObjectRange,
-        copy: impl Fn(usize, &mut [u8]),
+        copy: impl FnOnce(&mut [u8]) -> Result<(), Errno>,
     ) -> Result<(), Errno> {
         let mut state = self.state.lock();
         state.objects.try_reserve(1).map_err(|_| Errno::ENOMEM)?;
@@ -692,10 +690,17 @@ mod tests {
     const SIZE: usize = 64;
     type Bytes = [u8; SIZE];
 
+    fn fill(byte: u8) -> impl Fn(usize, &mut [u8]) -> Result<(), Errno> {
+        move |_, to| {
+            to.fill(byte);
+            Ok(())
+        }
+    }
+
     fn write(dirty: &DirtyObjects, limit: usize, offset: usize, length: usize, byte: u8) -> Taken {
         let (offset, length) = (offset.try_into().unwrap(), length.try_into().unwrap());
         let piece = Piece { object: 0, offset, at: 0, length };
-        dirty.take(limit, [piece].into_iter(), |_, to| to.fill(byte)).unwrap()
+        dirty.take(limit, [piece].into_iter(), fill(byte)).unwrap()
     }
 
     fn begin(dirty: &Arc<DirtyObjects>, last: u64) -> Option<Sending> {
@@ -708,7 +713,7 @@ mod tests {
         for object in 0..4 {
             let piece =
                 Piece { object, offset: 0, at: 0, length: (MAX_DETACHED_BYTES / 2).try_into().unwrap() };
-            dirty.take(usize::MAX, [piece].into_iter(), |_, _| ()).unwrap();
+            dirty.take(usize::MAX, [piece].into_iter(), fill(0)).unwrap();
         }
         begin(&dirty, u64::MAX).unwrap().set_durable(false);
         assert_eq!(dirty.ready(&[0, 1, 2, 3]), [1, 2]);
@@ -790,7 +795,7 @@ mod tests {
         write(&dirty, 100, 0, 1, 1);
         let other = begin(&dirty, u64::MAX).unwrap();
         let piece = Piece { object: 1, offset: 0, at: 0, length: 1 };
-        dirty.take(100, [piece].into_iter(), |_, to| to.fill(1)).unwrap();
+        dirty.take(100, [piece].into_iter(), fill(1)).unwrap();
         block_on(async |rq| {
             assert_eq!(objects_of(dirty.next(rq, &[0, 1], u64::MAX)), [1]);
             let own = dirty.take_waiting(&[0, 1], u64::MAX);
@@ -815,7 +820,7 @@ mod tests {
     fn objects_that_have_failed_are_written_last_and_apart_from_the_others() {
         let dirty = Arc::<DirtyObjects>::default();
         let pieces = (0..5).map(|object| Piece { object, offset: 0, at: 0, length: 1 });
-        dirty.take(100, pieces, |_, to| to.fill(1)).unwrap();
+        dirty.take(100, pieces, fill(1)).unwrap();
         block_on(async |rq| {
             dirty.take_waiting(&[1, 3], u64::MAX).iter().for_each(|one| one.set_durable(false));
             // Nobody has tried this one.
@@ -873,7 +878,7 @@ mod tests {
         let lengths = [MANY, 1, MANY, MANY];
         for (object, length) in (0..).zip(lengths) {
             let piece = Piece { object, offset: 0, at: 0, length: length.try_into().unwrap() };
-            dirty.take(usize::MAX, [piece].into_iter(), |_, _| ()).unwrap();
+            dirty.take(usize::MAX, [piece].into_iter(), fill(0)).unwrap();
         }
         let context = RwLock::new(());
         let take = || {
@@ -931,7 +936,7 @@ mod tests {
     fn object_that_fails_during_a_flush_is_written_after_those_behind_it() {
         let dirty = Arc::<DirtyObjects>::default();
         let pieces = (0..3).map(|object| Piece { object, offset: 0, at: 0, length: 1 });
-        dirty.take(100, pieces, |_, to| to.fill(1)).unwrap();
+        dirty.take(100, pieces, fill(1)).unwrap();
         let objects = dirty.objects();
         begin(&dirty, u64::MAX).unwrap().set_durable(false);
         assert_eq!(block_on(async |rq| objects_of(dirty.next(rq, &objects, u64::MAX))), Ok(vec![1, 2]));

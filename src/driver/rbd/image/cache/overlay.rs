@@ -41,9 +41,10 @@ impl Overlay {
     }
 
     /// Copies the extents into the guest's memory.
-    pub(crate) fn copy_to(&self, iov: &GuestIov<'_>) {
-        for (at, bytes) in &self.0 {
-            iov.copy_in(*at, bytes, bytes.len());
-        }
+    ///
+    /// # Errors
+    /// `EIO` if an extent exceeds the memory.
+    pub(crate) fn copy_to(&self, iov: &GuestIov<'_>) -> Result<(), Errno> {
+        self.0.iter().try_for_each(|(at, bytes)| iov.copy_in(*at, bytes, bytes.len()))
     }
 }

@@ -170,7 +170,7 @@ impl Cache {
         let ended = move |result: Result<(), Errno>| {
             // No newer write of these bytes was admitted meanwhile.
             if let Some(errno) =
-                result.err().filter(|_| dirty.put_failed(&target, |from, to| kept.copy_to(from, to)).is_err())
+                result.err().filter(|_| dirty.put_failed(&target, |to| kept.copy_to(to)).is_err())
             {
                 write.lose(errno);
             }
@@ -212,7 +212,7 @@ impl Cache {
         let taken =
             self.dirty.take(limit, pieces(self.state.layout(), range), |from, to| iov.copy_to(from, to));
         drop(room);
-        // Without memory a part of the bytes may be dirty. The write-through writes that part back first.
+        // After an error a part of the bytes may be dirty. The write-through writes that part back first.
         let Ok(taken) = taken else { return Admission::WriteThrough };
         // After a failure or in a stall nobody knows when there is room. A write-through only waits for its
         // own objects.

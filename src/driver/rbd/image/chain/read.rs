@@ -121,13 +121,15 @@ pub(super) struct Reader<'a, O> {
     /// `None` for plain reads from the primary OSD.
     context: Option<Context<'a>>,
     outcome: Outcome,
+    /// Whether all holes could be filled with zeroes. [`Reader::run`] returns it.
+    zeroed: Result<(), Errno>,
 }
 
 impl<'a, O: OwnObjects> Reader<'a, O> {
     /// A reader without a range.
     pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O, context: Option<Context<'a>>) -> Self {
         let (extents, outcome) = (Extents::default(), Outcome::default());
-        Self { walk, extents, unchecked: Vec::new(), memory, own, context, outcome }
+        Self { walk, extents, unchecked: Vec::new(), memory, own, context, outcome, zeroed: Ok(()) }
     }
 
     /// Has the reader list the holes in [`Outcome::holes`], and leave their memory untouched.
@@ -159,14 +161,15 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// Reads all parts. `buffers` gives the bounce buffers.
     ///
     /// # Errors
-    /// The librados error; `ENOMEM`; a `Restart` if the pool of a parent was deleted.
+    /// The librados error; `ENOMEM`; `EIO` if a part exceeds the memory; a `Restart` if the pool of a parent
+    /// was deleted.
     pub(super) async fn run(&mut self, rq: &Request, buffers: &Pool<Buffer>) -> Result<(), Error> {
         let mut window = Window::new();
         loop {
             let mut round = Round::default();
             if !window.fill(|| self.next_uncached(&mut round)) && round.cached.is_empty() {
                 if self.unchecked.is_empty() {
-                    return Ok(());
+                    return Ok(self.zeroed?);
                 }
                 Box::pin(self.check_copied(rq)).await.map_err(|errno| self.walk.failed(errno))?;
                 continue;
@@ -360,9 +363,9 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             .ok()
             .filter(|bytes| *bytes <= as_len(stored.length))
             .ok_or(Errno::EIO)?;
-        let bounced = match (*target, buffer) {
-            (Target::Bounce(offset), Some(buffer)) => {
-                let read = buffer.bytes_mut(offset, as_len(stored.length))?;
+        let bounced = match *target {
+            Target::Bounce(offset) => {
+                let read = buffer.ok_or(Errno::EIO)?.bytes_mut(offset, as_len(stored.length))?;
                 self.decrypt(part.depth, &stored, read, bytes)?;
                 Some(&*read)
             }
@@ -370,30 +373,34 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         };
         for (part, object) in extent.members() {
             let lead = as_len(object.offset.minus(stored.offset));
-            self.scatter(
-                part,
-                &object,
-                bounced.and_then(|read| read.get(lead..)),
-                bytes.saturating_sub(lead),
-            );
+            let source = bounced.map(|read| read.get(lead..).ok_or(Errno::EIO)).transpose()?;
+            self.scatter(part, &object, source, bytes.saturating_sub(lead))?;
         }
         Ok(())
     }
 
     /// Fills the pieces of a range of an object, of which the first `left` bytes exist. Without a `source`
     /// these bytes are in place already.
-    fn scatter(&mut self, part: Part, object: &ObjectRange, mut source: Option<&[u8]>, mut left: usize) {
+    fn scatter(
+        &mut self,
+        part: Part,
+        object: &ObjectRange,
+        mut source: Option<&[u8]>,
+        mut left: usize,
+    ) -> Result<(), Errno> {
         for piece in object.pieces() {
             let (at, length) = (part.at.plus(as_len(piece.at)), as_len(piece.length));
             let filled = left.min(length);
             if let Some(bytes) = source {
-                self.memory.copy_in(at, bytes, filled);
-                source = bytes.get(length..);
+                let (now, later) = bytes.split_at_checked(length).ok_or(Errno::EIO)?;
+                self.memory.copy_in(at, now, filled)?;
+                source = Some(later);
             }
             // Reads past the end of an object return zeroes, not the parent's data.
             self.hole(at.plus(filled), length.minus(filled));
             left = left.minus(filled);
         }
+        Ok(())
     }
 
     /// Decrypts the first `bytes` bytes of `read`, if the image at that depth is encrypted.
@@ -425,7 +432,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         match &mut self.outcome.holes {
             _ if length == 0 => {}
             Some(holes) => holes.push(at..at.plus(length)),
-            None => self.memory.copy_in(at, &[], length),
+            None => self.zeroed = self.zeroed.and(self.memory.copy_in(at, &[], length)),
         }
     }
 }

@@ -86,9 +86,7 @@ impl Change<'_> {
     ) -> Result<Vec<Arc<Extents>>, Errno> {
         let mut stored = Extents::default();
         match self {
-            Self::Write(span) => {
-                stored.put(range.offset, span.length(), |from, to| span.copy_to(from, to))?
-            }
+            Self::Write(span) => stored.put(range.offset, span.length(), |to| span.copy_to(to))?,
             Self::Extents(generations) if data.crypto.is_some() => {
                 for (offset, bytes) in generations.iter().flat_map(|extents| extents.iter()) {
                     stored.put_bytes(

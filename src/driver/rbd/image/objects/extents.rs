@@ -71,16 +71,16 @@ impl Extents {
         (range.len() == self.bytes).then_some(range)
     }
 
-    /// Puts `length` bytes at `offset`, over older bytes. `copy(from, to)` fills `to` with the bytes of the
-    /// write from byte `from` on.
+    /// Puts `length` bytes at `offset`, over older bytes. `copy` fills a slice with the bytes, or changes
+    /// nothing if it fails.
     ///
     /// # Errors
-    /// `ENOMEM`; then everything is as it was.
+    /// `ENOMEM`, or that of `copy`; then everything is as it was.
     pub(crate) fn put(
         &mut self,
         offset: u64,
         length: usize,
-        copy: impl Fn(usize, &mut [u8]),
+        copy: impl FnOnce(&mut [u8]) -> Result<(), Errno>,
     ) -> Result<(), Errno> {
         self.put_with(&BufferPool::default(), offset, length, copy)
     }
@@ -90,8 +90,9 @@ impl Extents {
     /// # Errors
     /// As for [`Extents::put`].
     pub(crate) fn put_bytes(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
-        self.put(offset, bytes.len(), |from, to| {
-            to.copy_from_slice(bytes.get(from..from.plus(to.len())).unwrap_or_default())
+        self.put(offset, bytes.len(), |to| {
+            to.copy_from_slice(bytes);
+            Ok(())
         })
     }
 
@@ -104,7 +105,7 @@ impl Extents {
         pool: &BufferPool,
         offset: u64,
         length: usize,
-        copy: impl Fn(usize, &mut [u8]),
+        copy: impl FnOnce(&mut [u8]) -> Result<(), Errno>,
     ) -> Result<(), Errno> {
         let end = offset.plus(as_u64(length));
         // The last extent that begins at or before `offset`.
@@ -118,17 +119,18 @@ impl Extents {
             let may_grow = place.plus(length) <= extent.bytes.capacity().max(MAX_GROWN);
             if more == 0 || is_free && may_grow {
                 extent.bytes.try_reserve(more).map_err(|_| Errno::ENOMEM)?;
-                extent.bytes.resize(extent.bytes.len().plus(more), 0);
+                let had = extent.bytes.len();
+                extent.bytes.resize(had.plus(more), 0);
+                let target = extent.bytes.get_mut(place..place.plus(length)).ok_or(Errno::EIO);
+                target.and_then(copy).inspect_err(|_| extent.bytes.truncate(had))?;
                 self.bytes = self.bytes.plus(more);
-                let target = extent.bytes.get_mut(place..place.plus(length));
-                copy(0, target.unwrap_or_default());
                 return Ok(());
             }
             room = if is_free { MAX_GROWN } else { 0 };
         }
         self.list.try_reserve(1).map_err(|_| Errno::ENOMEM)?;
         let mut bytes = pool.take(length, room)?;
-        copy(0, &mut bytes);
+        copy(&mut bytes)?;
         self.erase(offset, end);
         let index = self.list.partition_point(|extent| extent.offset < offset);
         self.list.insert(index, Extent { offset, bytes });
@@ -141,12 +143,7 @@ impl Extents {
     /// # Errors
     /// `ENOMEM`; then a part of them may have been put.
     pub(crate) fn put_all(&mut self, newer: &Self) -> Result<(), Errno> {
-        newer.iter().try_for_each(|(offset, bytes)| {
-            let copy = |from: usize, to: &mut [u8]| {
-                to.copy_from_slice(bytes.get(from..from.plus(to.len())).unwrap_or_default());
-            };
-            self.put(offset, bytes.len(), copy)
-        })
+        newer.iter().try_for_each(|(offset, bytes)| self.put_bytes(offset, bytes))
     }
 
     /// Drops the bytes from `end` on. A sector of `sector` bytes that contains `end` stays whole, and is
@@ -203,8 +200,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn put(extents: &mut Extents, offset: u64, bytes: &[u8]) {
-        let copy = |from: usize, to: &mut [u8]| to.copy_from_slice(&bytes[from..from + to.len()]);
-        extents.put(offset, bytes.len(), copy).unwrap();
+        extents.put_bytes(offset, bytes).unwrap();
     }
 
     #[test]
@@ -269,9 +265,20 @@ mod tests {
         let mut extents = Extents::default();
         put(&mut extents, 10, b"abcdef");
         for offset in [0, 12, 100] {
-            assert_eq!(extents.put(offset, usize::MAX / 2, |_, _| ()), Err(Errno::ENOMEM));
+            assert_eq!(extents.put(offset, usize::MAX / 2, |_| Ok(())), Err(Errno::ENOMEM));
         }
         assert_eq!(extents.iter().collect::<Vec<_>>(), [(10, b"abcdef".as_slice())]);
+    }
+
+    #[test]
+    fn after_a_failed_copy_nothing_has_changed() {
+        let mut extents = Extents::default();
+        put(&mut extents, 10, b"abcdef");
+        for offset in [8, 11, 14, 100] {
+            assert_eq!(extents.put(offset, 4, |_| Err(Errno::EIO)), Err(Errno::EIO));
+        }
+        assert_eq!(extents.iter().collect::<Vec<_>>(), [(10, b"abcdef".as_slice())]);
+        assert_eq!(extents.bytes(), 6);
     }
 
     proptest! {

@@ -55,8 +55,7 @@ impl Scheduler {
         if self.0.begin(object) {
             return Ok(Role::Single(Some(slot(false))));
         }
-        let collect =
-            |extents: &mut Extents| extents.put(range.offset, length, |from, to| iov.copy_to(from, to));
+        let collect = |extents: &mut Extents| extents.put(range.offset, length, |to| iov.copy_to(0, to));
         let woken = rq.submit(|token| {
             let now = match self.0.enter(object, length, collect, || token.promise())? {
                 Step::Wait => return Ok(()),
@@ -73,7 +72,7 @@ impl Scheduler {
             Ok(GATHER) => rq.yield_now().await,
             Ok(RESTART) => return Err(Changed::Batch.into()),
             Ok(ret) => return Ok(Errno::check(ret).map(|_| Role::Member)?),
-            // Without memory for a copy the write goes out as it is.
+            // Without a copy, as when memory is short, the write goes out as it is.
             Err(_) => return Ok(Role::Single(None)),
         }
         let batch = self.0.lead(object);

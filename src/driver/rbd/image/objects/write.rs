@@ -127,7 +127,7 @@ impl Writer {
         for (range, start) in with_offsets(ranges()) {
             let mut to = start;
             for piece in range.pieces() {
-                iov.copy_to(at.plus(as_len(piece.at)), buffer.bytes_mut(to, as_len(piece.length))?);
+                iov.copy_to(at.plus(as_len(piece.at)), buffer.bytes_mut(to, as_len(piece.length))?)?;
                 to = to.plus(as_len(piece.length));
             }
             data.encrypt(range.object, range.offset, buffer.bytes_mut(start, as_len(range.length))?)?;
@@ -160,8 +160,7 @@ impl Writer {
                 let part = rest.truncate(sector.end().minus(rest.offset()));
                 let mut buffer = self.buffers.borrow(rq, sector.len()).await?;
                 let before = usize::try_from(part.offset().minus(sector.offset())).unwrap_or(0);
-                let modify =
-                    |buffer: &mut Buffer| buffer.bytes_mut(before, part.len()).map(|to| iov.copy_to(at, to));
+                let modify = |buffer: &mut Buffer| iov.copy_to(at, buffer.bytes_mut(before, part.len())?);
                 rmw::write_sector(rq, &self.objects, context, sector, &mut buffer, modify).await?;
                 rest = rest.advance(part.bytes());
             }

@@ -150,8 +150,8 @@ impl ParentCache {
             self.state.lock().set(id, Err(OBJECT_PAUSE));
             return None;
         };
+        ReadMemory::Buffer(to).copy_in(0, &bytes, bytes.len()).ok()?;
         source.state.stats().add(Count::ParentCacheHitBytes, range.length);
-        ReadMemory::Buffer(to).copy_in(0, &bytes, bytes.len());
         i64::try_from(bytes.len()).ok()
     }
 

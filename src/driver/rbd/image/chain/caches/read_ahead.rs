@@ -135,7 +135,7 @@ impl ReadAhead {
                 Err(_) => return None,
             };
             let length = as_len(piece.range.end.minus(piece.range.start));
-            ReadMemory::Buffer(to).copy_in(at, bytes, length);
+            ReadMemory::Buffer(to).copy_in(at, bytes, length).ok()?;
             if !bytes.is_empty() {
                 end = at.plus(bytes.len().min(length));
             }
