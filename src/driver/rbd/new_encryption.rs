@@ -54,9 +54,7 @@ impl NewEncryption {
         for object in layout.objects(ByteRange::new(0, length)?) {
             let mut bytes = Vec::new();
             for piece in object.pieces() {
-                let (at, length) = (usize::try_from(piece.at), usize::try_from(piece.length));
-                let rest = at.ok().and_then(|at| header.get(at..)).unwrap_or_default();
-                bytes.extend(rest.iter().take(length.unwrap_or(0)));
+                bytes.extend_from_slice(piece.of(&header).ok_or(Errno::EIO)?);
             }
             bytes
                 .truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last.saturating_add(1)));

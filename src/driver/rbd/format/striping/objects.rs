@@ -4,7 +4,7 @@
 //! Walking through the objects that a request touches.
 
 use super::Layout;
-use crate::range::ByteRange;
+use crate::range::{as_len, ByteRange};
 
 /// A range of one object that a request touches, with the pieces of the request that belong there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +58,14 @@ pub struct Piece {
     pub at: u64,
     /// Number of bytes; never 0.
     pub length: u64,
+}
+
+impl Piece {
+    /// The piece's part of the bytes of its request; `None` if they end first.
+    #[must_use]
+    pub fn of(self, bytes: &[u8]) -> Option<&[u8]> {
+        bytes.get(as_len(self.at)..)?.get(..as_len(self.length))
+    }
 }
 
 /// The pieces of one [`ObjectRange`].

@@ -619,7 +619,7 @@ impl DirtyObjects {
         let mut state = self.state.lock();
         state.objects.retain(|number, object| {
             let before = bytes_of(&object.generations);
-            for extents in object.generations.iter_mut().filter_map(Arc::get_mut) {
+            for extents in object.generations.iter_mut().map(Arc::make_mut) {
                 extents.cut(length(*number), sector);
             }
             let left = bytes_of(&object.generations);

@@ -67,7 +67,7 @@ impl<'a> WriteBack<'a> {
         guard: SharedGuard<'_>,
         window: usize,
     ) -> Result<bool, Error> {
-        let rest = self.objects.get(window.saturating_mul(WINDOW)..).unwrap_or_default();
+        let rest = self.objects.get(window.saturating_mul(WINDOW)..).ok_or(Errno::EIO)?;
         let (now, later) = rest.split_at_checked(WINDOW).unwrap_or((rest, &[]));
         let objects = self.cache.objects();
         let needs = |object: &u64| objects.object_needs(&guard, *object);

@@ -78,7 +78,7 @@ impl Change<'_> {
     /// The bytes of a write as they are to be stored, in memory that does not change.
     ///
     /// # Errors
-    /// `ENOMEM`; `EINVAL` for a change that is no write.
+    /// `ENOMEM`; `EINVAL` for a change that is no write; `EIO` if bytes are missing.
     pub(super) fn to_stored(
         self,
         data: &DataObjects,
@@ -91,7 +91,7 @@ impl Change<'_> {
                 for (offset, bytes) in generations.iter().flat_map(|extents| extents.iter()) {
                     stored.put_bytes(
                         offset,
-                        &data.encrypted(range.object, offset, bytes)?.unwrap_or_default(),
+                        &data.encrypted(range.object, offset, bytes)?.ok_or(Errno::EIO)?,
                     )?;
                 }
             }
@@ -223,7 +223,7 @@ impl Mutation<'_> {
     /// The operation of the library, which has a copy of all bytes.
     ///
     /// # Errors
-    /// `ENOMEM`; `EINVAL` for a part of an encrypted sector.
+    /// `ENOMEM`; `EINVAL` for a part of an encrypted sector; `EIO` if bytes are missing.
     pub(super) fn into_op(self, data: &DataObjects, hint: Option<AllocHint>) -> Result<WriteOp, Errno> {
         let ObjectRange { object, offset, length, .. } = self.range;
         let op = match self.condition {
@@ -252,7 +252,7 @@ impl Mutation<'_> {
                 .iter()
                 .flat_map(|extents| extents.iter())
                 .fold(op, |op, (offset, bytes)| op.write(bytes, offset)),
-            Change::Version { old, new } => new_object::replace(op, old, new),
+            Change::Version { old, new } => new_object::replace(op, old, new)?,
             Change::Discard if offset.plus(length) == data.layout().object_size() => op.truncate(offset),
             Change::Discard | Change::Zero => op.zero(offset, length),
             Change::CreateAndTruncate => op.create().truncate(0),

@@ -392,9 +392,9 @@ impl Copyup {
         zeroed?;
         if data.crypto.is_none() {
             let add = |content: NewObject, extent: &Range<usize>| {
-                Ok(content.add(buffer.bytes(extent.start, extent.len())?, extent.start))
+                content.add(buffer.bytes(extent.start, extent.len())?, extent.start)
             };
-            return extents.iter().rev().try_fold(content, add);
+            return Ok(extents.iter().rev().try_fold(content, add)?);
         }
         // librbd decrypts a hole within an object to garbage, so holes are written as encrypted zeroes.
         let end = extents.last().map_or(0, |extent| extent.end);
@@ -402,7 +402,7 @@ impl Copyup {
             buffer.bytes_mut(hole.start, hole.len())?.fill(0);
         }
         let plain = buffer.bytes(0, end)?;
-        Ok(content.add_encrypted(plain, &data.encrypted(object, 0, plain)?.unwrap_or_default()))
+        Ok(content.add_encrypted(plain, &data.encrypted(object, 0, plain)?.ok_or(Errno::EIO)?)?)
     }
 
     /// Reads an object of the LUKS header as the parent stores it. The content is empty if the image has a
@@ -424,7 +424,7 @@ impl Copyup {
                 header.extend(read_raw(rq, ancestry.walk(data), 1, range).await?);
             }
         }
-        Ok(NewObject::new(0..0)?.add(&header, 0))
+        Ok(NewObject::new(0..0)?.add(&header, 0)?)
     }
 }
 

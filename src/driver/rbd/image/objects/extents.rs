@@ -14,7 +14,7 @@ use crate::range::{as_len, as_u64, Exact};
 const MAX_GROWN: usize = 256 << 10;
 
 /// Extents of one object, in ascending order. No two of them overlap.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Extents {
     list: Vec<Extent>,
     /// The length of all extents together.
@@ -22,7 +22,7 @@ pub(crate) struct Extents {
 }
 
 /// Contiguous bytes.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Extent {
     /// The offset in the object.
     offset: u64,

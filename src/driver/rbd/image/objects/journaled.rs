@@ -77,9 +77,12 @@ impl Journaled<'_> {
         let mut buffer = Buffer::with_length(bytes.len())?;
         let range = ByteRange::new(offset, i64::try_from(bytes.len()).map_err(|_| Errno::EINVAL)?)?;
         let ranges = || self.layout().objects(range);
-        let pieces = ranges().flat_map(|range| range.pieces());
-        let sorted = pieces.flat_map(|piece| bytes.iter().skip(as_len(piece.at)).take(as_len(piece.length)));
-        buffer.bytes_mut(0, bytes.len())?.iter_mut().zip(sorted).for_each(|(to, from)| *to = *from);
+        let mut at = 0;
+        for piece in ranges().flat_map(|range| range.pieces()) {
+            let piece = piece.of(bytes).ok_or(Errno::EIO)?;
+            buffer.bytes_mut(at, piece.len())?.copy_from_slice(piece);
+            at = at.plus(piece.len());
+        }
         let lent = buffer.lend();
         let change = |range: &ObjectRange, at| lent.span(at, as_len(range.length)).map(Change::Write);
         let result = self.write(&Options::WRITE, &changes(ranges, change)).await;
@@ -146,7 +149,7 @@ impl Journaled<'_> {
         let mut stored = with_offsets(changes.ranges()).map(copy).collect::<Result<Vec<_>, Errno>>()?;
         // A write that begins within a stripe comes back to the first objects of the set.
         stored.sort_unstable_by_key(|(object, _)| *object);
-        let writes = image_writes(layout, &stored, i64::try_from(journal.max_write()).unwrap_or(i64::MAX));
+        let writes = image_writes(layout, &stored, i64::try_from(journal.max_write()).unwrap_or(i64::MAX))?;
         let events = writes.iter().map(|(range, bytes)| Event::Write(*range, bytes));
         // The objects in between stay unlocked: in a full pool these writes wait until discards have freed
         // space there.
@@ -172,24 +175,25 @@ impl Journaled<'_> {
 }
 
 /// The new bytes of objects as writes to the image, each of `max_write` bytes at most.
-fn image_writes(layout: Layout, stored: &[Stored], max_write: i64) -> Vec<(ByteRange, &[u8])> {
-    let extents = stored.iter().flat_map(|(object, generations)| {
-        generations
-            .iter()
-            .flat_map(|extents| extents.iter())
-            .map(move |(offset, bytes)| (*object, offset, bytes))
-    });
-    let writes = extents.flat_map(|(object, offset, bytes)| {
-        let ranges = layout
-            .image_ranges(object, offset, as_u64(bytes.len()))
-            .flat_map(move |range| range.chunks(max_write));
-        ranges.scan(bytes, |rest, range| {
-            let bytes;
-            (bytes, *rest) = rest.split_at_checked(range.len())?;
-            Some((range, bytes))
-        })
-    });
-    writes.collect()
+///
+/// # Errors
+/// `EIO` if an extent exceeds its object.
+fn image_writes(layout: Layout, stored: &[Stored], max_write: i64) -> Result<Vec<(ByteRange, &[u8])>, Errno> {
+    let mut writes = Vec::new();
+    for (object, generations) in stored {
+        for (offset, mut rest) in generations.iter().flat_map(|extents| extents.iter()) {
+            let ranges = layout.image_ranges(*object, offset, as_u64(rest.len()));
+            for range in ranges.flat_map(|range| range.chunks(max_write)) {
+                let (bytes, later) = rest.split_at_checked(range.len()).ok_or(Errno::EIO)?;
+                writes.push((range, bytes));
+                rest = later;
+            }
+            if !rest.is_empty() {
+                return Err(Errno::EIO);
+            }
+        }
+    }
+    Ok(writes)
 }
 
 /// The whole blocks of a range; with a granularity of 0, all of the range.
@@ -216,6 +220,17 @@ mod tests {
 
     fn blocks(offset: i64, bytes: i64) -> Option<(u64, u64)> {
         whole_blocks(object(offset, bytes), 4 << 20, 64 << 10).map(|object| (object.offset, object.length))
+    }
+
+    #[test]
+    fn write_beyond_its_object_is_not_journaled_in_part() {
+        let count = |offset| {
+            let mut extents = Extents::default();
+            extents.put_bytes(offset, &[1; 1024]).unwrap();
+            let stored = [(0, vec![Arc::new(extents)])];
+            image_writes(Layout::plain(12).unwrap(), &stored, 512).map(|writes| writes.len())
+        };
+        assert_eq!((count(3072), count(3584)), (Ok(2), Err(Errno::EIO)));
     }
 
     #[test]

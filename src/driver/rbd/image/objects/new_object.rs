@@ -39,24 +39,25 @@ impl NewObject {
     }
 
     /// Adds data that begins at `start` in the object, without its blocks of zeroes.
-    pub(super) fn add(mut self, bytes: &[u8], start: usize) -> Self {
+    pub(super) fn add(mut self, bytes: &[u8], start: usize) -> Result<Self, Errno> {
         for part in self.kept(start, bytes.len()) {
             self.end = self.end.max(start.plus(part.end));
             for run in runs(bytes, part).into_iter().rev() {
                 self.written_end = self.written_end.max(start.plus(run.end));
-                self.op = write(self.op, bytes, run, start);
+                self.op = write(self.op, bytes, run, start)?;
             }
         }
-        self
+        Ok(self)
     }
 
     /// Adds encrypted data from the beginning of the object on, with its zeroes. `plain` is the data before
     /// the encryption.
-    pub(super) fn add_encrypted(mut self, plain: &[u8], encrypted: &[u8]) -> Self {
+    pub(super) fn add_encrypted(mut self, plain: &[u8], encrypted: &[u8]) -> Result<Self, Errno> {
         let is_zero = runs(plain, 0..plain.len()).is_empty();
         (self.end, self.written_end) = (encrypted.len(), if is_zero { 0 } else { encrypted.len() });
-        self.op = self.kept(0, encrypted.len()).fold(self.op, |op, part| write(op, encrypted, part, 0));
-        self
+        self.op =
+            self.kept(0, encrypted.len()).try_fold(self.op, |op, part| write(op, encrypted, part, 0))?;
+        Ok(self)
     }
 
     /// Whether all data was zeroes.
@@ -83,19 +84,18 @@ impl NewObject {
 
 /// Adds the steps that turn an object with the bytes `old` into one with the bytes `new`. Blocks that are
 /// equal stay shared with snapshots.
-pub(super) fn replace(op: WriteOp, old: &[u8], new: &[u8]) -> WriteOp {
+pub(super) fn replace(op: WriteOp, old: &[u8], new: &[u8]) -> Result<WriteOp, Errno> {
     let differs = |range: &Range<usize>| {
         let old = old.get(range.start..range.end.min(old.len())).unwrap_or_default();
-        let (common, rest) =
-            new.get(range.clone()).and_then(|new| new.split_at_checked(old.len())).unwrap_or_default();
-        common != old || !is_zero(rest)
+        let parts = new.get(range.clone()).and_then(|new| new.split_at_checked(old.len()));
+        parts.is_none_or(|(common, rest)| common != old || !is_zero(rest))
     };
-    let is_hole = |range: &Range<usize>| is_zero(new.get(range.clone()).unwrap_or_default());
+    let is_hole = |range: &Range<usize>| new.get(range.clone()).is_some_and(is_zero);
     let op = runs_of(0..new.len(), |range| differs(range) && is_hole(range))
         .into_iter()
         .fold(op.create(), |op, run| op.zero(as_u64(run.start), as_u64(run.len())));
     let written = runs_of(0..new.len(), |range| differs(range) && !is_hole(range));
-    written.into_iter().rev().fold(op, |op, run| write(op, new, run, 0)).truncate(as_u64(new.len()))
+    Ok(written.into_iter().rev().try_fold(op, |op, run| write(op, new, run, 0))?.truncate(as_u64(new.len())))
 }
 
 /// The bytes without the blocks of zeroes at their end.
@@ -111,19 +111,23 @@ fn is_zero(block: &[u8]) -> bool {
 }
 
 /// Writes a range of `bytes`, which begin at `start` in the object, in aligned pieces, the last one first.
-fn write(op: WriteOp, bytes: &[u8], range: Range<usize>, start: usize) -> WriteOp {
+///
+/// # Errors
+/// `EIO` if the range exceeds the bytes.
+fn write(op: WriteOp, bytes: &[u8], range: Range<usize>, start: usize) -> Result<WriteOp, Errno> {
     const PIECE: usize = 1 << 20;
     let (first, end) = (start.plus(range.start), start.plus(range.end));
-    (first / PIECE..end.div_ceil(PIECE)).rev().fold(op, |op, piece| {
+    (first / PIECE..end.div_ceil(PIECE)).rev().try_fold(op, |op, piece| {
         let piece = piece.saturating_mul(PIECE);
         let (from, to) = (piece.max(first), piece.plus(PIECE).min(end));
-        op.write(bytes.get(from.minus(start)..to.minus(start)).unwrap_or_default(), as_u64(from))
+        Ok(op.write(bytes.get(from.minus(start)..to.minus(start)).ok_or(Errno::EIO)?, as_u64(from)))
     })
 }
 
-/// The runs of blocks that are not zeroes, within a range.
+/// The runs of blocks that are not zeroes, within a range. A block beyond the bytes is in a run, so its write
+/// fails.
 fn runs(bytes: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
-    runs_of(range, |block| !is_zero(bytes.get(block.clone()).unwrap_or_default()))
+    runs_of(range, |block| !bytes.get(block.clone()).is_some_and(is_zero))
 }
 
 /// The runs of the blocks within a range that `is_wanted` accepts.
@@ -156,5 +160,10 @@ mod tests {
         assert_eq!(runs(&content, all), [BLOCK..3 * BLOCK, 5 * BLOCK..5 * BLOCK + 7]);
         assert!(runs(&content, BLOCK + 1..3 * BLOCK - 1).is_empty());
         assert_eq!(runs(&content, 7..2 * BLOCK - 7).first(), Some(&(BLOCK..2 * BLOCK - 7)));
+    }
+
+    #[test]
+    fn blocks_beyond_the_bytes_are_not_taken_for_zeroes() {
+        assert_eq!(runs(&[0; BLOCK], 0..2 * BLOCK).first(), Some(&(BLOCK..2 * BLOCK)));
     }
 }

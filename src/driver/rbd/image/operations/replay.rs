@@ -36,7 +36,7 @@ use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{spawn_blocking, Mutex, RangeLock, Request};
-use crate::range::{as_len, ByteRange};
+use crate::range::ByteRange;
 
 /// The most bytes of writes that are collected, and then applied together.
 const MAX_BYTES: usize = 32 << 20;
@@ -406,8 +406,7 @@ impl Writes {
         for object in state.layout().objects(range) {
             let (extents, mut offset) = (self.objects.entry(object.object).or_default(), object.offset);
             for piece in object.pieces() {
-                let bytes = bytes.get(as_len(piece.at)..).and_then(|rest| rest.get(..as_len(piece.length)));
-                extents.put_bytes(offset, bytes.ok_or(Errno::EINVAL)?)?;
+                extents.put_bytes(offset, piece.of(bytes).ok_or(Errno::EINVAL)?)?;
                 offset = offset.saturating_add(piece.length);
                 self.extents = self.extents.saturating_add(1);
             }
