@@ -138,10 +138,10 @@ pub(super) async fn load(
         (_, None) => known,
     };
     data.crypto.clone_from(&crypto.own);
-    let ancestry = link.zip(parents).map_or_else(Ancestry::default, |(link, mut parents)| {
-        parents.set_crypto(&crypto);
-        Ancestry::new(&data, &link, Arc::new(parents))
-    });
+    parents.iter_mut().try_for_each(|parents| parents.set_crypto(&crypto))?;
+    let ancestry = link
+        .zip(parents)
+        .map_or_else(Ancestry::default, |(link, parents)| Ancestry::new(&data, &link, Arc::new(parents)));
     let context = WriteContext::new(&data, &header.space, &state, op_features)?;
     Ok(Image::new(
         ImageState::new(Owner::new(header, settings), data, context, size, snapshots, access),

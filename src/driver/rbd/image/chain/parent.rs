@@ -317,11 +317,17 @@ impl Parents {
             .map(|(found, _)| found)
     }
 
-    /// Gives the parents their ciphers. The chain is from [`Parents::open`], and so shares none of them.
-    pub(crate) fn set_crypto(&mut self, crypto: &ChainCrypto) {
-        for parent in self.chain.iter_mut().filter_map(Arc::get_mut) {
-            parent.data.crypto = crypto.of(parent.generation).unwrap_or_default();
+    /// Gives the parents their ciphers.
+    ///
+    /// # Errors
+    /// `EIO` if the chain shares a parent, which one from [`Parents::open`] never does; as
+    /// [`ChainCrypto::of`].
+    pub(crate) fn set_crypto(&mut self, crypto: &ChainCrypto) -> Result<(), Error> {
+        for parent in &mut self.chain {
+            let parent = Arc::get_mut(parent).ok_or(Errno::EIO)?;
+            parent.data.crypto = crypto.of(parent.generation)?;
         }
+        Ok(())
     }
 
     /// The parent at a depth; the direct one has depth 1.
