@@ -111,10 +111,10 @@ impl PoolHandle {
     /// Opens a pool by id. Blocks on a monitor if the client doesn't know the pool.
     ///
     /// # Errors
-    /// `ENOENT`.
+    /// `ENODEV` if a handle has found the pool deleted; `ENOENT` for any other pool that does not exist.
     pub fn open_by_id(cluster: &Arc<Cluster>, id: i64) -> Result<Self, Errno> {
         if cluster.deleted_pools.lock().contains(&id) {
-            return Err(Errno::ENOENT);
+            return Err(Errno::ENODEV);
         }
         // SAFETY: the cluster is valid.
         Self::create(cluster, |raw| unsafe { rados_ioctx_create2(cluster.as_raw(), id, raw) })
@@ -157,7 +157,7 @@ impl PoolHandle {
     /// pool.
     ///
     /// # Errors
-    /// `ENOENT`.
+    /// As [`PoolHandle::open_by_id`].
     pub fn in_pool(&self, id: i64, name: &CStr) -> Result<Self, Errno> {
         let mut handle = Self::open_by_id(&self.context.cluster, id)?;
         // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library

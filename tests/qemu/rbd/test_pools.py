@@ -13,7 +13,7 @@ import time
 
 from lib.harness import Failure, Skip, cases, check, check_equal, test, wait_for
 from lib.model import compare
-from lib.nbd import ZERO, Client, NbdError, StatusClient
+from lib.nbd import READ, ZERO, Client, NbdError, StatusClient
 from lib.qmp import Daemon, QmpError
 from lib.rbd import (
     BITS,
@@ -23,6 +23,7 @@ from lib.rbd import (
     Served,
     c_cell,
     exported,
+    info,
     make,
     node,
     plain,
@@ -58,6 +59,12 @@ for depth, (pool, data_pool, features) in enumerate(chain, 1):
             if depth < len(chain):
                 image.create_snap("gold")
     parent = place, name
+"""
+OMAP = """
+with rados.ReadOpCtx() as op:
+    values, _ = pool.get_omap_vals(op, "", "", 1000)
+    pool.operate_read_op(op, sys.argv[2])
+    print(json.dumps({key: value.hex() for key, value in values}))
 """
 
 
@@ -356,6 +363,11 @@ def without_watch(t):
     return {"user": "no-watch", "key-secret": "s", "daemon_args": ("--object", secret)}
 
 
+def omap(t, name):
+    values = json.loads(plain(t).in_pool(POOL, OMAP, name))
+    return {key: bytes.fromhex(value) for key, value in values.items()}
+
+
 def retirement(t, features, place):
     """An image is flattened, and its parent's pool is deleted. Nobody notifies a client of the flatten of a
     parent."""
@@ -412,6 +424,29 @@ def clone_is_flattened_after_the_retirement_of_its_grandparents_pool(t):
         pool.delete()
         plain(t).rbd("flatten", "--no-progress", spec(t))
         compare(CONTENT, exported(t), "librbd")
+
+
+@test()
+def read_waits_for_a_flatten_after_the_retirement_of_an_older_parents_pool(t):
+    """A flatten can remove the parent before it changes its image's header. The test restores that moment."""
+    ceph = plain(t)
+    with Doomed(t, [level(DOOMED), level(), level(), level()], "a") as pool, Served(t) as guest:
+        compare(CONTENT[:MIB], guest.read(0, MIB), "the oldest parent")
+        ceph.rbd("flatten", "--no-progress", spec(t, "a-2"))
+        pool.delete()
+        header = f"rbd_header.{info(t, 'a-3')['id']}"
+        before = omap(t, header)
+        for *words, image in (("flatten", "a-3"), ("snap", "purge", "a-2"), ("rm", "a-2")):
+            ceph.rbd(*words, "--no-progress", spec(t, image))
+        after = omap(t, header)
+        ceph.update_omap(POOL, header, before)
+        guest.submit(READ, LATER, MIB)
+        check(not guest.has_reply(1), "the read doesn't wait")
+        ceph.update_omap(POOL, header, after)
+        ceph.rados("-p", POOL, "rmomapkey", header, "parent")
+        _, error, data = guest.receive()
+        check_equal(error, 0)
+        compare(CONTENT[:MIB], data, "the flattened parent")
 
 
 @test()

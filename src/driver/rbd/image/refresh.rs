@@ -8,7 +8,7 @@
 //! OSD answers a read of a removed snapshot with the newest data, unless the object was written with another
 //! snapshot since.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -55,6 +55,8 @@ pub(super) struct Refresh {
     comparing: RangeLock,
     /// How many attempts have failed since the parents were last current.
     failed_reopens: AtomicU32,
+    /// Whether the last attempt has failed because a header names a deleted pool.
+    needs_deleted_pool: AtomicBool,
     /// How many `HeaderUpdate` notifications of this client are in flight.
     notifying: AtomicU32,
     /// How often the header may have been changed by another client.
@@ -74,6 +76,7 @@ impl Refresh {
             reopening: RangeLock::default(),
             comparing: RangeLock::default(),
             failed_reopens: AtomicU32::new(0),
+            needs_deleted_pool: AtomicBool::new(false),
             notifying: AtomicU32::new(0),
             announced: AtomicU64::new(0),
             applied: AtomicU64::new(0),
@@ -330,6 +333,8 @@ impl Refresh {
             // The parent is gone because another one has taken its place since the header was read.
             opened = Err(Errno::ENOENT.into());
         }
+        let needs_deleted_pool = opened.as_ref().is_err_and(|error| error.errno() == Errno::ENODEV);
+        self.needs_deleted_pool.store(needs_deleted_pool, Ordering::Relaxed);
         match (opened, old) {
             (Ok(opened), _) => {
                 self.failed_reopens.store(0, Ordering::Relaxed);
@@ -372,7 +377,11 @@ impl Refresh {
             self.refresh(rq, context).await?;
         }
         let Some(outdated) = outdated() else { return Ok(true) };
-        Ok(outdated.check_pools().map(|()| false)?)
+        match outdated.check_pools() {
+            Err(errno) if self.needs_deleted_pool.load(Ordering::Relaxed) => Err(errno.into()),
+            // The outdated chain can have a deleted pool that no header names any more.
+            _ => Ok(false),
+        }
     }
 
     /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so

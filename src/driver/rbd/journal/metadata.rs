@@ -165,7 +165,7 @@ impl JournalHeader {
             Some(id) => self.pool.in_pool(id, c""),
             None => self.pool.in_namespace(self.pool.namespace()),
         };
-        unless_gone(pool)?.ok_or_else(|| self.damaged("the pool with its entries is gone"))
+        unless_object_or_pool_gone(pool)?.ok_or_else(|| self.damaged("the pool with its entries is gone"))
     }
 
     /// The name of an object with entries.
