@@ -342,6 +342,18 @@ def lock_is_released_after_the_deletion_of_the_data_pool(t):
         check_equal(plain(t).rbd("lock", "ls", spec(t)), "")
 
 
+@test()
+def shared_connection_opens_an_image_in_a_pool_that_was_created_again(t):
+    make(t)
+    with Daemon(t.cell, t.work, variables={"QBR_RBD_SHARE_CONNECTIONS": "1"}) as daemon:
+        with Doomed(t, [level(DOOMED)], "b"):
+            daemon.add(node(t))
+        with Doomed(t, [level(DOOMED)], "b") as pool:
+            daemon.add(node(t, "b", "g", pool.top))
+            with Client(t.work, daemon.export()) as guest:
+                compare(CONTENT, guest.read_all(), "the new pool")
+
+
 @test(alone=True)
 def read_of_a_hole_needs_no_monitor(t):
     make(t, wanted=PLAIN)
