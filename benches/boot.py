@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""The first boot of a guest on fresh clones: the requests of boot-requests.txt, one at a time, with a round
+"""The first boot of a guest on fresh clones: the recorded requests of a boot, one at a time, with a round
 trip of 1 ms.
 
     boot.py --out FOLDER [--rounds N] [--only PATTERN]
@@ -26,7 +26,7 @@ import plot
 from client import Client, ClientError
 from report import COLOURS
 from run import say, turned
-from stats import middle, ratio_text, ratios, span, table
+from stats import middle, ratio_text, ratios, span, summary
 
 # Ceph's modules, of which one has the name of a file in this folder.
 sys.path.append(sys.path.pop(0))
@@ -38,20 +38,24 @@ SUBJECTS = {
     "cold": "with the parent cache, first clone",
     "warm": "with the parent cache, later clones",
 }
-# Name: how many parents a clone has, how many clones boot at once, QEMU's cache mode.
+# The requests of two boots of a disk of 4 GiB. GRUB's many small reads gain most from a read-ahead.
+GRUB, NO_LOADER = BOOTS = "boot-requests.txt", "boot-requests-no-loader.txt"
+# Name: how many parents a clone has, how many clones boot at once, QEMU's cache mode, the requests.
 CELLS = {
-    "boot-none": (1, 1, "none"),
-    "boot-writeback": (1, 1, "writeback"),
-    "boot-4-parents": (4, 1, "none"),
-    "boot-8-clones": (1, 8, "none"),
+    "boot-none": (1, 1, "none", GRUB),
+    "boot-writeback": (1, 1, "writeback", GRUB),
+    "boot-no-loader-none": (1, 1, "none", NO_LOADER),
+    "boot-no-loader-writeback": (1, 1, "writeback", NO_LOADER),
+    "boot-4-parents": (4, 1, "none", GRUB),
+    "boot-8-clones": (1, 8, "none", GRUB),
 }
 SIZE, OBJECT_SIZE, ROUND_TRIP_US = 4 << 30, 4 << 20, 1000
 SOCKET = "/run/bench-cache.sock"
 
 
-def requests():
-    """Kind (r or w), offset and length of each request."""
-    with open(os.path.join(os.path.dirname(__file__), "boot-requests.txt"), encoding="ascii") as lines:
+def requests(boot):
+    """Kind (r or w), offset and length of each request of one of BOOTS."""
+    with open(os.path.join(os.path.dirname(__file__), boot), encoding="ascii") as lines:
         return [
             (kind, int(offset), int(length))
             for kind, offset, length in (line.split() for line in lines if line[0] != "#")
@@ -102,11 +106,12 @@ def qemu_io(image, cache, settings, commands, is_ours):
 
 
 def make_boot_disk(pool, name):
-    """An image with data in each object that the guest reads."""
+    """An image with data in each object that one of the boots reads."""
     rbd.RBD().create(pool, name, SIZE)
     read = {
         number
-        for kind, offset, length in requests()
+        for boot in BOOTS
+        for kind, offset, length in requests(boot)
         if kind == "r"
         for number in range(offset // OBJECT_SIZE, (offset + length - 1) // OBJECT_SIZE + 1)
     }
@@ -121,7 +126,6 @@ class Boot:
     def __init__(self, cluster):
         self._cluster, self._conf = cluster, os.environ["QBR_BENCH_CONF"]
         self._pool = cluster.open_ioctx(os.environ["QBR_BENCH_POOL"])
-        self._requests = requests()
 
     def make_templates(self, count):
         """The template has data in each object that the guest reads. Each further one is an unchanged clone
@@ -162,7 +166,7 @@ class Boot:
                 daemon.kill()
         shutil.rmtree(files)
 
-    def _replay(self, subject, name, cache):
+    def _replay(self, subject, name, cache, commands):
         """The seconds that one clone takes, without its open, and the part of them in which the host's CPUs
         were busy."""
         settings = (
@@ -170,9 +174,7 @@ class Boot:
             if subject in ("cold", "warm")
             else []
         )
-        with qemu_io(
-            name, cache, settings, ["length", *commands_of(self._requests), "flush", "length"], subject != "c"
-        ) as client:
+        with qemu_io(name, cache, settings, commands, subject != "c") as client:
             client.wait_for("GiB")
             begin, idle = time.monotonic(), idle_seconds()
             client.wait_for("GiB")
@@ -180,14 +182,17 @@ class Boot:
             client.wait()
         return seconds, 1 - idle / seconds
 
-    def measure(self, subject, parents, clones, cache):
+    def measure(self, subject, parents, clones, cache, boot):
         """One sample, for each of the clones."""
+        commands = ["length", *commands_of(requests(boot)), "flush", "length"]
         names = [f"machine{number}" for number in range(clones)]
         for name in names:
             self._clone(parents, name)
         before = read_counters(self._cluster)
         with ThreadPoolExecutor(clones) as threads:
-            seconds, busy = zip(*threads.map(lambda name: self._replay(subject, name, cache), names))
+            seconds, busy = zip(
+                *threads.map(lambda name: self._replay(subject, name, cache, commands), names)
+            )
         reads, size = (after - first for first, after in zip(before, read_counters(self._cluster)))
         for name in names:
             rbd.RBD().remove(self._pool, name)
@@ -212,15 +217,8 @@ def rows(results):
 
 
 def write(results, folder):
-    text = (
-        "\n".join(
-            table(
-                ["each clone", "seconds", "reads", "MiB", "CPUs", "speed/c", "reads/c", "MiB/c", ""],
-                rows(results),
-            )
-        )
-        + "\n"
-    )
+    head = ["each clone", "seconds", "reads", "MiB", "CPUs", "speed/c", "reads/c", "MiB/c", ""]
+    text = summary(head, rows(results), results)
     points = [
         (name, {subject: span([run["seconds"] for run in runs]) for subject, runs in samples.items()})
         for name, samples in results.items()
@@ -250,7 +248,7 @@ def main():
         conffile=os.environ["QBR_BENCH_CONF"], conf={"rbd_default_clone_format": "2"}
     ) as cluster:
         boot = Boot(cluster)
-        boot.make_templates(max(parents for parents, _, _ in cells.values()))
+        boot.make_templates(max(parents for parents, *_ in cells.values()))
         for number in range(args.rounds):
             say(f"boot: round {number + 1} of {args.rounds}")
             for name, cell in cells.items():

@@ -5,7 +5,7 @@
 import os
 from dataclasses import replace
 
-from workload import bench, matrix
+from workload import LARGE_SIZE, bench, matrix
 
 SUBJECTS = {"bare": "bare libgfapi", "c": "C driver", "rust": "qemu-block-rs"}
 # The ones that whole commands are measured with.
@@ -33,10 +33,17 @@ class Gluster:
 
     def about(self):
         """What the results depend on, besides machine and QEMU."""
-        return f"{os.environ.get('QBR_BENCH_LIBRARY', '')}; bricks on {os.environ.get('QBR_BENCH_BRICK', '')}"
+        return (
+            f"{os.environ.get('QBR_BENCH_LIBRARY', '')}; bricks on {os.environ.get('QBR_BENCH_BRICK', '')}; "
+            f"{IMAGE_SIZE >> 20} MiB, all written; large: {LARGE_SIZE >> 30} GiB, thin"
+        )
 
     def workloads(self):
-        for work in matrix(IMAGE_SIZE, DRIVERS, limits=("bare",)):
+        few = {"sizes": ("4k",), "orders": ("random",), "depths": (1, 32)}
+        for work in (
+            *matrix(IMAGE_SIZE, DRIVERS, limits=("bare",), image="bench.img"),
+            *matrix(LARGE_SIZE, DRIVERS, "large-", image="large.img", **few),
+        ):
             yield replace(work, optional=work.cache == "none")
 
     def module(self, subject):
@@ -49,8 +56,8 @@ class Gluster:
     def io(self, subject, work, count):
         """The client that does `count` requests of a workload."""
         if subject == "bare":
-            return self._loop("bench.img", work.op, work.cache, work.size, work.step, work.depth, count)
-        return bench(self.qemu_img, work, count, "-f", "raw", f"{self._url}/bench.img")
+            return self._loop(work.image, work.op, work.cache, work.size, work.step, work.depth, count)
+        return bench(self.qemu_img, work, count, "-f", "raw", f"{self._url}/{work.image}")
 
     def _loop(self, image, op, cache, size, step, depth, count):
         mode = "direct" if cache == "none" else "buffered"
@@ -61,6 +68,7 @@ class Gluster:
         """Commands that make the images."""
         yield self._create("bench.img", IMAGE_SIZE)
         yield self._loop("bench.img", "write", "writeback", 1 << 20, 1 << 20, 8, IMAGE_SIZE >> 20)
+        yield self._create("large.img", LARGE_SIZE)
         yield self._create("holes.img", 2 * FRAGMENTS * FRAGMENT_SIZE)
         yield self._loop("holes.img", "write", "writeback", FRAGMENT_SIZE, 2 * FRAGMENT_SIZE, 8, FRAGMENTS)
 
@@ -69,8 +77,8 @@ class Gluster:
 
     def commands(self):
         """Whole commands: name, arguments, and the text that ends their output where the output counts."""
-        yield "info", [self.qemu_img, "info", f"{self._url}/bench.img"], None
-        yield "create", self._create("new.img", 1 << 30), None
+        yield "info", [self.qemu_img, "info", f"{self._url}/large.img"], None
+        yield "create", self._create("new.img", LARGE_SIZE), None
         yield "map", [self.qemu_img, "map", "-f", "raw", "--output=json", f"{self._url}/holes.img"], "]"
 
 

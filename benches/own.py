@@ -11,6 +11,7 @@ reads.
 """
 
 import argparse
+import itertools
 import json
 import os
 import random
@@ -21,7 +22,8 @@ import boot
 from boot import OBJECT_SIZE, commands_of, qemu_io, rados, rbd, read_counters
 from client import ClientError, Reading
 from run import say, turned
-from stats import middle, ratio_text, ratios, table
+from stats import middle, ratio_text, ratios, summary
+from workload import LARGE_SIZE
 
 # Name: description, whether it is our driver, settings.
 SUBJECTS = {
@@ -34,19 +36,20 @@ SUBJECTS = {
     "off": ("qemu-block-rs without read-ahead", True, ("rbd_readahead_max_bytes=0",)),
     "rust": ("qemu-block-rs", True, ()),
 }
-FULL, BOOT = "own-full", "own-boot"
+FULL, LARGE, BOOT = "own-full", "own-large", "own-boot"
 FULL_SIZE = 512 << 20
+# Name: the size of an image for random requests, and the bytes at the start of each object that they go to.
+# A memstore has no sparse objects.
+RANDOM = {FULL: (FULL_SIZE, OBJECT_SIZE), LARGE: (LARGE_SIZE, 512 << 10)}
 # How long the client pauses while the counters are read, in milliseconds.
 PAUSE = 200
 
 
-def scattered(writes):
+def scattered(image, writes):
     """Random requests of 4 KiB, of which a part are writes."""
-    chance = random.Random(1)
-    return [
-        ("w" if chance.random() < writes else "r", chance.randrange(FULL_SIZE // 4096) * 4096, 4096)
-        for _ in range(1300)
-    ]
+    chance, (size, used) = random.Random(1), RANDOM[image]
+    offsets = [chance.randrange(0, size, OBJECT_SIZE) + chance.randrange(0, used, 4096) for _ in range(1300)]
+    return [("w" if chance.random() < writes else "r", offset, 4096) for offset in offsets]
 
 
 def cells():
@@ -59,20 +62,24 @@ def cells():
         subjects = ("c", "tuned", "rust") if cache == "writeback" else ("c", "rust")
         yield f"own-seq-128k-{cache}", (FULL, cache, subjects, [], sequential)
         yield f"own-cat-{cache}", (FULL, cache, subjects, [], cat)
-        yield f"own-boot-{cache}", (BOOT, cache, subjects, [], boot.requests())
-        for name, requests in {"random": scattered(0), "mixed": scattered(0.3)}.items():
-            yield f"own-{name}-4k-{cache}", (FULL, cache, (*subjects, "off"), requests[:300], requests[300:])
+        yield f"own-boot-{cache}", (BOOT, cache, subjects, [], boot.requests(boot.GRUB))
+        yield f"own-boot-no-loader-{cache}", (BOOT, cache, subjects, [], boot.requests(boot.NO_LOADER))
+        for image, (name, writes) in itertools.product(RANDOM, {"random": 0, "mixed": 0.3}.items()):
+            some = scattered(image, writes)
+            yield f"{image}-{name}-4k-{cache}", (image, cache, (*subjects, "off"), some[:300], some[300:])
 
 
 def make_images(pool):
-    rbd.RBD().create(pool, FULL, FULL_SIZE)
-    with rbd.Image(pool, FULL) as image:
-        for offset in range(0, FULL_SIZE, OBJECT_SIZE):
-            image.write(os.urandom(OBJECT_SIZE), offset)
+    for name, (size, used) in RANDOM.items():
+        rbd.RBD().create(pool, name, size)
+        with rbd.Image(pool, name) as image:
+            data = os.urandom(used)
+            for offset in range(0, size, OBJECT_SIZE):
+                image.write(data, offset)
     boot.make_boot_disk(pool, BOOT)
     # The disk has booted before, so the first run finds the same objects as all others.
     with rbd.Image(pool, BOOT) as image:
-        for kind, offset, length in boot.requests():
+        for kind, offset, length in itertools.chain(*map(boot.requests, boot.BOOTS)):
             if kind == "w":
                 image.write(os.urandom(length), offset)
 
@@ -137,11 +144,10 @@ def main():
             for name, (image, cache, subjects, first, requests) in wanted.items():
                 for subject in turned(subjects, number):
                     results[name][subject].append(measure(cluster, subject, image, cache, first, requests))
-        for image in (FULL, BOOT):
+        for image in (*RANDOM, BOOT):
             rbd.RBD().remove(pool, image)
-    text = (
-        "\n".join(table(["own data", "seconds", "CPU seconds", "reads", "MiB", "speed/c", ""], rows(results)))
-        + "\n"
+    text = summary(
+        ["own data", "seconds", "CPU seconds", "reads", "MiB", "speed/c", ""], rows(results), results
     )
     for name, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
         with open(os.path.join(args.out, f"own.{name}"), "w", encoding="utf-8") as out:

@@ -6,6 +6,7 @@ without."""
 import itertools
 import json
 import os
+import tempfile
 
 from options import flat
 from workload import Workload, matrix
@@ -29,9 +30,12 @@ way; how much memory malloc gives back to the kernel after each request depends 
 keep: the C driver with GLIBC_TUNABLES that make malloc keep all its memory. limit: N reads (or fills) of
 private buffers, N-1 compares and one copy, in a loop of one thread without block layer, coroutines or event
 loop. one: the same requests to one child, without quorum. set3: three members, which keep each write until
-they have flushed it; the C driver has plain children, and no flush."""
+they have flushed it; the C driver has plain children, and no flush. These files have 64 MiB.
+large: sparse files of 100 GiB, in memory or on the disk of the results."""
 MODULE = "block-quorum.so"
 IMAGE_SIZE = 64 << 20
+# A large disk has 3,200 chunks, so most of these random writes are the first to their chunk.
+LARGE_SIZE, LARGE_WRITES = 100 << 30, 2000
 # What a member has before the data.
 HEADER = 1 << 20
 SIZES = {"4k": 4 << 10, "64k": 64 << 10, "1m": 1 << 20}
@@ -44,6 +48,11 @@ IMAGES = {
     "null5": (3, ["zeroes"] * 5),
     "file3": (2, ["copy-1", "copy-2", "copy-3"]),
     "set3": (2, ["member-1", "member-2", "member-3"]),
+    **{
+        f"large-{kind}-{place}": (2, [f"{place}/{kind}-{number}" for number in (1, 2, 3)])
+        for kind in ("file3", "set3")
+        for place in ("memory", "disk")
+    },
     # Children that differ have to be hashed to find the majority.
     "hash-first": (2, ["bad", "zeroes", "zeroes"]),
     "hash-second": (2, ["zeroes", "bad", "zeroes"]),
@@ -66,6 +75,7 @@ class Quorum:
         self._aio = os.environ.get("QBR_BENCH_AIO") or "threads"
         self._programs = os.environ["QBR_BENCH_QEMU"]
         self.qemu_img = os.path.join(self._programs, "qemu-img")
+        self._disk = tempfile.TemporaryDirectory(dir=os.path.dirname(self._files))
 
     def about(self):
         """What the results depend on, besides machine and QEMU."""
@@ -78,7 +88,7 @@ class Quorum:
             IMAGES, ("read", "write"), SIZES.items(), CLIENTS
         ):
             subjects = ["c", "rust"]
-            if image == "set3":
+            if image.startswith(("set3", "large")):
                 continue
             if image.startswith("hash"):
                 if (op, label, client) != ("read", "64k", "loop"):
@@ -97,16 +107,12 @@ class Quorum:
             name = f"{image}-{op}-{label}-{client}"
             clock = "us" if image == "file3" else "cpu_us"
             yield Workload(name, op, size, size, depth, "none", tuple(subjects), image, program, clock)
-        yield from matrix(
-            IMAGE_SIZE,
-            DRIVERS,
-            "set3-",
-            ops=("write",),
-            depths=(1, 16),
-            caches=("none",),
-            image="set3",
-            client="bench",
-        )
+        writes = {"ops": ("write",), "depths": (1, 16), "caches": ("none",), "client": "bench"}
+        yield from matrix(IMAGE_SIZE, DRIVERS, "set3-", image="set3", **writes)
+        few = {"sizes": ("4k",), "orders": ("random",), "count": LARGE_WRITES}
+        for image in IMAGES:
+            if image.startswith("large"):
+                yield from matrix(LARGE_SIZE, DRIVERS, f"{image}-", image=image, **writes, **few)
 
     def module(self, subject):
         """(file, folder) that the subject has to load."""
@@ -128,7 +134,7 @@ class Quorum:
         return ["nice", "-n", "-15", *self._client(subject, work, count)]
 
     def _client(self, subject, work, count):
-        threshold, children = IMAGES["file3" if (work.image, subject) == ("set3", "c") else work.image]
+        threshold, children = IMAGES[work.image.replace("set3", "file3") if subject == "c" else work.image]
         if subject == "limit":
             paths = [child if child == "zeroes" else self._path(child) for child in children]
             return [self._bare, *map(str, (work.size, work.depth, count)), *paths]
@@ -170,25 +176,34 @@ class Quorum:
         return {"driver": "raw", "file": {"driver": "file", "filename": self._path(name), "aio": self._aio}}
 
     def prepare(self, _names):
-        """Makes the files: three that are equal, and one that differs from zeroes everywhere. Returns the
-        command that creates the set."""
+        """Makes the files: three that are equal, one that differs from zeroes everywhere, and the large ones.
+        Returns the commands that create the sets."""
         chunk = os.urandom(1 << 20)
         for name in ("copy-1", "copy-2", "copy-3", "bad"):
             with open(self._path(name), "wb") as out:
                 for _ in range(IMAGE_SIZE // len(chunk)):
                     out.write(b"\xff" * len(chunk) if name == "bad" else chunk)
-        threshold, members = IMAGES["set3"]
-        for name in members:
+        for name in IMAGES["set3"][1]:
             with open(self._path(name), "wb") as out:
                 out.write(bytes(HEADER + IMAGE_SIZE))
+        os.mkdir(self._path("memory"))
+        os.symlink(self._disk.name, self._path("disk"))
+        for image, (_, children) in IMAGES.items():
+            for name in children if image.startswith("large") else ():
+                with open(self._path(name), "wb") as out:
+                    out.truncate(LARGE_SIZE + (HEADER if "set3" in image else 0))
+        return [self._create_set(image) for image in IMAGES if "set3" in image]
+
+    def _create_set(self, image):
+        threshold, members = IMAGES[image]
         node = {
             "driver": "quorum",
             "vote-threshold": threshold,
             "children": [self._child(name) for name in members],
             "superblock": "create",
-            "superblock-size": IMAGE_SIZE,
+            "superblock-size": LARGE_SIZE if image.startswith("large") else IMAGE_SIZE,
         }
-        return [[self.qemu_img, "bench", "-w", "-c", "1", "json:" + json.dumps(node)]]
+        return [self.qemu_img, "bench", "-w", "-c", "1", "json:" + json.dumps(node)]
 
     def commands(self):
         return []

@@ -3,14 +3,13 @@
 """What is measured on rbd: our block-rbd.so, QEMU's own (with librbd), and what neither can do without: a
 bare librados loop, and what QEMU itself does for a request."""
 
-import itertools
 import os
 import re
 import shlex
 import sys
 
 from options import flat
-from workload import CACHES, SIZES, Workload, bench, matrix
+from workload import CACHES, LARGE_SIZE, SIZES, Workload, bench, matrix
 
 SUBJECTS = {
     "bare": "bare librados",
@@ -32,12 +31,13 @@ IMAGE = "bench.img"
 PARENT, CLONE, NEW = "parent.img", "clone.img", "new.img"
 # A clone that has all its objects.
 COPIED = "copied.img"
-# Large images in which each write of a run has an object of its own: one has these objects, the other is made
-# anew before each run.
-WIDE, EMPTY = "wide.img", "empty.img"
-WIDE_OBJECTS = 1500
-# From one of these objects to the next: they are no neighbours in the object map.
-WIDE_STEP = 2 * OBJECT_SIZE
+# Large images with the default features: an image and a clone that have all their objects, the clone's empty
+# parent, and an image that is made anew before each run.
+LARGE, LARGE_CLONE, LARGE_PARENT, EMPTY = "large.img", "large-clone.img", "large-parent.img", "empty.img"
+# The objects of these images have so many bytes, and requests go there: a memstore has no sparse objects.
+LARGE_BYTES = SIZES["64k"]
+# The number of requests in a run that creates objects.
+FIRST_WRITES = 1500
 # A guest has flushed long before. Without this either driver would write the first tenth of a run through,
 # which takes most of its time.
 CACHED_AT_ONCE = ":rbd_cache_writethrough_until_flush=false"
@@ -47,7 +47,7 @@ PASSPHRASE = "bench"
 SECRET = ["--object", f"secret,id=key,data={PASSPHRASE}"]
 # Images of which next to nothing is written, with the features that images have by default.
 THIN = {"thin-200g": 200 << 30, "thin-50t": 50 << 40}
-THIN_FEATURES = "layering,exclusive-lock,object-map,fast-diff,deep-flatten"
+DEFAULT_FEATURES = "layering,exclusive-lock,object-map,fast-diff,deep-flatten"
 # So many objects of each are written, far apart, and so much of each object.
 THIN_OBJECTS = 64
 THIN_BYTES = 64 << 10
@@ -72,6 +72,23 @@ EXPORTS = {
 }
 
 
+def large_workloads():
+    """Random requests to the large images."""
+
+    def cells(prefix, image, sizes=("4k",), depths=(1, 32), **more):
+        random = {"orders": ("random",), "alignment": OBJECT_SIZE}
+        return matrix(LARGE_SIZE, DRIVERS, prefix, image=image, sizes=sizes, depths=depths, **random, **more)
+
+    both, cached = ("4k", "64k"), {"ops": ("write",), "caches": ("writeback",)}
+    yield from cells("large-", LARGE, both)
+    yield from cells("large-rtt-", LARGE, round_trip_us=ROUND_TRIP_US)
+    yield from cells("large-copied-", LARGE_CLONE, both, **cached)
+    yield from cells("large-holes-", LARGE_PARENT, ops=("read",), caches=("none",))
+    yield from cells("large-first-", EMPTY, ops=("write",), count=FIRST_WRITES)
+    # Many times what the cache holds.
+    yield from cells("large-unflushed-", LARGE, ("64k",), count=4500, flush_after=4500, **cached)
+
+
 class Rbd:
     """Argument lists of the clients. QBR_BENCH_* in the environment say where things are."""
 
@@ -93,7 +110,8 @@ class Rbd:
         """What the results depend on, besides machine and QEMU."""
         return (
             f"{os.environ.get('QBR_BENCH_LIBRARY', '')}, {os.environ.get('QBR_BENCH_CLUSTER', '')}; "
-            f"{OBJECT_SIZE >> 20} MiB objects, all written; features: {self._features}; "
+            f"{OBJECT_SIZE >> 20} MiB objects; {IMAGE_SIZE >> 20} MiB with the features {self._features}; "
+            f"large: {LARGE_SIZE >> 30} GiB with the default features; "
             f"{' '.join(self._first)}"
         )
 
@@ -132,34 +150,7 @@ class Rbd:
             caches=("writeback",),
             image=COPIED,
         )
-        for (name, image), depth, cache in itertools.product(
-            {"again": WIDE, "first": EMPTY}.items(), few["depths"], CACHES
-        ):
-            yield Workload(
-                f"wide-write-4k-{name}-qd{depth}-{cache}",
-                "write",
-                SIZES["4k"],
-                WIDE_STEP,
-                depth,
-                cache,
-                DRIVERS,
-                image,
-                count=WIDE_OBJECTS,
-            )
-        for depth in few["depths"]:
-            # Many times what the cache holds, without a flush.
-            yield Workload(
-                f"wide-write-64k-unflushed-qd{depth}-writeback",
-                "write",
-                SIZES["64k"],
-                WIDE_STEP,
-                depth,
-                "writeback",
-                DRIVERS,
-                WIDE,
-                count=3 * WIDE_OBJECTS,
-                flush_after=3 * WIDE_OBJECTS,
-            )
+        yield from large_workloads()
         # qemu-img bench takes no passphrase, a server does. Debian 12 has no client for this one.
         yield from matrix(
             IMAGE_SIZE,
@@ -217,7 +208,7 @@ class Rbd:
         # format gives ours one, too.
         raw = () if "journaling" in self._features and subject in DRIVERS else ("-f", "raw")
         argv = bench(self.qemu_img, work, count, *raw, name)
-        make = {NEW: self._clone, EMPTY: self._create_wide}.get(work.image)
+        make = {NEW: self._clone, EMPTY: self._create_large}.get(work.image)
         return self._anew(work.image, make(work.image), argv) if make else argv
 
     def _anew(self, image, make, argv):
@@ -299,19 +290,19 @@ class Rbd:
             features or self._features,
         )
 
-    def _clone(self, image):
+    def _clone(self, image, parent=PARENT, features=None):
         return self._rbd(
             "clone",
             "--rbd-default-clone-format",
             "2",
             "--image-feature",
-            self._features,
-            f"{self._pool}/{PARENT}@base",
+            features or self._features,
+            f"{self._pool}/{parent}@base",
             f"{self._pool}/{image}",
         )
 
-    def _create_wide(self, image):
-        return self._create(image, WIDE_OBJECTS * WIDE_STEP, THIN_FEATURES)
+    def _create_large(self, image):
+        return self._create(image, LARGE_SIZE, DEFAULT_FEATURES)
 
     def _remove(self, image):
         return self._rbd("rm", "--no-progress", f"{self._pool}/{image}")
@@ -328,7 +319,7 @@ class Rbd:
         parts = {
             "clone-|copied-": self._clones,
             "copied-": self._copied,
-            "wide-": self._wide,
+            "large-": self._large,
             "luks-": self._encrypted,
             "-thin-": self._thin,
             "-disk": self._disk,
@@ -359,11 +350,13 @@ class Rbd:
         yield self._clone(COPIED)
         yield self._fill(COPIED)
 
-    def _wide(self):
-        yield self._create_wide(EMPTY)
-        yield self._create_wide(WIDE)
-        work = Workload(WIDE, "write", SIZES["4k"], WIDE_STEP, 32, "none", DRIVERS)
-        yield bench(self.qemu_img, work, WIDE_OBJECTS, "-f", "raw", self._name(WIDE))
+    def _large(self):
+        yield from map(self._create_large, (EMPTY, LARGE, LARGE_PARENT))
+        yield self._rbd("snap", "create", "--no-progress", f"{self._pool}/{LARGE_PARENT}@base")
+        yield self._clone(LARGE_CLONE, LARGE_PARENT, DEFAULT_FEATURES)
+        for image in (LARGE, LARGE_CLONE):
+            work = Workload(image, "write", LARGE_BYTES, OBJECT_SIZE, 32, "none", DRIVERS)
+            yield bench(self.qemu_img, work, LARGE_SIZE // OBJECT_SIZE, "-f", "raw", self._name(image))
 
     def _encrypted(self):
         yield self._create(ENCRYPTED, IMAGE_SIZE + LUKS_HEADER)
@@ -374,7 +367,7 @@ class Rbd:
     def _thin(self):
         """Images with a few objects."""
         for image, size in THIN.items():
-            yield self._create(image, size, THIN_FEATURES)
+            yield self._create(image, size, DEFAULT_FEATURES)
             writes = (
                 f"write -P 1 {number * (size // THIN_OBJECTS)} {THIN_BYTES}" for number in range(THIN_OBJECTS)
             )

@@ -64,3 +64,9 @@ def table(head, rows):
     for row in rows:
         middle_cells = [cell.rjust(width) for cell, width in zip(row[1:-1], widths[1:])]
         yield "  ".join([row[0].ljust(widths[0]), *middle_cells, row[-1]]).rstrip()
+
+
+def summary(head, rows, results):
+    """A table, and its worst cell. `results` has samples with `seconds`, by name and subject."""
+    speeds = {name: ratios(samples, "c", "rust", "seconds") for name, samples in results.items()}
+    return "\n".join([*table(head, rows), worst(speeds), ""])

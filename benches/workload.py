@@ -3,6 +3,7 @@
 """What a measurement consists of; each driver's file lists its own."""
 
 import itertools
+import math
 from dataclasses import dataclass
 
 SIZES = {"4k": 4 << 10, "64k": 64 << 10, "1m": 1 << 20}
@@ -10,6 +11,10 @@ DEPTHS = (1, 8, 32)
 CACHES = ("none", "writeback")
 # Cached writes are flushed after each such part of a run.
 FLUSHES = 10
+# The size of a real disk. On a small one, random requests meet in caches and merge, which flatters a driver.
+LARGE_SIZE = 20 << 30
+# The limit of `qemu-img bench`.
+LONGEST_STEP = 2 << 30
 
 
 @dataclass(frozen=True)
@@ -47,6 +52,13 @@ class Workload:
         return self.op == "write" and self.cache != "none"
 
 
+def scattered(length, unit):
+    """A step that visits each `unit` of `length` bytes once, and neighbours far apart. It is near the golden
+    section of the length, or of the longest step."""
+    steps = itertools.count(int(min(length, LONGEST_STEP) // unit * 0.618))
+    return next(step for step in steps if math.gcd(step, length // unit) == 1) * unit
+
+
 def matrix(
     length,
     drivers,
@@ -58,19 +70,18 @@ def matrix(
     orders=("seq", "random"),
     depths=DEPTHS,
     caches=CACHES,
+    alignment=0,
     **more,
 ):
     """All combinations: requests to an image of `length` bytes that follow one another (seq), or jump through
-    it (random).
+    it (random). Random requests begin at multiples of `alignment`, or else of their size.
 
     `limits` are subjects that show what no driver can do without; they are measured with small direct
     requests at random. The first of them is measured with all direct writes, too.
     """
     for op, label, order, depth, cache in itertools.product(ops, sizes, orders, depths, caches):
-        size = step = SIZES[label]
-        if order == "random":
-            # An odd number of blocks near the golden section: every block once, neighbours far apart.
-            step = (int(length // size * 0.618) | 1) * size
+        size = SIZES[label]
+        step = scattered(length, alignment or size) if order == "random" else size
         subjects = drivers
         if (label, order, cache) == ("4k", "random", "none"):
             subjects = (*limits, *drivers)

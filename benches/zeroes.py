@@ -6,7 +6,8 @@
     zeroes.py --out FOLDER --modules FOLDER --suite NAME [--rounds N] [--only PATTERN]
 
 Called by scripts/bench/gluster.sh. Writes zeroes.json and zeroes.txt. Operations are the sum of the bricks'
-counters. The bricks are on a disk, as tmpfs can't zero a range.
+counters. The bricks are on a disk, as tmpfs can't zero a range. Zeroes take space there: the large disk
+needs 40 GiB.
 """
 
 import argparse
@@ -22,7 +23,8 @@ import tempfile
 import time
 
 from run import say, turned
-from stats import middle, ratio_text, ratios, table
+from stats import middle, ratio_text, ratios, summary
+from workload import LARGE_SIZE
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tests", "qemu"))
 
@@ -50,11 +52,11 @@ VOLUMES = {
 
 
 @contextlib.contextmanager
-def job(command, extents, size, daemon):
+def job(command, extents, size, disk, daemon):
     """Yields a function that copies a sparse file to the node."""
     with open(os.path.join(daemon.work, "thin"), "wb") as thin:
-        thin.truncate(DISK)
-        for offset in range(0, DISK, DISK // extents):
+        thin.truncate(disk)
+        for offset in range(0, disk, disk // extents):
             os.pwrite(thin.fileno(), os.urandom(size), offset)
     daemon.add({"driver": "file", "node-name": "thin", "filename": thin.name})
 
@@ -85,18 +87,26 @@ def guest(size, step, daemon):
 
 
 def cells():
-    """Name; volume, round trip in microseconds, workload."""
+    """Name; size of the disk, volume, round trip in microseconds, workload."""
     for name in ("backup", "mirror"):
         copy = functools.partial(job, f"blockdev-{name}")
         for volume in ("replica3", "arbiter", "shards"):
-            yield f"zeroes-job-{name}-thin-{volume}", (volume, 1000, functools.partial(copy, *THIN))
-        fragmented = functools.partial(copy, *FRAGMENTED)
-        yield f"zeroes-job-{name}-fragmented-replica3", ("replica3", 1000, fragmented)
+            yield (
+                f"zeroes-job-{name}-thin-{volume}",
+                (DISK, volume, 1000, functools.partial(copy, *THIN, DISK)),
+            )
+        fragmented = functools.partial(copy, *FRAGMENTED, DISK)
+        yield f"zeroes-job-{name}-fragmented-replica3", (DISK, "replica3", 1000, fragmented)
+        for kind, data in (("thin", THIN), ("fragmented", FRAGMENTED)):
+            large = functools.partial(copy, *data, LARGE_SIZE)
+            yield f"zeroes-job-large-{name}-{kind}-arbiter", (LARGE_SIZE, "arbiter", 1000, large)
     for volume, label, (order, step), (distance, delay) in itertools.product(
         ("plain", "replica3"), SIZES, (("adjacent", 1), ("scattered", 2)), (("loopback", 0), ("rtt", 1000))
     ):
         workload = functools.partial(guest, SIZES[label], step * SIZES[label])
-        yield f"zeroes-guest-{volume}-{label}-{order}-{distance}", (volume, delay, workload)
+        yield f"zeroes-guest-{volume}-{label}-{order}-{distance}", (LARGE_SIZE, volume, delay, workload)
+    workload = functools.partial(guest, SIZES["4k"], 2 * SIZES["4k"])
+    yield "zeroes-guest-replica3-4k-scattered-30ms", (LARGE_SIZE, "replica3", 30_000, workload)
 
 
 def measure(gluster, cell, volume, delay, workload):
@@ -146,7 +156,7 @@ def main():
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     try:
         gluster.start()
-        for volume in sorted({volume for volume, _, _ in wanted.values()}):
+        for volume in sorted({volume for _, volume, _, _ in wanted.values()}):
             kind, settings = VOLUMES[volume]
             gluster.volume(volume, kind)
             for setting in settings.items():
@@ -154,9 +164,9 @@ def main():
             gluster.cli("volume", "profile", volume, "start")
         for number in range(args.rounds):
             say(f"zeroes: round {number + 1} of {args.rounds}")
-            for (name, cell), subject in itertools.product(wanted.items(), turned(SUBJECTS, number)):
+            for (name, (size, *cell)), subject in itertools.product(wanted.items(), turned(SUBJECTS, number)):
                 # A create truncates the last image.
-                done = ours.run("qemu-img", "create", "-f", "raw", gluster.url(cell[0], IMAGE), str(DISK))
+                done = ours.run("qemu-img", "create", "-f", "raw", gluster.url(cell[0], IMAGE), str(size))
                 check(done.status == 0, done)
                 results[name][subject].append(measure(gluster, drivers[subject], *cell))
     finally:
@@ -164,7 +174,7 @@ def main():
         Tree.close_all()
         gluster.destroy()
     head = ["zeroes", "seconds: c", "rust", "rust/c", "operations: c", "rust", "rust/c"]
-    text = "\n".join(table(head, rows(results))) + "\n"
+    text = summary(head, rows(results), results)
     for name, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
         with open(os.path.join(args.out, f"zeroes.{name}"), "w", encoding="utf-8") as out:
             out.write(content)

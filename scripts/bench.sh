@@ -35,9 +35,10 @@ exec 3> >(until read -rt "$PROGRESS_SECONDS" || (($? < 128)); do say "$SECONDS s
 for driver in "${drivers[@]}"; do
     out=$BENCH_OUT/$driver
     mkdir -p "$out"
+    rm -f "$out"/{results,own,boot,zeroes}.txt
     bash "$QBR_TOP/scripts/bench/$driver.sh" "$out" 3>&-
     say "everything is in $out"
 done
 for driver in "${drivers[@]}"; do
-    sed -n "s/^worst against C/$driver: &/p" "$BENCH_OUT/$driver/results.txt"
+    sed -n "s/^worst against C/$driver: &/p" "$BENCH_OUT/$driver"/*.txt | sort -t, -k2,2n | sed -n 1p
 done

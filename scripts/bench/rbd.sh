@@ -14,8 +14,7 @@
 #            tuned librbd: benches/own.py
 #   clone    reads from the parent, and first writes to objects of 4 MiB, which copy them
 #   copied   cached writes to a clone that has all its objects
-#   wide     writes to 1500 objects in turn, of an image with the default features: first ones, later ones,
-#            and without a flush
+#   large    random requests to images of 20 GiB with the default features, whatever BENCH_FEATURES says
 #   luks     an encrypted image (luks2, aes-256); a full run leaves it out, as each client derives the key for
 #            seconds
 #   nbd      writes of 4 KiB through an NBD server: each one flushed, or buffered
