@@ -34,7 +34,7 @@ they have flushed it; the C driver has plain children, and no flush. These files
 large: sparse files of 100 GiB, in memory or on the disk of the results."""
 MODULE = "block-quorum.so"
 IMAGE_SIZE = 64 << 20
-# A large disk has 3,200 chunks, so most of these random writes are the first to their chunk.
+# A large disk has 3,200 chunks, and each of these random writes is the first to its chunk.
 LARGE_SIZE, LARGE_WRITES = 100 << 30, 2000
 # What a member has before the data.
 HEADER = 1 << 20

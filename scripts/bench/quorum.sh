@@ -42,8 +42,9 @@ files=$out/files
 files_in_memory "$files" 512m
 
 step "measuring quorum: ${BENCH_ROUNDS:-5} rounds (a full one takes about a minute and a half)"
+# A client that is killed leaves its members' chunks marked, which saves the next client that work.
 PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_BARE=$out/bare-quorum QBR_BENCH_FILES=$files \
-    QBR_BENCH_AIO=${BENCH_AIO:-} \
+    QBR_BENCH_AIO=${BENCH_AIO:-} QBR_BENCH_PATIENCE=60 \
     QBR_BENCH_QEMU=$programs QBR_BENCH_STOCK=${stock:+$programs/stock} QBR_BENCH_MODULES=$programs/rust \
     QBR_BENCH_C_MODULES=$programs/c \
     QBR_BENCH_REVISION="$(git -C "$QBR_TOP" describe --always --dirty 2> /dev/null || true)" \
