@@ -5,12 +5,14 @@ libvirt and the package."""
 import contextlib
 import json
 import os
+import shutil
 import signal
 import struct
 import subprocess
+import tempfile
 
 from lib.ceph import quick_keys
-from lib.cell import TOP
+from lib.cell import BUILD, TOP
 from lib.harness import Skip, check, check_equal, check_latency, test, wait_for
 from lib.load import Load
 from lib.rbd import DATA_POOL, MIB, Served, features, plain, some_bytes
@@ -77,6 +79,15 @@ class Pool:
         """QEMU's programs find their own driver."""
         return self.t.stock.start("python3", *self._words(words, user, conf), cwd=self.t.work, **popen)
 
+    def _trusted(self, conf):
+        """A configuration in the build directory is copied to a directory that only root can change. The
+        command gives up root's rights if a group may write to the checkout, as with Debian 13's umask."""
+        if not (conf.startswith(f"{BUILD}/") and os.path.exists(conf)):
+            return conf
+        folder = tempfile.mkdtemp(prefix="qbr-check-", dir="/dev/shm")
+        self.t.folders.append(folder)
+        return shutil.copy(conf, folder)
+
     def _words(self, words, user, conf):
         return (
             "-B",
@@ -87,7 +98,7 @@ class Pool:
             "--id",
             user,
             "--conf",
-            conf or self.ceph.conf,
+            self._trusted(conf or self.ceph.conf),
             *(words or [self.name]),
         )
 
