@@ -45,17 +45,17 @@ impl ByteRange {
         Self { offset, bytes: end.max(offset).minus(offset) }
     }
 
-    /// Sorts ranges, and merges those that are at most `gap` bytes apart.
+    /// Sorts ranges, and merges those that overlap or are adjacent.
     #[must_use]
-    pub fn merge(ranges: impl Iterator<Item = Self>, gap: u64) -> Vec<Self> {
+    pub fn merge(ranges: impl Iterator<Item = Self>) -> Vec<Self> {
         let mut ranges: Vec<Self> = ranges.collect();
         ranges.sort_unstable_by_key(|range| range.offset);
         ranges.dedup_by(|next, last| {
-            let is_near = next.offset <= last.end().saturating_add_unsigned(gap);
-            if is_near {
+            let is_joined = next.offset <= last.end();
+            if is_joined {
                 *last = Self::between(last.offset, last.end().max(next.end()));
             }
-            is_near
+            is_joined
         });
         ranges
     }

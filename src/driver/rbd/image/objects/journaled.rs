@@ -18,7 +18,7 @@ use crate::driver::rbd::format::striping::{Layout, ObjectRange};
 use crate::driver::rbd::image::state::{Purpose, WriteContext};
 use crate::driver::rbd::journal::Journal;
 use crate::errno::Errno;
-use crate::host::{Buffer, Request};
+use crate::host::{Buffer, Hold, Request};
 use crate::range::{as_len, as_u64, ByteRange, Exact};
 
 /// How many windows of a journaled write are in flight together: all that one step of a write-back has.
@@ -126,10 +126,11 @@ impl Journaled<'_> {
         // The events have the exact ranges, so a mirror zeroes the same bytes whatever its version and its
         // settings are.
         let exact = blocks().flat_map(|block| layout.image_ranges(block.object, block.offset, block.length));
-        let events = ByteRange::merge(exact, 0).into_iter().map(|range| Event::Discard(range, 0));
+        let events = ByteRange::merge(exact).into_iter().map(|range| Event::Discard(range, 0));
         // A mirror has zeroes there, so the image needs them also in a full pool.
         let apply = async || discard.unmap(Purpose::Write, blocks).await;
-        Box::pin(journal.record(rq, &[range], events, apply)).await
+        let hold = if purpose == Purpose::Discard { Hold::Brief } else { Hold::MayStall };
+        Box::pin(journal.record(rq, &[range], hold, events, apply)).await
     }
 
     /// Appends a write to the journal, and then applies it.
@@ -151,11 +152,9 @@ impl Journaled<'_> {
         stored.sort_unstable_by_key(|(object, _)| *object);
         let writes = image_writes(layout, &stored, i64::try_from(journal.max_write()).unwrap_or(i64::MAX))?;
         let events = writes.iter().map(|(range, bytes)| Event::Write(*range, bytes));
-        // The objects in between stay unlocked: in a full pool these writes wait until discards have freed
-        // space there.
-        let ranges =
-            ByteRange::merge(writes.iter().map(|(range, _)| *range), layout.object_size().saturating_sub(1));
-        journal.record(rq, &ranges, events, async || self.apply_stored(options, &stored).await).await
+        let ranges = ByteRange::merge(writes.iter().map(|(range, _)| *range));
+        let apply = async || self.apply_stored(options, &stored).await;
+        journal.record(rq, &ranges, Hold::MayStall, events, apply).await
     }
 
     /// Applies a write that the journal has.
