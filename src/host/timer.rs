@@ -4,6 +4,9 @@
 //! One thread for the timers of all nodes. It runs as long as a [`Ticker`] exists, and never waits for a
 //! server.
 
+use std::future::{poll_fn, Future};
+use std::pin::Pin;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use super::mutex::{Condvar, Mutex};
@@ -115,6 +118,23 @@ impl Request {
     pub async fn sleep(&self, time: Duration) -> Result<(), Errno> {
         let (woken, _alarm) = self.sleep_with_alarm(time);
         woken.await.map(drop)
+    }
+
+    /// Waits for `work`; `None` after `time`. The caller may continue waiting then.
+    ///
+    /// # Errors
+    /// As [`Request::sleep_with_alarm`], if `work` is not ready at once.
+    pub async fn timeout<F: Future>(
+        &self,
+        time: Duration,
+        mut work: Pin<&mut F>,
+    ) -> Result<Option<F::Output>, Errno> {
+        let (mut woken, _alarm) = self.sleep_with_alarm(time);
+        poll_fn(|context| match work.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Ok(Some(output))),
+            Poll::Pending => Pin::new(&mut woken).poll(context).map_ok(|_| None),
+        })
+        .await
     }
 
     /// Completes after `time` or a little later, or as soon as the alarm is dropped. Fails with `ENOMEM`, or

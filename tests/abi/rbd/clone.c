@@ -366,24 +366,29 @@ TEST(rbd_discard_leaves_an_object_in_the_map_whose_copy_has_timed_out)
     rbd_close(&bs);
 }
 
-/* The discard doesn't wait for the write, which might wait for space. */
+/* The discard leaves the copyup to the write. */
 static void discard_beside_a_first_write(bool has_snapshot)
 {
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_bytes(512, 7);
-    struct rbd_request *write;
+    struct rbd_request *write, *discard;
 
     open_clone(&bs, MAPPED);
     if (has_snapshot) {
         CHECK_INT(rbd_snapshot(&bs, "s"), 0);
     }
+    ceph_log_clear();
     ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
     write = rbd_start_write(&bs, OBJECT, qiov);
     ceph_wait_for_held(1);
     ceph_mode(CEPH_READ, CEPH_ON_THREAD);
-    CHECK_INT(rbd_discard(&bs, OBJECT + 4096, OBJECT - 4096), 0);
+    discard = start_discard(&bs, OBJECT + 4096, OBJECT - 4096);
+    /* The discard has begun when a later request has ended. */
+    CHECK_INT(rbd_flush(&bs), 0);
     ceph_release_all();
+    CHECK_INT(rbd_finish(discard), 0);
     CHECK_INT(rbd_finish(write), 0);
+    CHECK_INT(ceph_log_count("read rbd_data." PARENT), 1);
     check_image(&bs, OBJECT, 512, 7);
     check_image(&bs, OBJECT + 512, 4096 - 512, OBJECT + 512);
     check_hole(&bs, OBJECT + 4096, OBJECT - 4096);
@@ -393,6 +398,60 @@ static void discard_beside_a_first_write(bool has_snapshot)
         check_image(&bs, OBJECT, OBJECT, OBJECT);
         rbd_close(&bs);
     }
+    qiov_free(qiov);
+}
+
+TEST(rbd_discards_of_a_missing_object_copy_it_once_and_then_run_side_by_side)
+{
+    enum { BLOCK = 4096, COUNT = 8 };
+    BlockDriverState bs = { 0 };
+    struct rbd_request *discards[COUNT];
+
+    ceph_configure("rbd_discard_granularity_bytes", "4096");
+    ceph_configure("rbd_mtime_update_interval", "0");
+    open_clone(&bs, FEATURES | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
+    rbd_become_writer(&bs);
+    ceph_log_clear();
+    ceph_hold_object(ceph_data(IMAGE, 1));
+    for (unsigned i = 0; i < COUNT; i++) {
+        discards[i] = start_discard(&bs, OBJECT + i * BLOCK, BLOCK);
+    }
+    CHECK_INT(ceph_wait_for_held(1), 1);
+    CHECK(ceph_release(0));
+    CHECK_INT(ceph_wait_for_held(COUNT - 1), COUNT - 1);
+    ceph_hold_object("");
+    ceph_release_all();
+    for (unsigned i = 0; i < COUNT; i++) {
+        CHECK_INT(rbd_finish(discards[i]), 0);
+    }
+    CHECK_INT(ceph_log_count("read rbd_data." PARENT), 1);
+    check_hole(&bs, OBJECT, COUNT * BLOCK);
+    check_image(&bs, OBJECT + COUNT * BLOCK, BLOCK, OBJECT + COUNT * BLOCK);
+    rbd_close(&bs);
+}
+
+/* The discard ends in the object of the write. */
+TEST(rbd_discard_frees_space_beside_a_copyup_that_waits_for_space)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 7);
+    struct rbd_request *write;
+    size_t length;
+
+    ceph_configure("rbd_discard_granularity_bytes", "4096");
+    open_clone(&bs, MAPPED);
+    CHECK_INT(rbd_write_at(&bs, 0, OBJECT, 1), 0);
+    ceph_full(EDQUOT);
+    ceph_log_clear();
+    write = rbd_start_write(&bs, OBJECT + 8192, qiov);
+    ceph_wait_for_log("read rbd_data." PARENT, 1);
+    CHECK_INT(rbd_discard(&bs, 0, OBJECT + 4096), 0);
+    check_hole(&bs, 0, OBJECT);
+    CHECK(!ceph_bytes(ceph_data(IMAGE, 1), &length));
+    ceph_full(0);
+    CHECK_INT(rbd_finish(write), 0);
+    check_image(&bs, OBJECT + 8192, 512, 7);
+    rbd_close(&bs);
     qiov_free(qiov);
 }
 

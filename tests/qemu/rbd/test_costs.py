@@ -12,7 +12,7 @@ import re
 import time
 
 from lib.cell import TOP
-from lib.costs import COLUMNS, DENSE, EMPTY, FULL, GIB, KIB, OBJECT, SCATTERED, THIN, Cost, Trial
+from lib.costs import COLUMNS, DENSE, EMPTY, FULL, GIB, KIB, OBJECT, SCATTERED, THIN, Content, Cost, Trial
 from lib.harness import NO_CELL, Skip, cases, check, check_equal
 from lib.migration import Move
 from lib.nbd import FLUSH, NO_HOLE, READ, TRIM, WRITE, ZEROES, Client, StatusClient, StructuredClient
@@ -339,6 +339,10 @@ def convert_to(trial):
 
 
 FIRST_WRITES = [(WRITE, number * OBJECT, 4 * KIB) for number in range(1, 41)]
+SMALL, CROWD = (
+    Content(4 * OBJECT, range(4), OBJECT),
+    [(TRIM, OBJECT + at * 128 * KIB, 64 * KIB) for at in range(16)],
+)
 CONVERT, MEASURE = ("convert", "-n"), ("measure", "-O", "qcow2")
 VM = {False: "without a VM", True: "beside its VM"}
 ROWS = [
@@ -409,6 +413,7 @@ ROWS = [
         for work, kind, flags in (("discards", TRIM, 0), ("allocated zeroes", ZEROES, NO_HOLE))
         for name, content in CONTENTS.items()
     ),
+    ("16 discards at once in one object", changes, SMALL, CROWD, len(CROWD)),
     *((f"block status of {name} disk", block_status, content) for name, content in CONTENTS.items()),
     ("export: random 4 KiB", export, FULL, scattered_reads(300, 4 * KIB), 1),
     ("export: random 4 KiB at depth 16", export, FULL, scattered_reads(800, 4 * KIB), 16),
@@ -438,9 +443,10 @@ ROWS = [
 # For each row of the manual's table: the cells that it excuses, and the operations and round trips that they
 # may cost in addition.
 EXCEPTIONS = {
-    "the first change of an object in a clone with snapshots": [
+    "the first changes of an object in a clone": [
         (r"(writes: first|discards|allocated zeroes) .* (full|scattered) disk \[clone", 4 * 40, 4 * 40),
         (r"(discard|zeroes|resize) of a (full|scattered) disk.* \[clone", 2 * 128, 64),
+        (r"16 discards at once in one object \[(plain )?clone", len(CROWD) - SLACK.operations, 0),
     ],
     "reads that a removal by another client would falsify": [
         (r"reads: ten a second \[clone", 2 * 40, 0),
@@ -498,6 +504,7 @@ CELLS = [
     if not (row.startswith("convert of a thin disk") and column == "layering")
 ]
 CELLS.append(("writes: first ones to a full disk [plain clone]", "plain clone", changes, FULL, FIRST_WRITES))
+CELLS.append(("16 discards at once in one object [plain clone]", "plain clone", changes, SMALL, CROWD, 16))
 CELLS.append(("an idle minute [all]", None, idle_minute))
 cases(
     "rbd/costs",

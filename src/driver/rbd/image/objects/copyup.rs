@@ -7,12 +7,16 @@
 //! The operation creates the object exclusively. It fails if another client, or an operation that has timed
 //! out, has created the object meanwhile; then the change goes to the existing object.
 //!
+//! The requests of this client take turns at a missing object, so only the first one copies it.
+//!
 //! An image with snapshots needs two operations. The first creates the object with an empty snapshot context,
 //! so that the snapshots have the data, too. The second makes the change. With one operation the snapshots
 //! would have no object, and a flatten would lose their data.
 
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::change::{Change, Condition, Mutation};
 use super::deep_copy::DeepCopy;
@@ -32,11 +36,13 @@ use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::stats::{Count, Wait};
-use crate::host::{Buffer, Pool, RangeLock, Request};
+use crate::host::{Buffer, Pool, RangeGuard, RangeLock, Request};
 use crate::range::{as_len, as_u64, ByteRange};
 
 /// The most bytes of parent data that one request has in memory, unless a single object is larger.
 const MAX_BYTES: u64 = 64 << 20;
+/// How often a discard that waits for a copyup checks whether the pool is full.
+const SPACE_CHECK: Duration = Duration::from_secs(1);
 
 /// How a request has found an object missing.
 #[derive(Debug)]
@@ -122,20 +128,18 @@ impl Copyup {
         let (object, pool) = (range.object, context.pool(miss.when_full));
         // The copyup counts as in flight before the sender looks at the map.
         let _in_flight = context.map.as_ref().map(|map| map.begin_one(object));
-        let _range_guard = match miss.purpose {
-            Purpose::Write | Purpose::Replay | Purpose::Rollback | Purpose::Growth => {
-                Some(self.locks.lock(rq, one(object)).await?)
-            }
-            // The holder of the lock may be waiting for space. Then both requests copy the object, as two
-            // clients would.
-            Purpose::Discard => self.locks.try_lock(one(object)),
-        };
         let change_existing = async || self.change_existing(rq, context, pool, range, change).await;
-        let is_copied = self.generations.is_newer(object, miss.generation) && !context.is_absent(object);
-        if is_copied && change_existing().await? {
-            self.chain.set_exists(object, true);
-            return Ok(());
-        }
+        let mut generation = miss.generation;
+        let _turn = loop {
+            if let Some(turn) = self.take_turn(rq, context, object, generation, miss.purpose).await? {
+                break turn;
+            }
+            generation = self.generation();
+            if change_existing().await? {
+                self.chain.set_exists(object, true);
+                return Ok(());
+            }
+        };
         // What the change overwrites need not be copied, unless a snapshot has to keep it.
         let replaced =
             change.filter(|_| !context.has_snapshots()).map_or(0..0, |change| change.replaced(range));
@@ -149,6 +153,7 @@ impl Copyup {
             let exists = stat.await.and_then(Errno::check) != Err(Errno::ENOENT);
             self.chain.set_exists(object, exists);
             if exists && change_existing().await? {
+                self.set_copied(object);
                 return Ok(());
             }
         }
@@ -179,6 +184,33 @@ impl Copyup {
         self.state.stats().add(Count::Copyups, 1);
         self.set_copied(object);
         Ok(())
+    }
+
+    /// Waits for the earlier copyups of an object. `None` if the object may have been copied up after the
+    /// copyup `generation`.
+    ///
+    /// # Errors
+    /// Only for a discard: `ENOSPC`, as a copyup that waits for space would wait for this discard; the
+    /// librados error.
+    async fn take_turn(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        object: u64,
+        generation: u64,
+        purpose: Purpose,
+    ) -> Result<Option<RangeGuard<'_>>, Errno> {
+        let mut waiting = pin!(self.locks.lock(rq, one(object)));
+        let turn = loop {
+            if purpose != Purpose::Discard {
+                break waiting.await?;
+            }
+            if let Some(turn) = rq.timeout(SPACE_CHECK, waiting.as_mut()).await? {
+                break turn?;
+            }
+            self.sender.probe_space(rq, context, object).await?;
+        };
+        Ok((context.is_absent(object) || !self.generations.is_newer(object, generation)).then_some(turn))
     }
 
     /// Gives an object its parent data if it is missing, so that neither the image nor its snapshots need the

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
-use crate::backend::rados::{AllocHint, Operation, Payload, PoolHandle};
+use crate::backend::rados::{AllocHint, Operation, Payload, PoolHandle, WriteOp};
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::{cancelled_as_full, is_full, is_object_or_pool_gone, Error};
 use crate::driver::rbd::format::object_map::State;
@@ -102,6 +102,24 @@ impl Sender {
     /// Refuses an operation that a full pool would cancel.
     fn check_space(&self, pool: &PoolHandle, object: u64) -> Result<(), Errno> {
         pool.check_space().inspect_err(|_| self.listeners.refused.insert(object))
+    }
+
+    /// Asks the cluster whether the pool of an object has space, with a write that changes nothing.
+    ///
+    /// # Errors
+    /// `ENOSPC` if the pool is full; the librados error.
+    pub(super) async fn probe_space(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        object: u64,
+    ) -> Result<(), Errno> {
+        let (pool, name) = (context.pool(WhenFull::Fail), self.state.data().identity.names.name(object));
+        pool.check_space()?;
+        match Errno::check(pool.change(rq, name.as_c_str(), WriteOp::new()?.assert_exists()).await?) {
+            Err(errno) if errno != Errno::ENOENT => Err(cancelled_as_full(errno)),
+            _ => Ok(()),
+        }
     }
 
     fn hint(&self, mutation: &Mutation<'_>) -> Option<AllocHint> {
