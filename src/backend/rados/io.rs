@@ -309,8 +309,6 @@ unsafe extern "C" fn completed_detached<F: FnOnce(Result<(), Errno>)>(
     let callback = unsafe { Box::from_raw(ended.cast::<Callback<F>>()) };
     // SAFETY: only this call releases our reference to the completion.
     let ended = unsafe { callback.release(completion) };
-    // A comparison that fails returns this value less the offset of the difference.
-    let ret = if ret <= -4095 { -libc::EILSEQ } else { ret };
     // A panic has printed its message, and there is no caller to report it to.
     let _printed = unwind::catch(|| ended(ret));
 }

@@ -408,8 +408,8 @@ impl WriteOp {
         self
     }
 
-    /// Fails the operation unless the object has `bytes` at `offset`. [`PoolHandle::change_detached`] reports
-    /// that as `EILSEQ`.
+    /// Fails the operation with `EILSEQ` unless the object has `bytes` at `offset`. Missing bytes count as
+    /// zeroes.
     #[must_use]
     pub fn assert_bytes(self, bytes: &[u8], offset: u64) -> Self {
         let (op, place) = (self.0.as_ptr(), bytes.as_ptr().cast());

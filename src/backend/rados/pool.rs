@@ -88,9 +88,13 @@ impl IoContext {
     }
 
     /// What the library has returned for this handle, with `-ENODEV` instead of the `-ENOENT` of a deleted
-    /// pool. The library gives that `-ENOENT` only when the client's OSD map lacks the pool. Any thread; does
-    /// not block.
+    /// pool. The library gives that `-ENOENT` only when the client's OSD map lacks the pool. A comparison
+    /// that has failed gives `-EILSEQ`. Any thread; does not block.
     pub(super) fn result(&self, ret: i64) -> i64 {
+        // The library subtracts the offset of the difference from this value.
+        if ret <= -4095 {
+            return (-libc::EILSEQ).into();
+        }
         if Errno::check(ret) == Err(Errno::ENOENT) && self.check_not_deleted().is_err() {
             return Errno::ENODEV.to_ret().into();
         }

@@ -38,9 +38,9 @@ pub enum Changed {
     /// A removal has taken the object out of the map, or the map was loaded or invalidated.
     #[error("the object map")]
     ObjectMap,
-    /// The object of a read-modify-write was written or created.
-    #[error("a data object")]
-    Object,
+    /// The sector of a read-modify-write was copied up, or another client has written it.
+    #[error("an encrypted sector")]
+    Sector,
     /// The write was merged with others, and the header or the lock changed while they waited, or their
     /// leader had to start again.
     #[error("the state of a merged write")]

@@ -155,8 +155,9 @@ TEST(rbd_encrypted_writes_that_go_out_together_are_encrypted)
         CHECK_INT(rbd_finish(writes[i]), 0);
         qiov_free(blocks[i]);
     }
-    /* That one was tried again whenever its object had changed meanwhile. */
-    CHECK(ceph_log_count("write ") < COUNT);
+    /* Writes of other sectors don't make that one fail. */
+    CHECK_INT(ceph_log_count("write "), 4);
+    CHECK_INT(ceph_log_count("read "), 1);
     CHECK_INT(ceph_log_count(" 8192+24576"), 1);
     open_again(&bs);
     check_image(&bs, 0, COUNT * BLOCK, 0);
@@ -513,6 +514,55 @@ TEST(rbd_parts_of_a_sector_that_two_clients_write_are_both_kept)
     qiov_free(second);
     rbd.close(&two);
     close_encrypted(&one);
+}
+
+static void lose_the_sector_to_another_client(struct ceph_step *step)
+{
+    static unsigned losses;
+
+    if (step->bytes && step->length == BLOCK && losses++ < 1100) {
+        step->bytes[0] ^= 1;
+    }
+}
+
+/* Other requests fail after 1000 attempts. */
+TEST(rbd_part_of_a_sector_is_written_however_often_another_client_comes_first)
+{
+    BlockDriverState bs = { 0 };
+
+    encrypted_node(&bs, 2, 0);
+    write_at(&bs, 0, BLOCK, 1);
+    ceph_forge(lose_the_sector_to_another_client);
+    write_at(&bs, 512, 512, 2);
+    check_image(&bs, 0, 512, 1);
+    check_image(&bs, 512, 512, 2);
+    close_encrypted(&bs);
+}
+
+TEST(rbd_parts_of_sectors_in_a_missing_object_copy_it_once)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 1);
+    struct rbd_request *writes[COUNT];
+
+    encrypted_clone(&bs, 2, 0);
+    ceph_hold_object(ceph_data(PARENT, 0));
+    for (unsigned i = 0; i < COUNT; i++) {
+        writes[i] = rbd_start_write(&bs, i * BLOCK, qiov);
+    }
+    ceph_wait_for_log("= ", COUNT);
+    ceph_hold_object("");
+    ceph_release_all();
+    for (unsigned i = 0; i < COUNT; i++) {
+        CHECK_INT(rbd_finish(writes[i]), 0);
+    }
+    CHECK_INT(ceph_log_count("read rbd_data." PARENT), 1);
+    for (unsigned i = 0; i < COUNT; i++) {
+        check_image(&bs, i * BLOCK, 512, 1);
+        check_image(&bs, i * BLOCK + 512, BLOCK - 512, i * BLOCK + 512);
+    }
+    qiov_free(qiov);
+    close_encrypted(&bs);
 }
 
 TEST(rbd_encrypted_object_that_ends_within_a_sector_loses_that_one_only)

@@ -175,6 +175,12 @@ pub(super) enum Condition {
     Exists,
     /// The object has this version: `ERANGE` or `EOVERFLOW`.
     Version(u64),
+    /// The object has these stored bytes at the offset of the range: `EILSEQ`. With `is_guarded` the object
+    /// also has to exist: `ENOENT`.
+    Bytes {
+        stored: Vec<u8>,
+        is_guarded: bool,
+    },
     /// The object is missing, or no change with a snapshot context of this `seq` or more has reached it:
     /// `ERANGE`.
     OlderThan(u64),
@@ -230,6 +236,10 @@ impl Mutation<'_> {
             Condition::None => WriteOp::new()?,
             Condition::Exists => WriteOp::new()?.assert_exists(),
             Condition::Version(version) => WriteOp::new()?.assert_version(version),
+            Condition::Bytes { stored, is_guarded } => {
+                let op = if is_guarded { WriteOp::new()?.assert_exists() } else { WriteOp::new()? };
+                op.assert_bytes(&stored, offset)
+            }
             Condition::OlderThan(seq) => {
                 let call = migration::assert_older_than(seq);
                 WriteOp::new()?.exec(call.class, call.method, &call.input)

@@ -258,7 +258,7 @@ impl Copyup {
     }
 
     /// Creates a missing object with its parent data, even if that is all zeroes. For an image without an
-    /// object map.
+    /// object map. `generation` is as in [`Miss`]. The caller has to look for the object again.
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
@@ -267,8 +267,11 @@ impl Copyup {
         rq: &Request,
         context: &WriteContext,
         object: u64,
+        generation: u64,
     ) -> Result<(), Error> {
-        let _range_guard = self.locks.lock(rq, one(object)).await?;
+        let Some(_turn) = self.take_turn(rq, context, object, generation, Purpose::Write).await? else {
+            return Ok(());
+        };
         let content = self.read_parent(rq, &self.chain.ancestry(), object, 0..0).await?;
         self.create_for_snapshots(rq, context, WhenFull::Wait, object, content).await
     }

@@ -4,28 +4,30 @@
 //! Read-modify-write of one encrypted sector.
 //!
 //! The node keeps its other writes out of the sector, and the exclusive lock keeps other clients out. Without
-//! that lock the write asserts that the object still has the version from before the read.
+//! that lock the write asserts that the sector still has the bytes that were read. So only another client's
+//! change of the same sector repeats the write.
 
 use std::iter;
 
 use super::change::{changes, Change, Condition, Mutation};
 use super::journaled::Journaled;
-use super::new_object::NewObject;
 use super::request::{Objects, Options};
+use crate::backend::rados::ReadMode;
 use crate::driver::rbd::config::{Config, ReadPolicy};
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::iov::ReadMemory;
-use crate::range::ByteRange;
+use crate::range::{as_len, ByteRange};
 
 /// Reads `sector` into `buffer`, calls `modify`, and writes the sector.
 ///
 /// # Errors
-/// The librados error; that of `modify`; a `Restart`, also if another client has changed the object.
+/// The librados error; that of `modify`; a `Restart`, also if another client has changed the sector.
 pub(super) async fn write_sector(
     rq: &Request,
     objects: &Objects,
@@ -36,9 +38,12 @@ pub(super) async fn write_sector(
 ) -> Result<(), Error> {
     let state = objects.state();
     let range = state.layout().objects(sector).next().ok_or(Errno::EINVAL)?;
-    let is_shared = state.owner().lock.state() == Lock::Disabled;
-    let condition = if is_shared { Some(unchanged(rq, objects, context, range.object).await?) } else { None };
-    read(rq, objects, sector, buffer).await?;
+    let condition = match state.owner().lock.state() {
+        Lock::Disabled => Some(read_shared(rq, objects, context, &range, buffer).await?),
+        _ => read(rq, objects, sector, buffer).await.map(|()| None)?,
+    };
+    // A writer learns of changes of the header, so this is all that its read has to be validated against.
+    state.check_not_removed()?;
     modify(buffer)?;
     state.data().encrypt(range.object, range.offset, buffer.bytes_mut(0, sector.len())?)?;
     let lent = buffer.lend();
@@ -50,9 +55,7 @@ pub(super) async fn write_sector(
         };
         let mutation = Mutation { range, condition, change: Some(change) };
         match objects.sender().send(rq, context, context.pool(WhenFull::Wait), mutation).await? {
-            Err(errno) if [libc::ERANGE, libc::EOVERFLOW, libc::EEXIST].contains(&errno.code()) => {
-                Err(Changed::Object.into())
-            }
+            Err(errno) if [libc::EILSEQ, libc::ENOENT].contains(&errno.code()) => Err(Changed::Sector.into()),
             result => Ok(result?),
         }
     };
@@ -63,7 +66,7 @@ pub(super) async fn write_sector(
 
 async fn read(rq: &Request, objects: &Objects, sector: ByteRange, buffer: &mut Buffer) -> Result<(), Error> {
     let lent = buffer.lend();
-    // From the primary OSD, whose version the write asserts.
+    // From the primary OSD, which has all completed writes.
     let config = Config {
         read_policy: ReadPolicy::default(),
         reads_own_data_ahead: false,
@@ -74,24 +77,38 @@ async fn read(rq: &Request, objects: &Objects, sector: ByteRange, buffer: &mut B
         None => Err(Errno::EINVAL.into()),
     };
     lent.returned(rq).await;
-    read?;
-    // A writer learns of changes of the header, so this is all that its read has to be validated against.
-    Ok(objects.state().check_not_removed()?)
+    read.map(drop)
 }
 
-/// The condition that an object stays as it is now. An object with parent data is copied up first.
-async fn unchanged(
+/// Reads a sector from the image's own object, and decrypts it. Returns the condition that the sector stays
+/// as it is. An object with parent data is copied up first.
+async fn read_shared(
     rq: &Request,
     objects: &Objects,
     context: &WriteContext,
-    object: u64,
+    sector: &ObjectRange,
+    buffer: &mut Buffer,
 ) -> Result<Condition, Error> {
-    objects.copyup().deep_copy().complete(rq, context, object).await?;
-    let mut stat = objects.state().data().stat(rq, object);
-    match (&mut stat).await.and_then(Errno::check) {
-        Ok(_) => Ok(Condition::Version(stat.version())),
-        Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
-        Err(_) if !objects.chain().has_parent_data(object) => Ok(Condition::Create(NewObject::new(0..0)?)),
-        Err(_) => objects.copyup().create_missing(rq, context, object).await.and(Err(Changed::Object.into())),
-    }
+    let (data, copyup, length) = (objects.state().data(), objects.copyup(), as_len(sector.length));
+    copyup.deep_copy().complete(rq, context, sector.object).await?;
+    let (generation, is_guarded) = (copyup.generation(), objects.chain().has_parent_data(sector.object));
+    let lent = buffer.lend();
+    let read = match lent.span(0, length) {
+        Some(span) => data.read(rq, ReadMode::default(), sector, span).await.and_then(Errno::check),
+        None => Err(Errno::EINVAL),
+    };
+    lent.returned(rq).await;
+    let found = match read {
+        Err(Errno::ENOENT) if is_guarded => {
+            copyup.create_missing(rq, context, sector.object, generation).await?;
+            return Err(Changed::Sector.into());
+        }
+        Err(Errno::ENOENT) => 0,
+        read => as_len(read?.unsigned_abs()),
+    };
+    let bytes = buffer.bytes_mut(0, length)?;
+    bytes.iter_mut().skip(found).for_each(|byte| *byte = 0);
+    let stored = bytes.to_vec();
+    data.decrypt(sector.object, sector.offset, bytes)?;
+    Ok(Condition::Bytes { stored, is_guarded })
 }
