@@ -221,6 +221,33 @@ TEST(rbd_write_over_objects_waits_for_the_one_that_is_removed)
 }
 
 /* Two removals of the same object at once: the second one finds it gone. */
+/* The object 1 is removed while the write waits for the removal of the object 0. */
+TEST(rbd_write_over_objects_repeats_none_for_one_that_is_removed_meanwhile)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(3 * OBJECT, 7);
+    struct rbd_request *removal, *write;
+
+    mapped_image();
+    fill_image();
+    mapped_open(&bs);
+    ceph_hold_object(ceph_data(IMAGE, 0));
+    removal = rbd_start(loop_default(), (struct rbd_request){ .op = R_DISCARD, .bs = &bs, .bytes = OBJECT });
+    ceph_wait_for_held(1);
+    ceph_hold_object("");
+    write = rbd_start_write(&bs, 0, qiov);
+    CHECK_INT(rbd_discard(&bs, OBJECT, OBJECT), 0);
+    ceph_log_clear();
+    ceph_release_all();
+    CHECK_INT(rbd_finish(removal), 0);
+    CHECK_INT(rbd_finish(write), 0);
+    CHECK_INT(ceph_log_count("write_full "), 3);
+    check_map_state(1, CEPH_EXISTS);
+    check_image(&bs, 0, 3 * OBJECT, 7);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 TEST(rbd_removals_of_an_object_at_once_remove_it_once)
 {
     BlockDriverState bs = { 0 };

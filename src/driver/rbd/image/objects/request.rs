@@ -13,7 +13,7 @@ use super::copyup::{Copyup, Miss};
 use super::needs::{Likelihood, Needs};
 use super::sender::Sender;
 use crate::backend::rados::{Operation, Payload};
-use crate::driver::rbd::cluster::window::{for_each, for_each_batch, join_each, BATCH, WINDOW};
+use crate::driver::rbd::cluster::window::{for_each, for_each_batch, join_each, ret_of, BATCH, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::Chain;
@@ -276,9 +276,13 @@ impl<C: Changes> Steps<'_, C> {
 
     /// Sends the operations. Returns the first error, and the objects that need a copyup.
     async fn send(&self, rq: &Request) -> (Result<(), Error>, Vec<Missing>) {
-        let (mut unsent, mut refused) = (Vec::new(), Vec::new());
+        let (mut unsent, mut refused, mut removed) = (Vec::new(), Vec::new(), Vec::new());
         let to_send = with_offsets(self.changes.ranges()).filter_map(|item| match self.first_step(&item.0) {
             Step::Skip => None,
+            Step::Send { is_guarded: false } if self.context.needs_pre_update(item.0.object) => {
+                removed.push(item);
+                None
+            }
             Step::Send { is_guarded } => Some((item, is_guarded)),
             Step::Copyup { is_guess } => {
                 unsent.push(Missing { item, is_guess });
@@ -292,15 +296,26 @@ impl<C: Changes> Steps<'_, C> {
             Ok(())
         };
         let start = |(item, is_guarded): &(Item, bool)| self.start(rq, item, *is_guarded);
-        let sent = match self.options.when_missing {
+        let mut sent = match self.options.when_missing {
             WhenMissing::Create => for_each(rq, to_send, start, completed).await,
             // These changes have no data.
             WhenMissing::HideParent | WhenMissing::Skip => {
                 for_each_batch(rq, BATCH, to_send, start, completed).await
             }
         };
+        if sent.is_ok() && !removed.is_empty() {
+            let send = async |rq: &Request, item| self.send_after_removal(rq, &item).await;
+            sent = Box::pin(join_each(rq, WINDOW, removed.into_iter(), send)).await;
+        }
         unsent.append(&mut refused);
         (sent, unsent)
+    }
+
+    /// Sends the operation of an object whose removal has begun since the update of the map. The object takes
+    /// its turn alone: all objects of a large request may never be in the map at the same time.
+    async fn send_after_removal(&self, rq: &Request, item: &Item) -> Result<(), Error> {
+        self.objects.pre_update(rq, self.context, iter::once(item.0.object)).await?;
+        self.finish(item, false, ret_of(self.start(rq, item, false)?.await)).map(drop)
     }
 
     fn start(&self, rq: &Request, (range, at): &Item, is_guarded: bool) -> Result<Operation, Error> {
