@@ -310,12 +310,15 @@ class Ceph:
         return sum(self.counters(osd)["op_r_out_bytes"] for osd in range(self.osds))
 
     def counters(self, osd):
-        """The counters of an OSD, through its admin socket: no client has to start, and the query is no
-        operation."""
+        """The counters of an OSD's operations."""
+        return self.perf_dump(osd, logger="osd")["osd"]
+
+    def perf_dump(self, osd, **selection):
+        """Asks an OSD through its admin socket: no client has to start, and the query is no operation."""
         folder = os.path.dirname(self.cache_socket())
         with connect_unix(folder, f"osd.{osd}.asok") as connection, connection.makefile("rb") as reply:
-            connection.sendall(b'{"prefix": "perf dump", "logger": "osd"}\0')
-            return json.loads(reply.read(int.from_bytes(reply.read(4), "big")))["osd"]
+            connection.sendall(json.dumps({"prefix": "perf dump", **selection}).encode() + b"\0")
+            return json.loads(reply.read(int.from_bytes(reply.read(4), "big")))
 
     def monitor_commands(self):
         """How many commands the monitor has logged so far, without those of the manager."""

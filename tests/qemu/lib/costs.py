@@ -80,9 +80,19 @@ def operations(ceph):
     return sum(ceph.counters(osd)["op_before_dequeue_op_lat"]["avgcount"] for osd in range(ceph.osds))
 
 
+def traffic(ceph):
+    """The bytes that the OSDs have "received" and "sent" so far, including those of failed operations."""
+    found = collections.Counter()
+    for osd in range(ceph.osds):
+        for counters in ceph.perf_dump(osd).values():
+            found["received"] += counters.get("msgr_recv_bytes", 0)
+            found["sent"] += counters.get("msgr_send_bytes", 0)
+    return found
+
+
 class Trial:
-    """One driver's run of one cell. `cell` has its programs, at a distance of `round_trip` seconds; `cost` is
-    the result."""
+    """One driver's run of one cell. `cell` has its programs, at a distance of `round_trip` seconds; `cost`
+    and `traffic` are the results."""
 
     def __init__(self, t, cell, column, round_trip):
         self.t, self.ceph, self.column, self.cost = t, plain(t), column, None
@@ -178,7 +188,8 @@ class Trial:
     @contextlib.contextmanager
     def counted(self):
         """The work within it is the trial's cost."""
-        before = (*self._at_the_osds(), self._round())
+        before, earlier = (*self._at_the_osds(), self._round()), traffic(self.ceph)
         yield
         rounds = self._round()
         self.cost = Cost(*(now - then for now, then in zip((*self._at_the_osds(), rounds), before)))
+        self.traffic = (traffic(self.ceph) - earlier).total()
