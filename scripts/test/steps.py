@@ -42,11 +42,11 @@ CORE = {
 }
 # The versions of QEMU, with the tiers in which the adapters are compiled against them.
 VERSIONS = {"10.0": EXTRA, "7.2": ALL, "11.1": ALL, "10.2": ALL}
-# Seeds of the differential test. 886039606 and 363282091 have found defects of 0.5.0, and 25 one of 0.7.1.
+# Seeds of the differential test. 886039606 has found a defect of 0.5.0, 25 one of 0.7.1, 8867* two of 0.7.2.
 SEEDS = {
     "gluster": "886039606 160936841 160936842",
     "quorum": "26712530 26712531 26712532",
-    "rbd": "363282091 363282138 363282163 25",
+    "rbd": "363282091 363282138 363282163 25 886707060 886707090",
     "replication": "1 2",
 }
 

@@ -9,7 +9,7 @@ import re
 
 from content import MIB, SECTOR
 from storage import FAILURES
-from verdict import FACTOR, SECONDS, SPACE, excess_operations
+from verdict import FACTOR, SECONDS, SPACE, excess_operations, excess_traffic
 
 # The VM continues after these errors.
 ERRORS = ("retried", "failed")
@@ -27,7 +27,7 @@ class Evidence:
     def __init__(self, scenario, c, ours, finding):
         self.layout, self.c, self.ours, self.rule = scenario.disk["layout"], c, ours, finding.rule
         self.format, self.cache, self.size = (scenario.disk[key] for key in ("format", "cache", "size"))
-        self.discard = scenario.disk.get("discard")
+        self.disk, self.discard = scenario.disk, scenario.disk.get("discard")
         self.past = [
             one for one in ours.outcomes.values() if one.step.number <= (finding.step or one.step).number
         ]
@@ -150,7 +150,23 @@ def striped_status(e):
     """For one object with data, a job copies the three objects of its set."""
     has_job = any(one.step.kind in ("shorten_chain", "mirror", "backup") for one in e.past)
     is_within_sets = e.rule == "space" and e.ours.cost.space <= 3 * e.c.cost.space
-    return e.layout == "striped" and has_job and is_within_sets
+    return e.disk["is_striped"] and has_job and is_within_sets
+
+
+def read_ahead(e):
+    """Without the lock only a parent is read ahead."""
+    if e.rule != "bytes sent" or e.layout == "layering" and not e.disk["has_parent"]:
+        return False
+    return excess_traffic(e.c, e.ours, "sent") <= 32 * MIB + e.c.cost.traffic["sent"] / 4
+
+
+def copy_on_read_lock(e):
+    """With copy-on-read, each client of librbd takes the lock for its reads: the VM, and the tool."""
+    is_rollback = e.now.step.arguments.get("action") == "apply" and bool(e.now.vm)
+    is_cost = (
+        e.rule == "changes data where C refuses" or e.rule == "failed" and "is in use by" in e.now.message
+    )
+    return e.disk["copy_on_read"] and e.layout != "layering" and is_rollback and is_cost
 
 
 def blocklist_checks(e):
@@ -309,6 +325,7 @@ def member_full(e):
 RBD, GLUSTER, QUORUM, COLO = ("rbd",), ("gluster",), ("quorum",), ("quorum", "replication")
 # For each trade: its drivers, and whether it admits a cost other than operations.
 COSTS = {
+    "read-ahead": (RBD, read_ahead),
     "read-lock": (RBD, lambda e: is_refused_by_lock(e, readers(e))),
     "lost-reader": (RBD, lambda e: is_lock_of_lost_vm(e, readers(e))),
     "frozen-reader": (RBD, lambda e: is_blocklisted_for_lock(e, readers(e))),
@@ -318,6 +335,7 @@ COSTS = {
     "lock-after-resize": (RBD, lock_after_resize),
     "tool-growth": (RBD, tool_growth),
     "striped-status": (RBD, striped_status),
+    "copy-on-read-lock": (RBD, copy_on_read_lock),
     "slow-exit": (GLUSTER, slow_exit),
     "tool-status": (GLUSTER, tool_status),
     "resync": (QUORUM, space_of_resync),

@@ -48,9 +48,11 @@ def fault_of(w, step):
 
 
 def perform(w, step):
-    kind = steps.KINDS[step.kind]
+    kind, began = steps.KINDS[step.kind], time.monotonic()
     if kind.needs_vm:
         steps.start(w)
+    # With copy-on-read, librbd waits for the lock in the VM's first read.
+    startup = time.monotonic() - began
     w.outcome.vm = w.vm and w.vm.name
     w.outcome.has_fresh_reader = bool(w.vm and w.vm.is_fresh_reader())
     with contextlib.ExitStack() as fault, contextlib.ExitStack() as stack:
@@ -61,7 +63,7 @@ def perform(w, step):
             if step.fault.start == "early":
                 w.sleep(min(1.5, step.fault.seconds / 2))
         w.start_clock()
-        began = time.monotonic()
+        began = time.monotonic() - startup
         stack.callback(lambda: setattr(w.outcome, "seconds", time.monotonic() - began))
         if step.is_busy and w.vm:
             requests = steps.make_requests(w, "write", steps.places(w, "scattered"))
@@ -131,24 +133,32 @@ def play_steps(w, scenario, judge, outcomes):
     """Fills `outcomes`, and returns the Cost. If a step fails only here or only in the Run `judge`, later
     steps would start from different states. The run then continues with the scenario's ending."""
     cost, had_fault, space, is_complete = None, False, 0, True
-    operations, counter, began = collections.Counter(), w.storage.operations(), time.monotonic()
+    operations, traffic, began = collections.Counter(), collections.Counter(), time.monotonic()
+
+    def counters():
+        return w.storage.operations(), w.storage.traffic()
+
+    def count_since(start):
+        for total, now, then in zip((operations, traffic), counters(), start):
+            total.update(now - then)
 
     def space_now():
         return w.storage.space() + space_of(w.path("").glob("image*"))
 
+    counter = counters()
     for step in scenario.steps:
         trouble = {step.fault and step.fault.kind, step.arguments.get("command"), step.kind}
         if step.fault and w.storage.needs_heal(w.disk):
             trouble.add("heal")
         if trouble & UNCOUNTED:
-            operations += w.storage.operations() - counter
+            count_since(counter)
         may_corrupt = step.kind.startswith("img_") and w.top.format == "qcow2"
         if may_corrupt and w.vm:
             # After a second writer, QEMU's driver may truncate the image.
             space = max(space, space_now())
         outcome = outcomes[step.number] = play_step(w, step)
         if trouble & UNCOUNTED:
-            counter = w.storage.operations()
+            counter = counters()
         had_fault |= bool(step.fault or "restart" in trouble)
         has_outage = step.fault and step.fault.kind not in ("locked", "frozen")
         is_explained = has_outage if steps.KINDS[step.kind].is_tool else had_fault
@@ -168,8 +178,8 @@ def play_steps(w, scenario, judge, outcomes):
         if all(one.status != Status.VOID for one in outcomes.values()):
             outcomes[step.number] = play_step(w, step)
         if is_complete and step.kind == "quit":
-            operations += w.storage.operations() - counter
-            cost = Cost(operations, max(space, space_now()), round(time.monotonic() - began))
+            count_since(counter)
+            cost = Cost(operations, max(space, space_now()), round(time.monotonic() - began), traffic)
             w.log(f"# {cost}")
     return cost
 

@@ -213,6 +213,8 @@ def search(lab, scenario, args):
     if step := next((one.step for one in c.outcomes.values() if one.wrong and not one.is_corrupt), None):
         say(f"# {name}: QEMU's driver has wrong data: {step}")
     for sides in args.sides:
+        if sides == "mixed" and STORAGES[scenario.driver].is_misread(scenario.disk):
+            continue
         run = lab.run(scenario, sides, c)
         check_faults(lab, scenario, sides, run, [c])
         for finding in costs(c, run):

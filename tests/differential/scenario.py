@@ -240,6 +240,20 @@ class Generator:
             self._step("requests", **BURST),
         )
 
+    def crowds(self):
+        """Little else than crowds, so that their costs stand out. One of four scenarios has a short fault."""
+        chance = self._chance
+        # The first flush turns the cache on.
+        self._add(*[self._step("flush")] * chance.choice((0, 1, 1)))
+        steps = [self._step("crowd") for _ in range(chance.randint(2, 4))]
+        if chance.random() < 0.25:
+            index = chance.randrange(len(steps))
+            fault = self._fault(steps[index], chance.choice(("full", "any")))
+            steps[index] = steps[index]._replace(fault=fault._replace(seconds=min(fault.seconds, 8)))
+        if chance.random() < 0.25:
+            steps.insert(1, self._step("rbd_snapshot", action=("create",), is_valid=(True,)))
+        self._add(*steps)
+
 
 def generate(driver, seed):
     generator = Generator(driver, seed)
@@ -247,6 +261,8 @@ def generate(driver, seed):
         generator.full_storage()
     elif seed % 16 == 9 and driver == "rbd":
         generator.lost_pool()
+    elif seed % 2 == 0 and driver == "rbd":
+        generator.crowds()
     elif seed % 3:
         generator.history()
     else:

@@ -7,20 +7,23 @@ tells the World what a success has done to the data.
 
 import collections
 import contextlib
+import itertools
 import json
 import subprocess
 import time
 
-from content import ANY, KIB, MIB, PATTERNS, Content
+from content import ANY, KIB, MIB, PATTERNS, SECTOR, Content
 from lib.qmp import QmpError
 from lib.virtio import BUFFER, DISCARD, FLUSH, READ, ZEROES, Request
-from vm import DEPTH, Failed, Write
+from vm import DEPTH, SLOTS, Failed, Write
 from world import beside
 
 BOTH, FORMATS, MOSTLY = (False, True), ("raw", "qcow2"), (True,) * 5 + (False,)
 BLOCK = 4 * KIB
 # Seconds after which Ceph has dropped the watch of a dead client.
 EXPIRY = 36
+# The size of an rbd object, and the stripe count of a striped image. Its stripe unit is BUFFER.
+OBJECT, STRIPES = 4 * MIB, 3
 
 Kind = collections.namedtuple(
     "Kind", "name function weight feature needs_vm is_tool allows_busy has_middle choices"
@@ -105,6 +108,36 @@ def requests(w, kind, shape, depth, then):
         flush(w)
     if then == "quit":
         quit_(w, "quit")
+
+
+def crowded_places(w, shape, objects):
+    """DEPTH to SLOTS places in a few rbd objects. They don't overlap, but may share a sector of 4 KiB."""
+    chance, stripes = w.chance, STRIPES if w.disk["is_striped"] else 1
+    units = collections.defaultdict(list)
+    for at in range(0, min(w.content.size, 3 * OBJECT), BUFFER):
+        units[at // (stripes * OBJECT), at // BUFFER % stripes].append(at)
+    chosen = [at for some in chance.sample(list(units.values()), min(objects, len(units))) for at in some]
+    count, found = chance.randint(DEPTH, SLOTS), []
+    for at in chance.sample(chosen, min(count, len(chosen))):
+        cuts = {"blocks": 0, "parts": 2, "neighbours": 5}[shape]
+        bounds = sorted(chance.sample(range(0, BUFFER + 1, SECTOR), cuts)) or (0, BUFFER)
+        found += [(at + start, end - start) for start, end in itertools.pairwise(bounds)]
+    return chance.sample(found[:count], len(found[:count]))
+
+
+@step(
+    6,
+    "rbd",
+    kind=("write", "write", "discard", "discard", "zero", "unmap", "mixed", "mixed", "mixed"),
+    shape=("blocks", "blocks", "parts", "neighbours"),
+    objects=(1, 2),
+    then=("", "flush"),
+)
+def crowd(w, kind, shape, objects, then):
+    """Many requests meet in one or two objects."""
+    w.vm.requests(make_requests(w, kind, crowded_places(w, shape, objects)), SLOTS)
+    if then:
+        flush(w)
 
 
 @step(2, "guest")

@@ -13,10 +13,11 @@ import time
 
 from content import MIB
 from lib.ceph import Ceph, quick_keys
-from lib.costs import operations
+from lib.costs import operations, traffic
 from lib.gluster import Gluster
 from lib.replication import free_port
-from steps import EXPIRY
+from lib.virtio import BUFFER
+from steps import BOTH, EXPIRY, STRIPES
 from world import Image
 
 # The commands of commands.sh before a step, and beside the step. Requests are in flight at a reset or a
@@ -129,6 +130,11 @@ class Storage:
         return True
 
     @staticmethod
+    def is_misread(disk):
+        """Whether QEMU's driver is known to return wrong data from this disk."""
+        return False
+
+    @staticmethod
     def needs_heal(disk):
         """Whether an operator has to wait for a heal after each fault, with any driver."""
         return False
@@ -137,6 +143,10 @@ class Storage:
         """A command that gives the clients time to reconnect. Their pauses grow up to 16 s, and no event ends
         them."""
         return f"sleep {5 + min(fault.seconds, 13) * (fault.kind == 'down')}"
+
+    def traffic(self):
+        """A Counter of the bytes that the servers have "received" and "sent", if they count bytes."""
+        return collections.Counter()
 
     def check(self, world):
         """The last inspection, which may change the image."""
@@ -156,31 +166,45 @@ class Storage:
 class RbdStorage(Storage):
     """A monitor and an OSD, with a new pool for each run."""
 
+    # The features of each layout.
     LAYOUTS = {
-        "default": "",
-        "clone": "",
-        "layering": "--image-feature layering",
-        "striped": "--stripe-unit 64K --stripe-count 3",
-        "journal": "--image-feature layering,exclusive-lock,object-map,fast-diff,deep-flatten,journaling",
-        "encrypted": "",
+        "layering": "layering",
+        "lock": "layering,exclusive-lock",
+        "default": "layering,exclusive-lock,object-map,fast-diff,deep-flatten",
+        "journal": "layering,exclusive-lock,journaling",
+        "all": "layering,exclusive-lock,object-map,fast-diff,deep-flatten,journaling",
     }
-    CHOICES = {"layout": (*LAYOUTS, "default", "default", "clone")}
+    CHOICES = {
+        "layout": (*LAYOUTS, "layering", "layering", "default", "default", "default"),
+        "encryption": (None, None, None, "luks1", "luks2", "luks2"),
+        "has_parent": BOTH,
+        "is_striped": (False, False, True),
+        "copy_on_read": (False, False, True),
+        "shares_connections": (False, False, True),
+    }
     # Only Ceph keeps the state of a dead client.
     EVENTS = ("down", "silent", "any", "kill", "kill", "kill")
-    # The size of a LUKS 1 header.
-    HEADER = 4 * MIB
     _ceph = None
 
-    @staticmethod
-    def restrict(disk):
-        # In an encrypted object, librbd reads garbage where nobody has written.
-        if disk["layout"] == "encrypted":
-            return {"format": "raw", "data": "full"}
-        return {"size": min(disk["size"], 96 * MIB)} if disk["layout"] in ("layering", "striped") else {}
+    @classmethod
+    def restrict(cls, disk):
+        # librbd doesn't encrypt an image with a journal.
+        if "journaling" in cls.LAYOUTS[disk["layout"]]:
+            disk = disk | {"encryption": None}
+        if disk["encryption"]:
+            # Zeroes are written as data.
+            return {"format": "raw", "size": 12 * MIB}
+        has_holes = "object-map" in cls.LAYOUTS[disk["layout"]] and not disk["is_striped"]
+        return disk if has_holes else disk | {"size": min(disk["size"], 96 * MIB)}
 
     @staticmethod
     def creates(disk):
-        return disk["layout"] != "encrypted"
+        return not disk["encryption"]
+
+    @staticmethod
+    def is_misread(disk):
+        # In an encrypted object librbd reads garbage where nobody has written, and misplaces stripes.
+        return bool(disk["encryption"]) and (disk["data"] != "full" or disk["is_striped"])
 
     @staticmethod
     def faults(_):
@@ -201,43 +225,59 @@ class RbdStorage(Storage):
         self._ceph.command("osd pool create", pool="rbd", pg_num=1)
         self._ceph.command("osd blocklist clear")
         world.log('ceph_server start --store bluestore; ceph_server pool rbd; eval "$(ceph_server env)"')
-        self._layout = layout = world.disk["layout"]
-        options = self.LAYOUTS[layout]
-        if world.disk.get("has_data_pool"):
+        disk = world.disk
+        self._encryption = disk["encryption"]
+        self.variables["QBR_RBD_SHARE_CONNECTIONS"] = is_shared = str(int(disk["shares_connections"]))
+        world.log(f"export QBR_RBD_SHARE_CONNECTIONS={is_shared}")
+        options = f"--image-feature {self.LAYOUTS[disk['layout']]}"
+        options += f" --stripe-unit {BUFFER} --stripe-count {STRIPES}" * disk["is_striped"]
+        if disk.get("has_data_pool"):
             world.log("ceph_server pool data")
             self._ceph.command("osd pool create", pool="data", pg_num=1)
-            options += " --data-pool data"
-        lines = [f"import {options} {world.path('initial')} {'base' if layout == 'clone' else 'disk'}"]
-        if layout == "encrypted":
-            world.arrange("echo -n passphrase > passphrase")
-            self._rbd(world, f"create {options} -s {(world.disk['size'] + self.HEADER) // MIB} disk")
-            self._rbd(world, f"encryption format disk luks1 {world.path('passphrase')}")
-            world.tool(f"qemu-img convert -n -f raw -O raw initial '{self.url('disk')}'", "c")
-            lines = []
-        if layout == "clone":
-            lines += ["snap create base@base", "clone --rbd-default-clone-format 2 base@base disk"]
-        if world.disk["snapshot"] and world.disk["format"] == "raw":
-            lines.append("snap create disk@old")
-        for line in lines:
-            self._rbd(world, line)
+        name = "base" if disk["has_parent"] else "disk"
+        self._import(world, name, options + " --data-pool data" * bool(disk.get("has_data_pool")))
+        if disk["has_parent"]:
+            self._rbd(world, "snap create base@base")
+            self._rbd(world, f"clone --rbd-default-clone-format 2 {options} base@base disk")
+        if disk["snapshot"] and disk["format"] == "raw":
+            self._rbd(world, "snap create disk@old")
+        if disk["copy_on_read"]:
+            self._rbd(world, "config pool set rbd rbd_clone_copy_on_read true")
+
+    def _import(self, world, name, options):
+        if not self._encryption:
+            self._rbd(world, f"import {options} {world.path('initial')} {name}")
+            return
+        world.arrange("echo -n passphrase > passphrase")
+        passphrase, size = world.path("passphrase"), world.disk["size"] // MIB
+        self._rbd(world, f"create {options} -s {size + 32} {name}")
+        self._rbd(world, f"encryption format {name} {self._encryption} {passphrase}")
+        # With the key, the size doesn't count the header.
+        self._rbd(world, f"resize --allow-shrink --encryption-passphrase-file {passphrase} -s {size} {name}")
+        world.tool(
+            f"qemu-img convert -n --target-is-zero -f raw -O raw initial '{self.url(name)}'", world.reader
+        )
 
     def _rbd(self, world, line):
         world.log(f"c rbd {line}")
         self._ceph.rbd(*line.split(), variables=quick_keys() if "encryption" in line else None)
 
     def url(self, name, snapshot=None):
-        if self._layout == "encrypted":
+        if self._encryption:
             return "json:" + json.dumps(
                 {"file": self.node(name) | ({"snapshot": snapshot} if snapshot else {})}
             )
         return f"rbd:rbd/{name}" + (f"@{snapshot}" if snapshot else "")
 
     def node(self, name):
-        key = {"encrypt": {"format": "luks", "key-secret": "key"}} if self._layout == "encrypted" else {}
+        key = {"encrypt": {"format": "luks-any", "key-secret": "key"}} if self._encryption else {}
         return {"driver": "rbd", "pool": "rbd", "image": name, **key}
 
     def operations(self):
         return collections.Counter(op=operations(self._ceph))
+
+    def traffic(self):
+        return traffic(self._ceph)
 
     def inspect(self, world):
         if "rbd" not in self._ceph.command("osd pool ls"):

@@ -9,7 +9,7 @@ from content import MIB, SECTOR
 
 FACTOR = 1.3
 # What may be added to FACTOR times the figure of QEMU's drivers. SECONDS is for a step, the others for a run.
-SECONDS, OPERATIONS, SPACE = 15, 100, 4 * MIB
+SECONDS, OPERATIONS, SPACE, TRAFFIC = 15, 100, 4 * MIB, 4 * MIB
 WATCH = 30
 # The last steps of each run, which read and check the final image.
 FINAL_READS = ("read_with_c", "check_with_c")
@@ -50,6 +50,8 @@ class Outcome:
     has_lost_pool: bool = False
     # A mixed run has started no process with our drivers yet. So they are not to blame for this step.
     is_only_c: bool = False
+    # QEMU's driver misreads this disk, so its wrong data excuses none.
+    is_misread: bool = False
     # The name of the VM at the start of the step.
     vm: str = None
     # At the start of the step, the guest has just read, and has not written yet.
@@ -71,7 +73,8 @@ class Outcome:
 
 
 # `operations` is a Counter, by the type of the request. `space` is in bytes. `seconds` is the run's time.
-Cost = collections.namedtuple("Cost", "operations space seconds")
+# `traffic` is as in Storage.traffic.
+Cost = collections.namedtuple("Cost", "operations space seconds traffic")
 
 
 class Run(collections.namedtuple("Run", "outcomes cost commands")):
@@ -113,7 +116,8 @@ def faults(judges, ours):
         if is_damaged(our) and not any(map(is_damaged, theirs)):
             yield Finding("damaged image", our.step, our.message)
         for image, wrong in sorted(our.wrong.items()):
-            if wrong := wrong.difference(*(their.wrong.get(image, ()) for their in theirs)):
+            excused = () if our.is_misread else [their.wrong.get(image, ()) for their in theirs]
+            if wrong := wrong.difference(*excused):
                 detail = f"{image}: {len(wrong)} sectors, from byte {min(wrong) * SECTOR}"
                 yield Finding("wrong data", our.step, detail)
 
@@ -147,6 +151,13 @@ def costs(c, ours):
             yield Finding("operations", None, f"{dict(ours.cost.operations)}, C: {dict(c.cost.operations)}")
         if ours.cost.space > FACTOR * c.cost.space + SPACE:
             yield Finding("space", None, f"{ours.cost.space} bytes, C: {c.cost.space}")
+        for way, count in ours.cost.traffic.items():
+            if excess_traffic(c, ours, way) > 0:
+                yield Finding(f"bytes {way}", None, f"{count}, C: {c.cost.traffic[way]}")
+
+
+def excess_traffic(c, ours, way):
+    return ours.cost.traffic[way] - FACTOR * c.cost.traffic[way] - TRAFFIC
 
 
 def excess_operations(c, ours):

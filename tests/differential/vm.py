@@ -10,7 +10,8 @@ from content import data_of
 from lib.qmp import QmpError
 from lib.virtio import DISCARD, FLUSH, READ, WRITE, ZEROES, Disk, QueueGuest, Request
 
-DEPTH = 16
+# How many requests a busy guest has in flight, and the most that a guest can have.
+DEPTH, SLOTS = 16, 32
 # A guest repeats a failed request after each of these pauses, in seconds.
 RETRIES = (0.2, 1, 3)
 
@@ -98,7 +99,7 @@ class Vm:
         if source:
             source.disk.plug_into(self.machine, drive=node)
         else:
-            self.disk = Disk(self.machine, 0, node, 1, DEPTH, (), options)
+            self.disk = Disk(self.machine, 0, node, 1, SLOTS, (), options)
 
     def requests(self, requests, depth=1, pause=0):
         """Sends requests that don't overlap, and checks the data of reads."""

@@ -72,6 +72,10 @@ class World:
         self.is_direct = self.disk["cache"] == "none"
         # QEMU's driver can't open members, so other runs have plain children.
         self.has_members = bool(self.disk.get("members")) and sides == "ours"
+        # QEMU's driver is no judge of this run's data, so only the Content is.
+        self.is_misread = sides == "ours" and storage.is_misread(self.disk)
+        # The side that reads an image for a check.
+        self.reader = "ours" if self.has_members or self.is_misread else "c"
         # A fault has ended, and no inspection has waited for the recovery yet.
         self.is_recovering = False
         # See Outcome.
@@ -88,7 +92,9 @@ class World:
     def begin(self, step):
         """A step's random choices don't depend on other steps, so shrinking leaves them as they are."""
         self.step, self.late_fault = step, None
-        self.outcome = Outcome(step, is_corrupt=self.is_corrupt, is_only_c=self._is_only_c)
+        self.outcome = Outcome(
+            step, is_corrupt=self.is_corrupt, is_only_c=self._is_only_c, is_misread=self.is_misread
+        )
         # The images that the step has written, with their Content. They are read after the fault.
         self.copies = []
         self.chance = random.Random(f"{self._seed} {step.number}")
@@ -161,7 +167,7 @@ class World:
         if request.kind == WRITE:
             return frozenset({request.value})
         # A discard may uncover a parent, or leave zeroes that are then decrypted.
-        is_zero = len(self.chain) == 1 and self.disk["layout"] not in ("clone", "encrypted")
+        is_zero = len(self.chain) == 1 and not self.disk.get("has_parent") and not self.disk.get("encryption")
         return {ZEROES: ZERO, DISCARD: ZERO if is_zero else ANY}.get(request.kind)
 
     def write_command(self, value, offset, length):
@@ -223,7 +229,7 @@ class World:
     def tool(self, line, side=None, good=(0,)):
         """Runs a command as part of a step. Returns its exit status."""
         side = self.next_side() if side is None else side
-        if self.disk["layout"] == "encrypted":
+        if self.disk.get("encryption"):
             line = re.sub(r"^qemu-(io|img \w+)", rf"\g<0> --object {SECRET}", line)
         line = f"{side} {line}".strip()
         self.log(line)
@@ -266,7 +272,7 @@ class World:
         ]
 
     def boot(self, *options, side=None):
-        options += ("-object", SECRET) * (self.disk["layout"] == "encrypted")
+        options += ("-object", SECRET) * bool(self.disk.get("encryption"))
         self.vms.append(Vm(self, f"vm{len(self.vms) + 1}", *options, side=side))
         return self.vms[-1]
 
@@ -285,8 +291,8 @@ class World:
         self.path(name).unlink()
 
     def read(self, command, good=(0,)):
-        """Runs qemu-img with QEMU's drivers, if they can open the disk."""
-        line, side = f"qemu-img {command}", "ours" if self.has_members else "c"
+        """Runs qemu-img with QEMU's drivers, if they can read the disk."""
+        line, side = f"qemu-img {command}", self.reader
         # QEMU's gluster driver sometimes crashes at the exit. An image that is to blame does it every time.
         for _ in range(4 * (self.driver == "gluster")):
             if self.tool(line, side, (*good, *CRASHES)) in good:

@@ -17,7 +17,7 @@ sys.path.insert(0, os.path.join(TOP, "tests", "differential"))
 import run  # noqa: E402
 from content import MIB, SECTOR, Content, data_of  # noqa: E402
 from exceptions import COSTS, FULL_POOL, NO_VOTERS, OPERATIONS, YANKED, trades_of  # noqa: E402
-from scenario import Fault, Step, generate  # noqa: E402
+from scenario import CHOICES, Fault, Step, generate  # noqa: E402
 from steps import KINDS  # noqa: E402
 from storage import FAULTS, STORAGES  # noqa: E402
 from verdict import Cost, Outcome, Run, Status, costs, faults  # noqa: E402
@@ -25,7 +25,15 @@ from world import World  # noqa: E402
 
 LAST = Step(9, "flush")
 SCENARIO = generate("rbd", 1)._replace(
-    disk={"layout": "default", "format": "raw", "cache": "none", "size": MIB},
+    disk={
+        "layout": "default",
+        "encryption": None,
+        "is_striped": False,
+        "copy_on_read": False,
+        "format": "raw",
+        "cache": "none",
+        "size": MIB,
+    },
     steps=[
         *(Step(number, "flush", {}, Fault("silent", "osd", 1, "before"), True) for number in range(1, 9)),
         LAST,
@@ -37,8 +45,9 @@ WRONG, OTHER_SECTOR = {"wrong": {"disk": {0}}}, {"wrong": {"disk": {1}}}
 MEMBERS = "quorum create"
 
 
-def result(operations=1000, space=100 * MIB, step=LAST, log="", **outcome):
-    cost = Cost(collections.Counter(op=operations), space, 10)
+def result(operations=1000, space=100 * MIB, received=0, sent=0, step=LAST, log="", **outcome):
+    traffic = collections.Counter(received=received, sent=sent)
+    cost = Cost(collections.Counter(op=operations), space, 10, traffic)
     return Run({step.number: Outcome(step, **outcome)}, cost, [log])
 
 
@@ -111,6 +120,8 @@ def verdicts():
     yield "wrong data that C has too is not worse", rules(WRONG, WRONG), []
     yield "wrong data where C fails is worse", rules(FAILED, WRONG), ["wrong data"]
     yield "wrong data in another sector than C's is worse", rules(OTHER_SECTOR, WRONG), ["wrong data"]
+    misread = WRONG | {"is_misread": True}
+    yield "C's wrong data excuses none on a disk that it misreads", rules(WRONG, misread), ["wrong data"]
     yield "an error is worse than a wait", rules({"seconds": 70}, {"status": Status.RETRIED}), ["retried"]
     yield "a wait is worse than none", rules({"seconds": 1}, {"seconds": 20}), ["slow"]
     yield "a success where C fails is not worse", rules(FAILED, {"changes_data": True}), []
@@ -133,12 +144,17 @@ def verdicts():
         rules({}, {"operations": 1401, "space": 135 * MIB}),
         ["operations", "space"],
     )
+    yield (
+        "bytes above the limit are worse",
+        [rules({"received": 10 * MIB}, {"received": count}) for count in (17 * MIB, 18 * MIB)],
+        [[], ["bytes received"]],
+    )
     left = {"left": collections.Counter(locks=1)}
     yield "more state on the servers is worse", (rules({}, left), rules(left, left)), (["locks"], [])
 
 
 def panics():
-    world = World(SCENARIO, "ours", None, None, "")
+    world = World(SCENARIO, "ours", None, STORAGES["rbd"], "")
     world.begin(LAST)
     world.note_crash("ours", False, "thread '<unnamed>' panicked at src/lib.rs:1:1:\nwrong\n")
     yield "a panic of a thread is a crash", world.outcome.status, Status.CRASHED
@@ -147,7 +163,8 @@ def panics():
 def blamed(sides, *steps):
     """The findings of a costly run with wrong data and an error in each step. A step is given by whether its
     process starts beside a VM. In a mixed run such a process has our drivers, and any other has QEMU's."""
-    world = World(SCENARIO._replace(disk=SCENARIO.disk | {"beside_c": True}), sides, None, None, "")
+    scenario = SCENARIO._replace(disk=SCENARIO.disk | {"beside_c": True})
+    world = World(scenario, sides, None, STORAGES["rbd"], "")
     c, ours = result()._replace(outcomes={}), result(operations=2000)._replace(outcomes={})
     for step, world.vm in zip(SCENARIO.steps, steps):
         world.begin(step)
@@ -240,6 +257,14 @@ def exceptions():
         [admitted("rbd", full, {}, {"operations": count, "log": FULL_POOL}) for count in (1610, 1611)],
         [["full-pool-checks"], []],
     )
+    yield (
+        "the read-ahead admits only bytes that are read",
+        [
+            admitted("rbd", full, {}, ours)
+            for ours in ({"sent": 36 * MIB}, {"sent": 37 * MIB}, {"received": 5 * MIB})
+        ],
+        [["read-ahead"], [], []],
+    )
     final = {"step": SCENARIO.ENDING[-1], "log": YANKED}
     yield "no trade admits a damaged final image", reported([final], [final | FAILED]), "damaged image"
 
@@ -286,6 +311,19 @@ def scenarios():
     yield "a seed always gives the same scenario", generate("rbd", 7), generate("rbd", 7)
     yield "every kind of step occurs", {step.kind for step in (*steps, *SCENARIO.ENDING)}, set(KINDS)
     yield "every kind of fault occurs", {step.fault.kind for step in steps if step.fault}, set(FAULTS)
+    disks = [generate("rbd", seed).disk for seed in range(500)]
+    choices = STORAGES["rbd"].CHOICES | {key: CHOICES[key] for key in ("cache", "snapshot")}
+    settings = [(key, value) for key, values in choices.items() for value in dict.fromkeys(values)]
+    pairs = {pair for pair in itertools.combinations(settings, 2) if pair[0][0] != pair[1][0]}
+    yield (
+        "any two settings of an rbd image meet, apart from a journal and encryption",
+        {
+            (one[1], other[1])
+            for one, other in pairs
+            if not any({one, other} <= disk.items() for disk in disks)
+        },
+        set(itertools.product(("journal", "all"), ("luks1", "luks2"))),
+    )
 
 
 def checks():
