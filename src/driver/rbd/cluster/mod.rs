@@ -6,6 +6,7 @@
 pub(crate) mod connect;
 pub(crate) mod header;
 pub(crate) mod lookup;
+mod monitor;
 pub(crate) mod placement;
 pub(crate) mod readiness;
 pub(crate) mod share;

@@ -2,31 +2,20 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! Asking a monitor which OSDs have an object.
-//!
-//! The library's call blocks as long as the monitors are unreachable, and can't be cancelled. So it runs on a
-//! thread of its own, which holds nothing but the connection, and for which no request and no close waits.
 
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::sync::mpsc::{channel, Receiver};
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::{json, Value};
 
+use super::monitor;
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::errno::Errno;
-use crate::host::{at_exit, spawn_thread, unwind, Condvar, ExitHandler, Mutex, Registration};
 
-/// How long the exit of the process waits for look-ups. One that gets its answer may end the connection,
-/// which should not overlap the exit.
-const EXIT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most OSDs of a placement group that are kept.
 const MAX_OSDS: usize = 32;
-
-/// How many threads look objects up.
-static RUNNING: Mutex<usize> = Mutex::new(0);
-static ENDED: Condvar = Condvar::new();
 
 /// Where an object is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,24 +55,16 @@ pub(crate) type Answers = Receiver<(Address, Result<Placement, Errno>)>;
 /// # Errors
 /// The system's if it has no thread.
 pub(crate) fn start(cluster: &Arc<Cluster>, addresses: Vec<Address>) -> Result<Answers, Errno> {
-    let (cluster, (send, answers), mut running) = (Arc::clone(cluster), channel(), RUNNING.lock());
-    spawn_thread("qbr-rbd-lookup", move || {
-        // A panic has printed its message.
-        let _printed = unwind::catch(move || {
-            let mut min_sizes = HashMap::new();
-            for address in addresses {
-                let placement = look_up(&cluster, &address, &mut min_sizes);
-                if send.send((address, placement)).is_err() {
-                    break;
-                }
+    let (cluster, (send, answers)) = (Arc::clone(cluster), channel());
+    monitor::start(move || {
+        let mut min_sizes = HashMap::new();
+        for address in addresses {
+            let placement = look_up(&cluster, &address, &mut min_sizes);
+            if send.send((address, placement)).is_err() {
+                break;
             }
-        });
-        let mut running = RUNNING.lock();
-        *running = running.saturating_sub(1);
-        ENDED.notify_all();
+        }
     })?;
-    *running = running.saturating_add(1);
-    at_exit::<LookUps>();
     Ok(answers)
 }
 
@@ -123,19 +104,6 @@ fn decode(answer: &[u8], min_size: usize) -> Option<Placement> {
     let osds: Vec<_> = primary.into_iter().chain(others).take(MAX_OSDS).collect();
     let group = answer.get("pgid")?.as_str()?.chars().take(24).collect();
     Some(Placement { group, is_inactive: osds.len() < min_size.min(MAX_OSDS), osds })
-}
-
-struct LookUps;
-
-impl ExitHandler for LookUps {
-    fn registration() -> &'static Registration {
-        static REGISTRATION: Registration = Registration::new();
-        &REGISTRATION
-    }
-
-    fn run() {
-        drop(ENDED.wait_timeout_while(RUNNING.lock(), EXIT_TIMEOUT, |running| *running > 0));
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,51 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Calls of the library that wait for a monitor.
+//!
+//! These calls block as long as the monitors are unreachable, and can't be cancelled. So each one runs on a
+//! thread of its own, which holds nothing but the connection, and for which no request and no close waits.
+
+use std::time::Duration;
+
+use crate::errno::Errno;
+use crate::host::{at_exit, spawn_thread, unwind, Condvar, ExitHandler, Mutex, Registration};
+
+/// How long the exit of the process waits for the threads. A thread that gets its answer may end the
+/// connection, which should not overlap the exit.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How many threads run.
+static RUNNING: Mutex<usize> = Mutex::new(0);
+static ENDED: Condvar = Condvar::new();
+
+/// Starts `call` on a new thread. Does not block.
+///
+/// # Errors
+/// The system's if it has no thread.
+pub(super) fn start(call: impl FnOnce() + Send + 'static) -> Result<(), Errno> {
+    let mut running = RUNNING.lock();
+    spawn_thread("qbr-rbd-lookup", move || {
+        // A panic has printed its message.
+        let _printed = unwind::catch(call);
+        let mut running = RUNNING.lock();
+        *running = running.saturating_sub(1);
+        ENDED.notify_all();
+    })?;
+    *running = running.saturating_add(1);
+    at_exit::<Calls>();
+    Ok(())
+}
+
+struct Calls;
+
+impl ExitHandler for Calls {
+    fn registration() -> &'static Registration {
+        static REGISTRATION: Registration = Registration::new();
+        &REGISTRATION
+    }
+
+    fn run() {
+        drop(ENDED.wait_timeout_while(RUNNING.lock(), EXIT_TIMEOUT, |running| *running > 0));
+    }
+}
