@@ -227,7 +227,15 @@ impl Cluster {
         Errno::check(ret.into())?;
         // Wait for the new OSD map, so that no OSD handles our next operations before it knows the blocklist
         // entry.
-        // SAFETY: as above.
+        self.update_osd_map()
+    }
+
+    /// Fetches the monitors' newest OSD map. Blocks as long as no monitor answers, whatever the timeouts are.
+    ///
+    /// # Errors
+    /// The library's.
+    pub fn update_osd_map(&self) -> Result<(), Errno> {
+        // SAFETY: the cluster is valid (type invariant).
         let ret = unsafe { rados_wait_for_latest_osdmap(self.raw.as_ptr()) };
         Errno::check(ret.into()).map(drop)
     }
@@ -237,11 +245,10 @@ impl Cluster {
     /// # Errors
     /// The monitor's.
     pub fn pool_names(&self) -> Result<Vec<CString>, Errno> {
-        // SAFETY: the cluster is valid (type invariant).
-        Errno::check(unsafe { rados_wait_for_latest_osdmap(self.raw.as_ptr()) }.into())?;
+        self.update_osd_map()?;
         let mut names = vec![0_u8; 1024];
         loop {
-            // SAFETY: as above; the library writes at most `names.len()` bytes.
+            // SAFETY: the cluster is valid (type invariant); the library writes at most `names.len()` bytes.
             let ret = unsafe { rados_pool_list(self.raw.as_ptr(), names.as_mut_ptr().cast(), names.len()) };
             let needed = usize::try_from(Errno::check(ret.into())?).map_err(|_| Errno::EIO)?;
             if needed <= names.len() {

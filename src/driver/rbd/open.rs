@@ -138,8 +138,6 @@ fn connect_and_open(
         // The tickets of the connection may be older than the user's capabilities, or it was blocklisted
         // unnoticed.
         Some(Err(error)) if error.errno().is_denied() || error.errno().code() == libc::ESHUTDOWN => {}
-        // Its OSD map may have had a deleted pool of the same name.
-        Some(Err(error)) if error.errno() == Errno::ENODEV => {}
         Some(opened) => return opened,
         None => {}
     }

@@ -109,6 +109,27 @@ TEST(rbd_share_needs_the_same_way_to_connect)
     close_two(&a, &b);
 }
 
+TEST(rbd_share_connection_that_gets_no_osd_map_gets_no_more_nodes)
+{
+    BlockDriverState a = { 0 }, b = { 0 };
+
+    share("1");
+    ceph_close_gate(CEPH_OSD_MAP);
+    open_two(&a, &b);
+    CHECK_INT(ceph_clients(), 2);
+    check_works(&a);
+    rbd.close(&b);
+    rbd_open_ok(&b, OPTIONS("b"), QBR_O_RDWR);
+    ceph_wait_for(CEPH_OSD_MAP, 1);
+    CHECK_INT(ceph_count(CEPH_OSD_MAP), 1);
+    /* No close waits for the map, and the thread that does ends the connection. */
+    rbd.close(&a);
+    rbd.close(&b);
+    CHECK_INT(ceph_clients(), 1);
+    ceph_open_gate(CEPH_OSD_MAP);
+    ceph_wait_for_no_client();
+}
+
 /* --- The client is shut out ----------------------------------------------------------------------------- */
 
 TEST(rbd_share_nodes_that_were_shut_out_go_on_with_one_new_connection)

@@ -341,7 +341,7 @@ int rados_wait_for_latest_osdmap(rados_t cluster)
 {
     (void)cluster;
     ceph_blocks("a callback waits for a map");
-    return 0;
+    return ceph_begin(CEPH_OSD_MAP);
 }
 
 /* --- Handles -------------------------------------------------------------------------------------------- */

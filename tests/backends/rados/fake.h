@@ -33,6 +33,8 @@ enum ceph_call {
      * min_size of 2.
      */
     CEPH_MON_COMMAND,
+    /* The wait for the newest OSD map. */
+    CEPH_OSD_MAP,
     CEPH_COMPLETION,
     /* From here on asynchronous. */
     CEPH_READ,

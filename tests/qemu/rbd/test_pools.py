@@ -107,8 +107,8 @@ class Doomed:
     """A new pool, and the images of a chain that uses it. `names` are the images of the last level. A
     journal is in the new pool, too."""
 
-    def __init__(self, t, chain, *names, size=SIZE):
-        self._t, self._ceph, self.name = t, plain(t), t.image("pool")
+    def __init__(self, t, chain, *names, size=SIZE, pool="pool"):
+        self._t, self._ceph, self.name = t, plain(t), t.image(pool)
         self._ceph.command("osd pool create", pool=self.name, pg_num=1)
         levels = [
             [self.name if one == DOOMED else one for one in (pool, data)]

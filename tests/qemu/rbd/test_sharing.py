@@ -1,16 +1,22 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Shared connections: a new disk gets what the cluster and the configuration say now."""
 
-from lib.harness import check, check_equal, test
-from lib.nbd import Client
-from lib.qmp import Daemon
-from lib.rbd import DATA_POOL, MIB, POOL, make, node, plain, spec
+import contextlib
+import time
+
+from lib.harness import check, check_equal, check_latency, test
+from lib.model import Model, compare
+from lib.nbd import Client, NbdError
+from lib.qmp import Daemon, QmpError
+from lib.rbd import DATA_POOL, MIB, POOL, exported, make, node, plain, spec
+
+from .test_pools import BLOCK, CONTENT, DOOMED, Doomed, level
 
 SHARING = {"QBR_RBD_SHARE_CONNECTIONS": "1"}
 
 
-def client_of(t, name):
-    (watcher,) = plain(t).rbd_json("status", spec(t, name))["watchers"]
+def client_of(t, name, pool=POOL):
+    (watcher,) = plain(t).rbd_json("status", spec(t, name, pool))["watchers"]
     return watcher["client"]
 
 
@@ -41,3 +47,89 @@ def disk_gets_a_new_connection_after_a_change_of_the_configuration_file(t):
                 ceph.with_settings(conf, rbd_qos_iops_limit=1000)
         check_equal(client_of(t, "a"), client_of(t, "b"))
         check(client_of(t, "c") != client_of(t, "a"), "the old connection is shared")
+
+
+@test()
+def disk_is_in_the_pool_that_has_the_name_now(t):
+    ceph = plain(t)
+    make(t)
+    with contextlib.ExitStack() as stack:
+        old = stack.enter_context(Doomed(t, [level(DOOMED)], "b", pool="old")).name
+        new = stack.enter_context(Doomed(t, [level(DOOMED)], "b", pool="new")).name
+        daemon = stack.enter_context(Daemon(t.cell, t.work, variables=SHARING))
+        daemon.add(node(t))
+        for source, target in ((old, t.image("between")), (new, old), (t.image("between"), new)):
+            ceph.command("osd pool rename", srcpool=source, destpool=target)
+        daemon.add(node(t, "b", "g", old))
+        with Client(t.work, daemon.export()) as guest:
+            guest.write(0, b"x" * BLOCK)
+            guest.flush()
+        compare(CONTENT, exported(t, "b", new), "the pool that had the name")
+        compare(b"x" * BLOCK + CONTENT[BLOCK:], exported(t, "b", old), "the pool that has the name")
+        check_equal(client_of(t, "b", old), client_of(t, "a"))
+
+
+@test()
+def disk_opens_after_the_flag_eio_of_its_pool_was_cleared(t):
+    with Doomed(t, [level(DOOMED)], "a", "b") as pool, Daemon(t.cell, t.work, variables=SHARING) as daemon:
+        daemon.add(node(t, "a", "a", pool.name, cache={"direct": True}))
+        with Client(t.work, daemon.export("a"), "a") as guest:
+            pool.set_eio()
+            with contextlib.suppress(NbdError):
+                guest.read(0, MIB)
+                check(False, "the first disk doesn't meet the flag")
+        plain(t).set_pool(pool.name, "eio", "false")
+        daemon.add(node(t, "b", "g", pool.name))
+        with Client(t.work, daemon.export()) as guest:
+            compare(CONTENT, guest.read_all(), "the second disk")
+
+
+def failed_open(daemon, options):
+    """The message, and the seconds."""
+    begun = time.monotonic()
+    try:
+        daemon.add(options)
+    except QmpError as error:
+        return str(error), time.monotonic() - begun
+    return check(False, "the open succeeds")
+
+
+@test(alone=True)
+def open_without_a_monitor_fails_as_on_a_new_connection_and_the_first_disk_works(t):
+    ceph, model = plain(t), Model(MIB, 113)
+    conf = ceph.with_settings(t.path("host.conf"), client_mount_timeout=2)
+    first, second = (node(t, name, name, conf=conf) for name in "ab")
+    make(t, "a", MIB)
+    make(t, "b", MIB)
+    with Daemon(t.cell, t.work, variables=SHARING) as daemon, Daemon(t.cell, t.work) as unshared:
+        daemon.add(first)
+        with Client(t.work, daemon.export("a"), "a") as guest:
+            model.run(guest, 20)
+            ceph.stop_mon()
+            try:
+                (message, seconds), (wanted, limit) = (failed_open(one, second) for one in (daemon, unshared))
+                model.run(guest, 50)
+            finally:
+                ceph.cont_mon()
+            t.note(f"{seconds:.1f} s; on a new connection {limit:.1f} s")
+            check_equal(message, wanted)
+            check_latency(seconds < limit + 2, f"{seconds:.1f} s instead of {limit:.1f} s")
+            daemon.add(second)
+            model.check_all(guest)
+
+
+@test(alone=True)
+def exit_does_not_wait_for_the_osd_map_of_a_failed_open(t):
+    ceph = plain(t)
+    conf = ceph.with_settings(t.path("host.conf"), client_mount_timeout=2)
+    make(t, "a", MIB)
+    with Daemon(t.cell, t.work, variables=SHARING) as daemon:
+        daemon.add(node(t, conf=conf))
+        ceph.stop_mon()
+        try:
+            failed_open(daemon, node(t, "b", "b", conf=conf))
+            check("qbr-rbd-lookup" in daemon.threads(), "no thread waits for the map")
+            check_equal(daemon.quit(), 0)
+        finally:
+            ceph.cont_mon()
+    check_equal(ceph.rbd_json("status", spec(t))["watchers"], [])

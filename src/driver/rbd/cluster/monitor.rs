@@ -6,8 +6,11 @@
 //! These calls block as long as the monitors are unreachable, and can't be cancelled. So each one runs on a
 //! thread of its own, which holds nothing but the connection, and for which no request and no close waits.
 
+use std::sync::mpsc::channel;
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backend::rados::Cluster;
 use crate::errno::Errno;
 use crate::host::{at_exit, spawn_thread, unwind, Condvar, ExitHandler, Mutex, Registration};
 
@@ -35,6 +38,21 @@ pub(super) fn start(call: impl FnOnce() + Send + 'static) -> Result<(), Errno> {
     *running = running.saturating_add(1);
     at_exit::<Calls>();
     Ok(())
+}
+
+/// Fetches the newest OSD map. Blocks for `timeout` at most; then the call continues in the background.
+///
+/// # Errors
+/// `ETIMEDOUT`; the library's; as [`start`].
+pub(super) fn update_osd_map(cluster: &Arc<Cluster>, timeout: Duration) -> Result<(), Errno> {
+    let (cluster, (send, updated)) = (Arc::clone(cluster), channel());
+    start(move || {
+        let result = cluster.update_osd_map();
+        // After the answer, the close of the last image has to end the connection.
+        drop(cluster);
+        send.send(result).unwrap_or_default();
+    })?;
+    updated.recv_timeout(timeout).unwrap_or(Err(Errno::ETIMEDOUT))
 }
 
 struct Calls;

@@ -10,15 +10,20 @@
 //! A connection keeps the configuration that it has read, and the capabilities of its tickets. So a changed
 //! configuration file counts as different parameters. If an open is denied on an older connection, it is
 //! retried on a new connection.
+//!
+//! A connection also keeps its OSD map, which has the names and flags of the pools. So a connection gets a
+//! node only after it has fetched the newest map. If that fails, the connection gets no more nodes.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use std::{env, fs};
 
 use super::connect::{connect, Key};
 use super::header::Header;
+use super::monitor;
 use crate::backend::rados::Cluster;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::options::Options;
@@ -27,6 +32,9 @@ use crate::host::Mutex;
 
 /// The environment variable that enables sharing, if it is "1".
 const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
+/// How long an open waits for the newest OSD map, before it makes a new connection. The wait of that
+/// connection obeys the user's timeouts, and may find a monitor that the old connection does not reach.
+const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters that two nodes must have in common to share a connection: where and as which user to
 /// connect.
@@ -113,16 +121,27 @@ fn name_of(options: &Options) -> Name {
 }
 
 impl Connection {
-    /// The newest existing connection that the image may share, if there is one.
+    /// The newest existing connection that the image may share, if there is one. It has the newest OSD map.
+    /// Blocks for [`MAP_TIMEOUT`] at most.
     pub(crate) fn existing(options: &Options, key: Option<&Key>) -> Option<Self> {
         let (params, image) = (ConnectParams::of(options, key)?, name_of(options));
+        let connection = Self::join(&params, &image)?;
+        if monitor::update_osd_map(&connection.cluster, MAP_TIMEOUT).is_err() {
+            SHARED.lock().retain(|entry| entry.cluster.as_ptr() != Arc::as_ptr(&connection.cluster));
+            return None;
+        }
+        Some(connection)
+    }
+
+    /// Adds an image to the newest connection that has these parameters, and lacks the image.
+    fn join(params: &ConnectParams, image: &Name) -> Option<Self> {
         // Nodes are opened one after the other, in the main loop, so this mutex is not contended.
         let mut shared = SHARED.lock();
         shared.retain(|entry| entry.cluster.strong_count() > 0);
-        shared.iter_mut().rev().filter(|entry| entry.params == params).find_map(|entry| {
+        shared.iter_mut().rev().filter(|entry| entry.params == *params).find_map(|entry| {
             let cluster = entry.cluster.upgrade().filter(|cluster| !cluster.is_blocklisted())?;
             entry.images.retain(|(_, image)| image.strong_count() > 0);
-            entry.images.iter().all(|(other, _)| *other != image).then(|| {
+            entry.images.iter().all(|(other, _)| other != image).then(|| {
                 let connection = Self::of(&cluster);
                 entry.images.push((image.clone(), Arc::downgrade(&connection.image)));
                 connection
