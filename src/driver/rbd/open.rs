@@ -10,7 +10,7 @@ use super::cluster::connect::{pool, text, Key};
 use super::cluster::header::Header;
 use super::cluster::lookup::Lookup;
 use super::cluster::run;
-use super::cluster::share::Connection;
+use super::cluster::share::{Connection, NewClient};
 use super::error::Error;
 use super::filename::FileName;
 use super::format::encryption::Probe;
@@ -134,14 +134,15 @@ fn connect_and_open(
     stats: &Stats,
 ) -> Result<Rbd, Error> {
     let open = |connection| open_through(connection, options, key.clone(), encryption, mode, stats);
-    match Connection::existing(options, key.as_ref()).map(open) {
+    let client = NewClient::configure(options, key.as_ref())?;
+    match client.existing(options).map(open) {
         // The tickets of the connection may be older than the user's capabilities, or it was blocklisted
         // unnoticed.
         Some(Err(error)) if error.errno().is_denied() || error.errno().code() == libc::ESHUTDOWN => {}
         Some(opened) => return opened,
         None => {}
     }
-    open(Connection::new(options, key.as_ref())?)
+    open(client.connect(options)?)
 }
 
 fn open_through(

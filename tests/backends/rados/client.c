@@ -21,6 +21,8 @@ static struct {
     { "mon_host", "" },
     { "auth_client_required", "cephx, none" },
     { "key", "" },
+    { "keyfile", "" },
+    { "keyring", "" },
     { "client_mount_timeout", "300.000000" },
     { "mon_client_hunt_parallel", "3" },
     { "objecter_inflight_ops", "1024" },
@@ -614,7 +616,13 @@ void ceph_wait_for_no_client(void)
 
 uint64_t ceph_last_client(void)
 {
-    return clients ? clients->number : 0;
+    const struct client *client = clients;
+
+    /* A node on a shared connection leaves a client that has never connected. */
+    while (client && client->ended && !client->connected) {
+        client = client->next;
+    }
+    return client ? client->number : 0;
 }
 
 const char *ceph_client_setting(const char *key)

@@ -2,9 +2,10 @@
 """Shared connections: a new disk gets what the cluster and the configuration say now."""
 
 import contextlib
+import pathlib
 import time
 
-from lib.harness import check, check_equal, check_latency, test
+from lib.harness import cases, check, check_equal, check_latency, test
 from lib.model import Model, compare
 from lib.nbd import Client, NbdError
 from lib.qmp import Daemon, QmpError
@@ -82,6 +83,45 @@ def disk_opens_after_the_flag_eio_of_its_pool_was_cleared(t):
         daemon.add(node(t, "b", "g", pool.name))
         with Client(t.work, daemon.export()) as guest:
             compare(CONTENT, guest.read_all(), "the second disk")
+
+
+# For each way to give a key in a file: the settings, and the environment. {file} is that file's path, and
+# {meta} the same path with a metavariable.
+KEY_FILES = {
+    "keyring": ({"keyring": "{file}"}, {}),
+    "a search path": ({"keyring": "/nonexistent,{meta},/nonexistent/too"}, {}),
+    "keyfile": ({"keyfile": "{file}"}, {}),
+    "CEPH_KEYRING": ({}, {"CEPH_KEYRING": "{file}"}),
+    "--keyring in CEPH_ARGS": ({}, {"CEPH_ARGS": "--keyring {file}"}),
+    "--keyfile in CEPH_ARGS": ({}, {"CEPH_ARGS": "--keyfile {file}"}),
+}
+
+
+def new_key(t, way):
+    """With the old key, the client could not return to a monitor after that monitor's restart."""
+    ceph, user, keys = plain(t), t.image("user"), []
+    file = pathlib.Path(t.path(f"key.{user}"))
+    paths = {"file": file, "meta": t.path("key.$id")}
+    settings, variables = ({k: text.format(**paths) for k, text in one.items()} for one in KEY_FILES[way])
+    conf = ceph.with_settings(t.path("host.conf"), **settings)
+    with Daemon(t.cell, t.work, variables=SHARING | variables) as daemon:
+        for names in ("ab", "cd"):
+            ceph.command("auth rm", entity=f"client.{user}")
+            ceph.add_user(user, "profile rbd")
+            keys.append(ceph.key(user))
+            file.write_text(keys[-1] if "keyfile" in way else f"[client.{user}]\nkey = {keys[-1]}\n")
+            for name in names:
+                make(t, name, MIB)
+                daemon.add(node(t, name, name, user=user, conf=conf))
+        a, b, c, d = (client_of(t, name) for name in "abcd")
+        check(a == b != c == d, f"the clients are {a}, {b}, {c} and {d}")
+        check(not any(key in daemon.output() for key in keys), "the log has a key")
+
+
+cases(
+    "rbd/sharing",
+    [(f"disk gets a new connection after a change of the key [{way}]", new_key, way) for way in KEY_FILES],
+)
 
 
 def failed_open(daemon, options):

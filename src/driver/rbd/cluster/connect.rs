@@ -17,7 +17,7 @@ use crate::host::qemu;
 pub(crate) const HEADER_SIZE: usize = 1 << 20;
 
 /// A secret key, which `Debug` does not print.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub(crate) struct Key(pub(crate) CString);
 
 impl std::fmt::Debug for Key {
@@ -34,7 +34,14 @@ const READ_POLICY: &CStr = c"rados_replica_read_policy";
 /// # Errors
 /// The library refuses a setting, or no monitor accepts this client.
 pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
-    let cluster = configure(options, key)?;
+    connect_configured(configure(options, key)?, options)
+}
+
+/// Connects a client from [`configure`].
+///
+/// # Errors
+/// No monitor accepts this client.
+pub(super) fn connect_configured(cluster: Cluster, options: &Options) -> Result<Cluster, Error> {
     cluster.connect().map_err(|errno| Error::Connect { user: user_name(options.user.as_deref()), errno })?;
     // Reads of headers, and the wait for writes that have timed out, rely on the order that only the primary
     // OSD keeps.
@@ -52,7 +59,10 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
 }
 
 /// A client with the settings of the configuration file, then those of the options in their order.
-fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
+///
+/// # Errors
+/// The library refuses the file, or a setting.
+pub(super) fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
     let user = options.user.as_deref();
     let cluster = Cluster::new(user).map_err(|errno| Error::Connect { user: user_name(user), errno })?;
     let read = cluster.read_conf(options.conf.as_deref());

@@ -7,9 +7,9 @@
 //! they have the same connection parameters and open different images: the cluster identifies a client by its
 //! connection, and two nodes of one image have to be two clients. A blocklisted connection gets no new nodes.
 //!
-//! A connection keeps the configuration that it has read, and the capabilities of its tickets. So a changed
-//! configuration file counts as different parameters. If an open is denied on an older connection, it is
-//! retried on a new connection.
+//! A connection keeps the configuration and the key that it has read, and the capabilities of its tickets. So
+//! a changed configuration file or keyring counts as different parameters. If an open is denied on an older
+//! connection, it is retried on a new connection.
 //!
 //! A connection also keeps its OSD map, which has the names and flags of the pools. So a connection gets a
 //! node only after it has fetched the newest map. If that fails, the connection gets no more nodes.
@@ -21,7 +21,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{env, fs};
 
-use super::connect::{connect, Key};
+use super::connect::{configure, connect, connect_configured, Key};
 use super::header::Header;
 use super::monitor;
 use crate::backend::rados::Cluster;
@@ -37,7 +37,7 @@ const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters that two nodes must have in common to share a connection: where and as which user to
-/// connect.
+/// connect. They contain secrets, so they have no `Debug`.
 #[derive(PartialEq, Eq)]
 struct ConnectParams {
     conf: Option<CString>,
@@ -47,7 +47,8 @@ struct ConnectParams {
     pairs: Vec<(CString, CString)>,
     mon_host: Option<CString>,
     auth: Option<CString>,
-    key: Option<Key>,
+    /// See [`keys`].
+    keys: Vec<Option<Vec<u8>>>,
 }
 
 /// The content of each configuration file that librados may read.
@@ -58,8 +59,22 @@ fn configuration(options: &Options) -> Vec<Option<Vec<u8>>> {
         Some(file) => vec![file],
         None => ["/etc/ceph/ceph.conf".into(), "ceph.conf".into()].into_iter().chain(home).collect(),
     };
-    // A pipe must keep its content for librados.
-    files.iter().map(|file| Path::new(file).is_file().then(|| fs::read(file).ok()).flatten()).collect()
+    files.iter().map(|file| content(Path::new(file))).collect()
+}
+
+/// Everything from which a configured client may take its key: the setting `key`, and the content of the
+/// files that the settings `keyfile` and `keyring` name. librados has resolved the environment, the defaults
+/// and the metavariables in these settings. `None` if a setting is too long to be read.
+fn keys(client: &Cluster) -> Option<Vec<Option<Vec<u8>>>> {
+    let (key, keyfile, keyring) = (client.get(c"key")?, client.get(c"keyfile")?, client.get(c"keyring")?);
+    let keyrings = keyring.to_bytes().split(|byte| b";,= \t".contains(byte));
+    let files = keyrings.chain([keyfile.to_bytes()]).map(|file| content(Path::new(OsStr::from_bytes(file))));
+    Some(files.chain([Some(key.into_bytes())]).collect())
+}
+
+/// The content of a regular file. A pipe must keep its content for librados.
+fn content(file: &Path) -> Option<Vec<u8>> {
+    file.is_file().then(|| fs::read(file).ok()).flatten()
 }
 
 /// Pool, namespace and name of an image. A snapshot counts as its image.
@@ -101,31 +116,45 @@ pub(crate) struct Connection {
     image: Arc<()>,
 }
 
-impl ConnectParams {
+/// The client that an image would get without sharing. It is configured, and not connected yet.
+pub(crate) struct NewClient {
+    cluster: Cluster,
     /// `None` unless sharing is enabled.
-    fn of(options: &Options, key: Option<&Key>) -> Option<Self> {
-        env::var_os(VARIABLE).is_some_and(|value| value == "1").then(|| Self {
-            conf: options.conf.clone(),
-            configuration: configuration(options),
-            user: options.user.clone(),
-            pairs: options.pairs.clone(),
-            mon_host: options.mon_host.clone(),
-            auth: options.auth.clone(),
-            key: key.cloned(),
-        })
-    }
+    params: Option<ConnectParams>,
 }
 
 fn name_of(options: &Options) -> Name {
     (options.pool.clone(), options.namespace.clone(), options.image.clone())
 }
 
-impl Connection {
-    /// The newest existing connection that the image may share, if there is one. It has the newest OSD map.
-    /// Blocks for [`MAP_TIMEOUT`] at most.
-    pub(crate) fn existing(options: &Options, key: Option<&Key>) -> Option<Self> {
-        let (params, image) = (ConnectParams::of(options, key)?, name_of(options));
-        let connection = Self::join(&params, &image)?;
+impl NewClient {
+    /// Reads the configuration.
+    ///
+    /// # Errors
+    /// As [`configure`].
+    pub(crate) fn configure(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
+        let is_enabled = env::var_os(VARIABLE).is_some_and(|value| value == "1");
+        // Files are read before librados reads them, so the connection is never older than its parameters.
+        let configuration = is_enabled.then(|| configuration(options));
+        let cluster = configure(options, key.map(|key| &key.0))?;
+        let params = configuration.and_then(|configuration| {
+            Some(ConnectParams {
+                conf: options.conf.clone(),
+                configuration,
+                user: options.user.clone(),
+                pairs: options.pairs.clone(),
+                mon_host: options.mon_host.clone(),
+                auth: options.auth.clone(),
+                keys: keys(&cluster)?,
+            })
+        });
+        Ok(Self { cluster, params })
+    }
+
+    /// The newest existing connection that the image may share instead, if there is one. It has the newest
+    /// OSD map. Blocks for [`MAP_TIMEOUT`] at most.
+    pub(crate) fn existing(&self, options: &Options) -> Option<Connection> {
+        let connection = Connection::join(self.params.as_ref()?, &name_of(options))?;
         if monitor::update_osd_map(&connection.cluster, MAP_TIMEOUT).is_err() {
             SHARED.lock().retain(|entry| entry.cluster.as_ptr() != Arc::as_ptr(&connection.cluster));
             return None;
@@ -133,6 +162,21 @@ impl Connection {
         Some(connection)
     }
 
+    /// Makes a connection that later nodes may share. Blocks on the network.
+    ///
+    /// # Errors
+    /// As [`connect_configured`].
+    pub(crate) fn connect(self, options: &Options) -> Result<Connection, Error> {
+        let connection = Connection::of(&Arc::new(connect_configured(self.cluster, options)?));
+        if let Some(params) = self.params {
+            let images = vec![(name_of(options), Arc::downgrade(&connection.image))];
+            SHARED.lock().push(Entry { params, cluster: Arc::downgrade(&connection.cluster), images });
+        }
+        Ok(connection)
+    }
+}
+
+impl Connection {
     /// Adds an image to the newest connection that has these parameters, and lacks the image.
     fn join(params: &ConnectParams, image: &Name) -> Option<Self> {
         // Nodes are opened one after the other, in the main loop, so this mutex is not contended.
@@ -147,20 +191,6 @@ impl Connection {
                 connection
             })
         })
-    }
-
-    /// Makes a connection that later nodes may share. Blocks on the network.
-    ///
-    /// # Errors
-    /// As [`connect`].
-    pub(crate) fn new(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
-        let params = ConnectParams::of(options, key);
-        let connection = Self::private(options, key)?;
-        if let Some(params) = params {
-            let images = vec![(name_of(options), Arc::downgrade(&connection.image))];
-            SHARED.lock().push(Entry { params, cluster: Arc::downgrade(&connection.cluster), images });
-        }
-        Ok(connection)
     }
 
     /// Makes a connection that no node shares. Blocks on the network.
