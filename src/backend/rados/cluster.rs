@@ -3,7 +3,7 @@
 
 //! A connection to a cluster.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ffi::{c_char, CStr, CString};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,8 +39,9 @@ pub struct Cluster {
     queue: OnceLock<SubmitQueue>,
     pending: PendingOperations,
     pub(super) questions: Questions,
-    /// The ids of the pools that a handle has found deleted. Ceph never reuses an id.
-    pub(super) deleted_pools: Mutex<BTreeSet<i64>>,
+    /// The ids of the pools that a handle has found deleted. Ceph never reuses an id. The name stays until
+    /// [`Cluster::take_deleted_pools`] has returned it.
+    pub(super) deleted_pools: Mutex<BTreeMap<i64, Option<CString>>>,
 }
 
 // SAFETY: librados.h allows a rados_t to be used on any thread.
@@ -185,6 +186,12 @@ impl Cluster {
     /// Has [`Cluster::take_slow`] return the next few fast operations, too.
     pub fn keep_fast(&self) {
         self.pending.keep_fast();
+    }
+
+    /// The ids and names of the pools that handles have found deleted since the last call. Returns each pool
+    /// once.
+    pub fn take_deleted_pools(&self) -> Vec<(i64, CString)> {
+        self.deleted_pools.lock().iter_mut().filter_map(|(id, name)| Some((*id, name.take()?))).collect()
     }
 
     /// Whether reads from replicas are safe: the cluster requires OSDs of Ceph 15 or later. Does not block

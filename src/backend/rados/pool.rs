@@ -7,7 +7,7 @@
 //! The library reads namespace and snapshots from the handle at each submission, so changing them would race
 //! with submissions. A handle therefore never changes once it is in use; other settings need a new handle.
 
-use std::ffi::{c_int, CStr};
+use std::ffi::{c_int, CStr, CString};
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 use std::thread;
@@ -19,7 +19,6 @@ use super::holes::Holes;
 use super::pending::Cancellable;
 use super::space::Space;
 use crate::errno::Errno;
-use crate::host::qemu;
 use crate::sys::rados::{
     rados_aio_cancel, rados_ioctx_create, rados_ioctx_create2, rados_ioctx_destroy, rados_ioctx_get_id,
     rados_ioctx_get_pool_name, rados_ioctx_selfmanaged_snap_rollback,
@@ -54,7 +53,7 @@ pub(super) struct IoContext {
     raw: NonNull<std::ffi::c_void>,
     pub(super) cluster: Arc<Cluster>,
     /// The name that the pool had when the handle was created. The OSD map forgets it with the pool.
-    name: String,
+    name: CString,
 }
 
 // SAFETY: librados.h allows a rados_ioctx_t to be used on any thread.
@@ -78,12 +77,7 @@ impl IoContext {
         }
         // SAFETY: the handle is valid (type invariant).
         let id = unsafe { rados_ioctx_get_id(self.raw.as_ptr()) };
-        if self.cluster.deleted_pools.lock().insert(id) {
-            let name = &self.name;
-            qemu::report_error(&format!(
-                "rbd: pool '{name}' (id {id}) was deleted, so requests that need it fail"
-            ));
-        }
+        self.cluster.deleted_pools.lock().entry(id).or_insert_with(|| Some(self.name.clone()));
         Err(Errno::ENODEV)
     }
 
@@ -117,7 +111,7 @@ impl PoolHandle {
     /// # Errors
     /// `ENODEV` if a handle has found the pool deleted; `ENOENT` for any other pool that does not exist.
     pub fn open_by_id(cluster: &Arc<Cluster>, id: i64) -> Result<Self, Errno> {
-        if cluster.deleted_pools.lock().contains(&id) {
+        if cluster.deleted_pools.lock().contains_key(&id) {
             return Err(Errno::ENODEV);
         }
         // SAFETY: the cluster is valid.
@@ -133,10 +127,10 @@ impl PoolHandle {
         Errno::check(create(&raw mut raw).into())?;
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
         // INVARIANT: the library has just created the handle.
-        let mut context = IoContext { raw, cluster: Arc::clone(cluster), name: String::new() };
+        let mut context = IoContext { raw, cluster: Arc::clone(cluster), name: CString::default() };
         let mut name = [0; 512];
         context.copy_name(&mut name);
-        context.name = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy().into_owned();
+        context.name = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_owned();
         Ok(Self {
             holes: Arc::default(),
             context: Arc::new(context),
@@ -273,8 +267,8 @@ impl PoolHandle {
         Self { patience: Some(patience), ..self.clone() }
     }
 
-    /// Looks for the pool in the client's OSD map. Logs a deleted pool, once for each connection. Any thread;
-    /// does not block.
+    /// Looks for the pool in the client's OSD map. [`Cluster::take_deleted_pools`] gets a deleted pool. Any
+    /// thread; does not block.
     ///
     /// # Errors
     /// `ENODEV` if the pool was deleted.

@@ -274,7 +274,7 @@ def requests_fail(t, event, place, cache):
             check(result in ("fails", "succeeds"), f"{name} {result}")
             check(result == "fails" or name not in failing, f"{name} succeeds")
         if event is Doomed.delete and failing:
-            check(f"pool '{pool.name}'" in daemons["ours-"].output(), "the log doesn't name the pool")
+            wait_for(lambda: f"pool '{pool.name}'" in daemons["ours-"].output(), 10, "the pool in the log")
         check_idle(daemons["ours-"])
 
 

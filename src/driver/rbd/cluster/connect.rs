@@ -120,6 +120,16 @@ pub(crate) fn pool_named(cluster: &Arc<Cluster>, name: &CStr) -> Result<PoolHand
     PoolHandle::open(cluster, name).map_err(|errno| Error::Pool { pool: text(name), errno })
 }
 
+/// Logs the pools that the connection has found deleted, each one once.
+pub(crate) fn report_deleted_pools(cluster: &Cluster) {
+    for (id, name) in cluster.take_deleted_pools() {
+        let name = text(&name);
+        qemu::report_error(&format!(
+            "rbd: pool '{name}' (id {id}) was deleted, so requests that need it fail"
+        ));
+    }
+}
+
 /// The full name of the Ceph user, for messages.
 fn user_name(user: Option<&CStr>) -> String {
     user.map_or_else(|| "client.admin".to_owned(), |user| format!("client.{}", text(user)))

@@ -280,7 +280,7 @@ impl ImageState {
     }
 
     /// Records that the image or the snapshot is gone. `errno` is `ENOENT` if another client has removed it,
-    /// which this logs once; or `ENODEV` if the header's pool was deleted, which the backend has logged.
+    /// which this logs once; or `ENODEV` if the header's pool was deleted, which the watchdog logs.
     pub(crate) fn set_removed(&self, errno: Errno) {
         if self.removed.set(errno).is_ok() && errno == Errno::ENOENT {
             let what =

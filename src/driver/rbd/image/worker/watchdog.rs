@@ -3,7 +3,8 @@
 
 //! Detects stalled requests, and reports what they wait for. Runs on the timer thread, and never blocks: the
 //! image's own threads may be waiting, too. For the same reason the watchdog ends the wait for room in the
-//! cache. It also has the OSDs of slow operations looked up, for the statistics and for the log.
+//! cache. It also has the OSDs of slow operations looked up, for the statistics and for the log, and it
+//! logs deleted pools.
 //!
 //! librados does not report that it holds a write back for a full pool. So the watchdog sends a [`Probe`] for
 //! the same object. A read alone would prove nothing: it overtakes a write that waits for a replica, even if
@@ -26,7 +27,7 @@ use super::exit;
 use crate::backend::rados::{
     probe_object, probe_space, Canceller, Effect, PoolHandle, Probe, Replica, Unanswered,
 };
-use crate::driver::rbd::cluster::connect::text;
+use crate::driver::rbd::cluster::connect::{report_deleted_pools, text};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::placement::{self, Address, Answers};
@@ -125,6 +126,7 @@ impl Watchdog {
         }
         self.image.cache.tick(now);
         let header = self.image.state.header();
+        report_deleted_pools(header.pool.cluster());
         header.ignore("the probe for space", probe_space(&header.space, header.pool.cluster(), now));
         let threshold = self.image.state.config().stall_threshold;
         let part = |divisor| threshold.checked_div(divisor).unwrap_or_default();
@@ -312,6 +314,7 @@ impl Drop for Watchdog {
     fn drop(&mut self) {
         let line = self.log.going_on(Instant::now(), Duration::ZERO);
         self.report(line);
+        report_deleted_pools(self.image.state.header().pool.cluster());
         self.image.state.stats().set(Gauge::TimerDue, 0);
         // A sample may wait for an OSD that has no object of the image.
         self.samples.iter().for_each(|sample| self.image.state.data().pool.cancel(sample));
