@@ -358,8 +358,9 @@ impl Policy {
         self.withholds_lock() && self.earlier.as_ref().is_some_and(is_later)
     }
 
-    /// Whether a lock for reads has stopped paying. Call this about once a second.
-    pub(crate) fn is_unused(&mut self) -> bool {
+    /// Measures what a lock for reads saves. Returns whether the lock has stopped paying. Call this about
+    /// once a second.
+    pub(crate) fn poll_unused(&mut self) -> bool {
         self.facts.state == State::Locked
             && self.is_for_reads()
             && self.for_reads.has_stopped_paying(Instant::now(), self.facts.saved)

@@ -155,7 +155,7 @@ impl Worker {
                 Job::AcquireOptional => image.lock.acquire_optional(rq).await,
                 Job::Poll => {
                     self.poll();
-                    if !image.state.owner().policy().is_unused() {
+                    if !image.state.owner().policy().poll_unused() {
                         continue;
                     }
                     image.lock.release(rq, Release::Unused).await
