@@ -12,6 +12,7 @@ pub mod errno;
 pub mod iov;
 pub mod options;
 pub mod range;
+pub mod unwind;
 
 pub mod backend;
 pub mod driver;

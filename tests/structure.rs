@@ -26,17 +26,18 @@ mod tests {
 
     #[test]
     fn layers_name_only_what_lies_below_them() {
-        let layers: [(&str, &[&str]); 10] = [
+        let layers: [(&str, &[&str]); 11] = [
             ("src/driver/", &["abi", "backend", "driver", "errno", "host", "iov", "options", "range"]),
             ("src/backend/", &["backend", "errno", "host", "iov", "range", "sys"]),
             ("src/ffi/", &["abi", "driver", "errno", "ffi", "host", "iov", "options", "range", "sys"]),
-            ("src/host/", &["errno", "host", "iov", "options", "range", "sys"]),
+            ("src/host/", &["errno", "host", "iov", "options", "range", "sys", "unwind"]),
             ("src/sys/", &["sys"]),
             ("src/abi.rs", &["sys"]),
             ("src/iov.rs", &["errno", "range", "sys"]),
             ("src/range.rs", &["errno"]),
             ("src/errno.rs", &[]),
             ("src/options.rs", &[]),
+            ("src/unwind.rs", &[]),
         ];
         for (path, text) in files("src") {
             if path == "src/lib.rs" {
@@ -232,7 +233,7 @@ mod tests {
     fn panics_are_caught_in_one_place() {
         for (path, text) in files("src") {
             assert!(
-                !code(&text).contains("catch_unwind") || path == "src/host/unwind.rs",
+                !code(&text).contains("catch_unwind") || path == "src/unwind.rs",
                 "{path} catches panics"
             );
         }

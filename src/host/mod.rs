@@ -35,11 +35,11 @@ pub mod image;
 pub mod options;
 pub mod qemu;
 pub mod stats;
-pub mod unwind;
 
 #[cfg(any(test, feature = "fuzzing"))]
 mod fake;
 
+pub use crate::unwind;
 pub use arena::{Arena, Extent, Vacant};
 pub use blocking::{spawn_blocking, try_blocking};
 pub use buffer::{Buffer, Lent};
