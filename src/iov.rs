@@ -12,7 +12,7 @@ use std::ptr::NonNull;
 use libc::iovec;
 
 use crate::errno::Errno;
-use crate::range::check_within;
+use crate::invariant::{check_within, OrBroken};
 use crate::sys::host::{qbr_host_qiov_elements, qbr_host_qiov_zero, QEMUIOVector};
 
 /// The memory of one request: QEMU's vector, borrowed for the request's life.
@@ -125,6 +125,7 @@ impl GuestIov<'_> {
     ///
     /// # Safety
     /// `target` has room for `length` bytes, and nothing else accesses them during the call.
+    #[track_caller]
     pub unsafe fn copy_out(&self, at: usize, target: *mut u8, length: usize) -> Result<(), Errno> {
         let mut done: usize = 0;
         for (start, bytes) in self.parts(at, length)? {
@@ -140,6 +141,7 @@ impl GuestIov<'_> {
     ///
     /// # Errors
     /// As for [`GuestIov::copy_out`].
+    #[track_caller]
     pub fn copy_to(&self, at: usize, target: &mut [u8]) -> Result<(), Errno> {
         // SAFETY: pointer and length come from one exclusively borrowed slice.
         unsafe { self.copy_out(at, target.as_mut_ptr(), target.len()) }
@@ -149,6 +151,7 @@ impl GuestIov<'_> {
     ///
     /// # Errors
     /// As for [`GuestIov::copy_out`].
+    #[track_caller]
     pub fn copy_in(&self, at: usize, bytes: &[u8], length: usize) -> Result<(), Errno> {
         let mut rest = bytes;
         for (start, part) in self.parts(at, length)? {
@@ -164,6 +167,7 @@ impl GuestIov<'_> {
     }
 
     /// The pieces of memory that hold `length` bytes from byte `at` on.
+    #[track_caller]
     fn parts(&self, at: usize, length: usize) -> Result<impl Iterator<Item = (*mut u8, usize)> + '_, Errno> {
         check_within(at, length, self.bytes)?;
         let (mut skip, mut left) = (at, length);
@@ -297,6 +301,7 @@ impl Span<'_> {
     ///
     /// # Errors
     /// `EIO` if the span is shorter; then nothing is copied.
+    #[track_caller]
     pub fn copy_to(&self, target: &mut [u8]) -> Result<(), Errno> {
         check_within(0, target.len(), self.length)?;
         // SAFETY: source and target have that many bytes, and a span is never a Rust slice. The guest may
@@ -365,11 +370,12 @@ impl ReadMemory<'_> {
     ///
     /// # Errors
     /// `EIO` if the range exceeds the memory; then nothing is copied.
+    #[track_caller]
     pub fn copy_in(&self, at: usize, bytes: &[u8], length: usize) -> Result<(), Errno> {
         match self {
             Self::Guest(iov) => iov.copy_in(at, bytes, length),
             Self::Buffer(span) => {
-                let part = span.part(at, length).ok_or(Errno::EIO)?;
+                let part = span.part(at, length).or_broken()?;
                 let there = bytes.get(..length).unwrap_or(bytes);
                 // SAFETY: the part has `length` bytes, and `there` has no more. They don't overlap: a buffer
                 // that is lent out as a span can't also be borrowed as a slice.
@@ -395,6 +401,7 @@ impl IovWriter<'_> {
     ///
     /// # Errors
     /// `EIO` if the vector ends first.
+    #[track_caller]
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), Errno> {
         while !bytes.is_empty() && self.element < self.iov.count {
             let element = self.iov.element(self.element);
@@ -410,13 +417,14 @@ impl IovWriter<'_> {
                 (self.element, self.skip) = (self.element.saturating_add(1), 0);
             }
         }
-        bytes.is_empty().then_some(()).ok_or(Errno::EIO)
+        bytes.is_empty().then_some(()).or_broken()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::invariant::breaks;
 
     /// Calls `test` with a vector of two elements that has `abcdef`. Returns the bytes afterwards.
     fn with_iov(test: impl FnOnce(&GuestIov<'_>)) -> [u8; 6] {
@@ -432,8 +440,8 @@ mod tests {
     fn copy_from_beyond_the_memory_fails_and_copies_nothing() {
         with_iov(|iov| {
             let mut target = [0; 4];
-            assert_eq!(iov.copy_to(3, &mut target), Err(Errno::EIO));
-            assert_eq!(iov.span(0, 3).unwrap().copy_to(&mut target), Err(Errno::EIO));
+            assert!(breaks(|| iov.copy_to(3, &mut target)));
+            assert!(breaks(|| iov.span(0, 3).unwrap().copy_to(&mut target)));
             assert_eq!(target, [0; 4]);
             assert_eq!((iov.copy_to(2, &mut target), &target), (Ok(()), b"cdef"));
         });
@@ -444,7 +452,7 @@ mod tests {
         let memory = with_iov(|iov| {
             assert_eq!(iov.copy_in(2, b"XY", 4), Ok(()));
             for memory in [ReadMemory::Guest(iov), ReadMemory::Buffer(iov.span(0, 3).unwrap())] {
-                assert_eq!(memory.copy_in(1, b"Z", 6), Err(Errno::EIO));
+                assert!(breaks(|| memory.copy_in(1, b"Z", 6)));
             }
         });
         assert_eq!(&memory, b"abXY\0\0");
@@ -454,7 +462,8 @@ mod tests {
     fn writer_fails_at_the_end_of_the_vector() {
         with_iov(|iov| {
             let mut writer = iov.writer();
-            assert_eq!((writer.write(b"UVWXYZ"), writer.write(b"!")), (Ok(()), Err(Errno::EIO)));
+            assert_eq!(writer.write(b"UVWXYZ"), Ok(()));
+            assert!(breaks(|| writer.write(b"!")));
         });
     }
 }

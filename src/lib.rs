@@ -9,6 +9,7 @@
 
 pub mod abi;
 pub mod errno;
+pub mod invariant;
 pub mod iov;
 pub mod options;
 pub mod range;

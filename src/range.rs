@@ -203,15 +203,6 @@ macro_rules! exact {
 
 exact!(i64, u64, usize);
 
-/// Checks that `length` bytes from byte `at` on lie within memory of `size` bytes.
-///
-/// # Errors
-/// `EIO`: only a defect of ours computes such a range.
-#[inline]
-pub fn check_within(at: usize, length: usize, size: usize) -> Result<(), Errno> {
-    at.checked_add(length).is_some_and(|end| end <= size).then_some(()).ok_or(Errno::EIO)
-}
-
 /// A number of bytes as a length in memory. Saturates: what doesn't fit in a `usize` fits in no buffer
 /// either.
 #[must_use]

@@ -26,14 +26,18 @@ mod tests {
 
     #[test]
     fn layers_name_only_what_lies_below_them() {
-        let layers: [(&str, &[&str]); 11] = [
-            ("src/driver/", &["abi", "backend", "driver", "errno", "host", "iov", "options", "range"]),
-            ("src/backend/", &["backend", "errno", "host", "iov", "range", "sys"]),
+        let layers: [(&str, &[&str]); 12] = [
+            (
+                "src/driver/",
+                &["abi", "backend", "driver", "errno", "host", "invariant", "iov", "options", "range"],
+            ),
+            ("src/backend/", &["backend", "errno", "host", "invariant", "iov", "range", "sys"]),
             ("src/ffi/", &["abi", "driver", "errno", "ffi", "host", "iov", "options", "range", "sys"]),
-            ("src/host/", &["errno", "host", "iov", "options", "range", "sys", "unwind"]),
+            ("src/host/", &["errno", "host", "invariant", "iov", "options", "range", "sys", "unwind"]),
             ("src/sys/", &["sys"]),
             ("src/abi.rs", &["sys"]),
-            ("src/iov.rs", &["errno", "range", "sys"]),
+            ("src/iov.rs", &["errno", "invariant", "sys"]),
+            ("src/invariant.rs", &["errno", "unwind"]),
             ("src/range.rs", &["errno"]),
             ("src/errno.rs", &[]),
             ("src/options.rs", &[]),

@@ -130,6 +130,7 @@ impl Vacant {
     /// # Errors
     /// `EIO` if the guest's memory ends first.
     #[inline]
+    #[track_caller]
     pub fn fill(self, source: Option<(&GuestIov<'_>, usize)>) -> Result<Extent, Errno> {
         if let Some((iov, at)) = source {
             // SAFETY: the extent lies within its block. No other extent overlaps it (invariant of `Arena`),

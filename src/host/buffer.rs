@@ -10,8 +10,8 @@ use super::memory::Memory;
 use super::pool::{Pool, PoolGuard, Pooled};
 use super::request::Request;
 use crate::errno::Errno;
+use crate::invariant::{broken, check_within};
 use crate::iov::Span;
-use crate::range::check_within;
 
 /// Private memory for one request.
 ///
@@ -82,6 +82,7 @@ impl Buffer {
     ///
     /// # Errors
     /// As for [`Buffer::bytes`].
+    #[track_caller]
     pub fn bytes_mut(&mut self, at: usize, length: usize) -> Result<&mut [u8], Errno> {
         let start = self.start_of(at, length)?;
         #[expect(clippy::disallowed_methods, reason = "private memory")]
@@ -94,6 +95,7 @@ impl Buffer {
     ///
     /// # Errors
     /// `EIO` if the range exceeds the buffer, or the buffer is lent.
+    #[track_caller]
     pub fn bytes(&self, at: usize, length: usize) -> Result<&[u8], Errno> {
         let start = self.start_of(at, length)?;
         #[expect(clippy::disallowed_methods, reason = "private memory")]
@@ -103,10 +105,11 @@ impl Buffer {
     }
 
     /// The first byte of a range that may be accessed.
+    #[track_caller]
     fn start_of(&self, at: usize, length: usize) -> Result<*mut u8, Errno> {
         check_within(at, length, self.memory.bytes())?;
         if self.lent.load(Ordering::Relaxed) {
-            return Err(Errno::EIO);
+            return Err(broken());
         }
         Ok(self.memory.base().as_ptr().wrapping_add(at))
     }
@@ -150,6 +153,7 @@ impl Lent<'_> {
 mod tests {
     use super::*;
     use crate::host::block_on;
+    use crate::invariant::breaks;
 
     #[test]
     fn range_beyond_the_buffer_is_an_error() {
@@ -157,8 +161,8 @@ mod tests {
         buffer.bytes_mut(6, 2).unwrap().fill(1);
         assert_eq!(buffer.bytes(5, 3), Ok([0, 1, 1].as_slice()));
         for (at, length) in [(6, 3), (9, 0), (usize::MAX, 2)] {
-            assert_eq!(buffer.bytes(at, length), Err(Errno::EIO));
-            assert_eq!(buffer.bytes_mut(at, length), Err(Errno::EIO));
+            assert!(breaks(|| buffer.bytes(at, length)));
+            assert!(breaks(|| buffer.bytes_mut(at, length)));
         }
     }
 
@@ -166,8 +170,8 @@ mod tests {
     fn access_to_a_lent_buffer_is_an_error() {
         let mut buffer = Buffer::with_length(8).unwrap();
         drop(buffer.lend());
-        assert_eq!(buffer.bytes(0, 8), Err(Errno::EIO));
-        assert_eq!(buffer.bytes_mut(0, 8), Err(Errno::EIO));
+        assert!(breaks(|| buffer.bytes(0, 8)));
+        assert!(breaks(|| buffer.bytes_mut(0, 8)));
         block_on(async |rq| buffer.lend().returned(rq).await).unwrap();
         assert!(buffer.bytes(0, 8).is_ok());
     }

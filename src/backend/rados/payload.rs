@@ -12,8 +12,8 @@ use super::op::AllocHint;
 use super::pending::Effect;
 use super::pool::PoolHandle;
 use crate::errno::Errno;
+use crate::invariant::check_within;
 use crate::iov::Span;
-use crate::range::check_within;
 use crate::sys::rados::{
     qbr_payload, qbr_payload_copy, qbr_payload_free, qbr_payload_new, qbr_payload_submit,
 };
@@ -47,6 +47,7 @@ impl Payload {
     ///
     /// # Errors
     /// `EIO` if the payload is shorter; then nothing is copied.
+    #[track_caller]
     pub fn copy_to(&self, to: &mut [u8]) -> Result<(), Errno> {
         check_within(0, to.len(), self.length)?;
         if !to.is_empty() {

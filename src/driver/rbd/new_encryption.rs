@@ -15,6 +15,7 @@ use crate::backend::crypto::{Luks, LuksVersion, Secret};
 use crate::backend::rados::{PoolHandle, WriteOp};
 use crate::errno::Errno;
 use crate::host::{spawn_blocking, Request};
+use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 
 /// A header, cut into objects.
@@ -54,7 +55,7 @@ impl NewEncryption {
         for object in layout.objects(ByteRange::new(0, length)?) {
             let mut bytes = Vec::new();
             for piece in object.pieces() {
-                bytes.extend_from_slice(piece.of(&header).ok_or(Errno::EIO)?);
+                bytes.extend_from_slice(piece.of(&header).or_broken()?);
             }
             bytes
                 .truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last.saturating_add(1)));

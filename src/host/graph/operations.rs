@@ -26,8 +26,9 @@ use crate::host::memory::Memory;
 use crate::host::pool::Pooled;
 use crate::host::request::Request;
 use crate::host::stats::Stats;
+use crate::invariant::{check_within, OrBroken};
 use crate::iov::GuestIov;
-use crate::range::{check_within, ByteRange};
+use crate::range::ByteRange;
 use crate::sys::host::{
     qbr_host_child_run, qbr_host_child_start, QEMUIOVector, QbrChildIo, QbrChildOp, QBR_CHILD_BLOCK_STATUS,
     QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
@@ -202,9 +203,10 @@ impl ChildOperations {
     ///
     /// # Errors
     /// The child's error; `EIO` if there is no such slot.
+    #[track_caller]
     pub fn result(&self, slot: usize) -> Result<i64, Errno> {
         let slot = self.0.as_ref().and_then(|inner| inner.slots.get(slot));
-        Errno::check(slot.ok_or(Errno::EIO)?.result.load(Ordering::Relaxed))
+        Errno::check(slot.or_broken()?.result.load(Ordering::Relaxed))
     }
 
     /// For how many bytes the block status of a slot holds.
@@ -218,6 +220,7 @@ impl ChildOperations {
     ///
     /// # Errors
     /// As for [`ChildOperations::bytes`].
+    #[track_caller]
     pub fn fill(&mut self, slot: usize, iov: &GuestIov<'_>) -> Result<(), Errno> {
         let target = self.start_of(slot, 0, iov.bytes())?;
         // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
@@ -228,6 +231,7 @@ impl ChildOperations {
     ///
     /// # Errors
     /// As for [`ChildOperations::bytes`].
+    #[track_caller]
     pub fn store(&mut self, slot: usize, bytes: &[u8]) -> Result<(), Errno> {
         let target = self.start_of(slot, 0, bytes.len())?;
         // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
@@ -239,6 +243,7 @@ impl ChildOperations {
     ///
     /// # Errors
     /// `EIO` if there is no such slot, or its buffer is shorter.
+    #[track_caller]
     pub fn bytes(&self, slot: usize, at: usize, length: usize) -> Result<&[u8], Errno> {
         let start = self.start_of(slot, at, length)?;
         // Neither the guest nor a child can write here: the memory is private, and no operation is in flight
@@ -254,6 +259,7 @@ impl ChildOperations {
     ///
     /// # Errors
     /// As for [`ChildOperations::bytes`].
+    #[track_caller]
     pub fn copy(&mut self, from: usize, to: usize, at: usize, bytes: usize) -> Result<(), Errno> {
         let (source, target) = (self.start_of(from, at, bytes)?, self.start_of(to, at, bytes)?);
         if from != to {
@@ -265,8 +271,9 @@ impl ChildOperations {
     }
 
     /// The first byte of a range that is within a slot's buffer.
+    #[track_caller]
     fn start_of(&self, slot: usize, at: usize, length: usize) -> Result<*mut u8, Errno> {
-        let inner = self.0.as_deref().filter(|inner| slot < inner.slots.len()).ok_or(Errno::EIO)?;
+        let inner = self.0.as_deref().filter(|inner| slot < inner.slots.len()).or_broken()?;
         check_within(at, length, inner.capacity).map(|()| inner.buffer(slot).wrapping_add(at))
     }
 }
@@ -633,23 +640,24 @@ unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChil
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::invariant::breaks;
 
     #[test]
     fn range_beyond_a_buffer_is_an_error() {
         let mut operations = ChildOperations::new(2, 4).unwrap();
         assert_eq!((operations.store(0, b"abcd"), operations.copy(0, 1, 2, 2)), (Ok(()), Ok(())));
-        assert_eq!(operations.store(1, b"vwxyz"), Err(Errno::EIO));
-        assert_eq!(operations.copy(0, 1, 1, 4), Err(Errno::EIO));
-        assert_eq!(operations.bytes(0, 1, 4), Err(Errno::EIO));
+        assert!(breaks(|| operations.store(1, b"vwxyz")));
+        assert!(breaks(|| operations.copy(0, 1, 1, 4)));
+        assert!(breaks(|| operations.bytes(0, 1, 4)));
         assert_eq!(operations.bytes(1, 1, 3), Ok(b"\0cd".as_slice()));
     }
 
     #[test]
     fn missing_slot_is_an_error() {
         let mut operations = ChildOperations::new(2, 4).unwrap();
-        assert_eq!(operations.store(2, b"a"), Err(Errno::EIO));
-        assert_eq!(operations.copy(2, 0, 0, 1), Err(Errno::EIO));
-        assert_eq!(operations.bytes(2, 0, 1), Err(Errno::EIO));
-        assert_eq!(operations.result(2), Err(Errno::EIO));
+        assert!(breaks(|| operations.store(2, b"a")));
+        assert!(breaks(|| operations.copy(2, 0, 0, 1)));
+        assert!(breaks(|| operations.bytes(2, 0, 1)));
+        assert!(breaks(|| operations.result(2)));
     }
 }

@@ -7,6 +7,7 @@ use crate::driver::quorum::ledger::{ChildId, Ranges, Section};
 use crate::driver::quorum::mirror::Replica;
 use crate::errno::Errno;
 use crate::host::graph::ChildOperations;
+use crate::invariant::OrBroken;
 use crate::range::{ByteRange, Exact};
 
 /// The slot whose memory gets the winning version of each sector.
@@ -91,7 +92,7 @@ impl Tally {
         self.is_disputed |= !winner.is_unanimous && !section.is_unsettled;
         self.ties.extend(winner.is_tie.then_some(piece));
         self.copyable.extend(winner.may_copy.then_some(piece));
-        let ((from, _), (_, right)) = answered.iter().zip(&answers).nth(winner.answer).ok_or(Errno::EIO)?;
+        let ((from, _), (_, right)) = answered.iter().zip(&answers).nth(winner.answer).or_broken()?;
         for ((index, _), (_, data)) in answered.iter().zip(&answers) {
             self.differences.extend((data != right).then_some((*index, piece)));
         }

@@ -24,6 +24,7 @@ use crate::driver::rbd::image::state::{SharedGuard, WriteContext};
 use crate::errno::Errno;
 use crate::host::stats::Wait;
 use crate::host::Request;
+use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 
 /// One write-back of the writes that were acknowledged before it began. It goes through their objects a
@@ -67,7 +68,7 @@ impl<'a> WriteBack<'a> {
         guard: SharedGuard<'_>,
         window: usize,
     ) -> Result<bool, Error> {
-        let rest = self.objects.get(window.saturating_mul(WINDOW)..).ok_or(Errno::EIO)?;
+        let rest = self.objects.get(window.saturating_mul(WINDOW)..).or_broken()?;
         let (now, later) = rest.split_at_checked(WINDOW).unwrap_or((rest, &[]));
         let objects = self.cache.objects();
         let needs = |object: &u64| objects.object_needs(&guard, *object);

@@ -49,8 +49,8 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::migration::Source as MigrationSource;
 use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState};
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::errno::Errno;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
+use crate::invariant::OrBroken;
 use crate::iov::{ReadMemory, Span};
 use crate::range::{ByteRange, Exact};
 use caches::{ReadCaches, Source, View};
@@ -341,7 +341,7 @@ impl Chain {
         reader.run(rq, &self.buffers).await?;
         let (outcome, ()) = reader.finish();
         self.validate_parents(rq, ancestry, &outcome, false).await?;
-        Ok(outcome.holes.ok_or(Errno::EIO)?)
+        Ok(outcome.holes.or_broken()?)
     }
 
     pub(super) fn read_ahead(&self) -> &Arc<ReadAhead> {

@@ -50,6 +50,7 @@ use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
+use crate::invariant::OrBroken;
 use crate::range::as_u64;
 
 /// The most parents of an image.
@@ -324,7 +325,7 @@ impl Parents {
     /// [`ChainCrypto::of`].
     pub(crate) fn set_crypto(&mut self, crypto: &ChainCrypto) -> Result<(), Error> {
         for parent in &mut self.chain {
-            let parent = Arc::get_mut(parent).ok_or(Errno::EIO)?;
+            let parent = Arc::get_mut(parent).or_broken()?;
             parent.data.crypto = crypto.of(parent.generation)?;
         }
         Ok(())

@@ -22,6 +22,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Buffer, Lent, Pool, Request};
+use crate::invariant::OrBroken;
 use crate::iov::{ReadMemory, Span};
 use crate::range::{as_len, ByteRange, Exact};
 
@@ -365,7 +366,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             .ok_or(Errno::EIO)?;
         let bounced = match *target {
             Target::Bounce(offset) => {
-                let read = buffer.ok_or(Errno::EIO)?.bytes_mut(offset, as_len(stored.length))?;
+                let read = buffer.or_broken()?.bytes_mut(offset, as_len(stored.length))?;
                 self.decrypt(part.depth, &stored, read, bytes)?;
                 Some(&*read)
             }
@@ -373,7 +374,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         };
         for (part, object) in extent.members() {
             let lead = as_len(object.offset.minus(stored.offset));
-            let source = bounced.map(|read| read.get(lead..).ok_or(Errno::EIO)).transpose()?;
+            let source = bounced.map(|read| read.get(lead..).or_broken()).transpose()?;
             self.scatter(part, &object, source, bytes.saturating_sub(lead))?;
         }
         Ok(())
@@ -392,7 +393,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             let (at, length) = (part.at.plus(as_len(piece.at)), as_len(piece.length));
             let filled = left.min(length);
             if let Some(bytes) = source {
-                let (now, later) = bytes.split_at_checked(length).ok_or(Errno::EIO)?;
+                let (now, later) = bytes.split_at_checked(length).or_broken()?;
                 self.memory.copy_in(at, now, filled)?;
                 source = Some(later);
             }

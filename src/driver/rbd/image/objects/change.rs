@@ -15,6 +15,7 @@ use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::format::{calls, migration};
 use crate::errno::Errno;
+use crate::invariant::OrBroken;
 use crate::iov::Span;
 use crate::range::{as_len, as_u64, Exact};
 
@@ -89,10 +90,7 @@ impl Change<'_> {
             Self::Write(span) => stored.put(range.offset, span.length(), |to| span.copy_to(to))?,
             Self::Extents(generations) if data.crypto.is_some() => {
                 for (offset, bytes) in generations.iter().flat_map(|extents| extents.iter()) {
-                    stored.put_bytes(
-                        offset,
-                        &data.encrypted(range.object, offset, bytes)?.ok_or(Errno::EIO)?,
-                    )?;
+                    stored.put_bytes(offset, &data.encrypted(range.object, offset, bytes)?.or_broken()?)?;
                 }
             }
             Self::Extents(generations) | Self::Stored(generations) => return Ok(generations.to_vec()),

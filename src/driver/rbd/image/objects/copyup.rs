@@ -37,6 +37,7 @@ use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::stats::{Count, Wait};
 use crate::host::{Buffer, Pool, RangeGuard, RangeLock, Request};
+use crate::invariant::OrBroken;
 use crate::range::{as_len, as_u64, ByteRange};
 
 /// The most bytes of parent data that one request has in memory, unless a single object is larger.
@@ -437,7 +438,7 @@ impl Copyup {
             buffer.bytes_mut(hole.start, hole.len())?.fill(0);
         }
         let plain = buffer.bytes(0, end)?;
-        Ok(content.add_encrypted(plain, &data.encrypted(object, 0, plain)?.ok_or(Errno::EIO)?)?)
+        Ok(content.add_encrypted(plain, &data.encrypted(object, 0, plain)?.or_broken()?)?)
     }
 
     /// Reads an object of the LUKS header as the parent stores it. The content is empty if the image has a

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use super::buffer_pool::BufferPool;
 use crate::errno::Errno;
+use crate::invariant::OrBroken;
 use crate::range::{as_len, as_u64, Exact};
 
 /// An extent grows up to this length; to grow a longer one would copy too much. The extent that continues it
@@ -121,7 +122,7 @@ impl Extents {
                 extent.bytes.try_reserve(more).map_err(|_| Errno::ENOMEM)?;
                 let had = extent.bytes.len();
                 extent.bytes.resize(had.plus(more), 0);
-                let target = extent.bytes.get_mut(place..place.plus(length)).ok_or(Errno::EIO);
+                let target = extent.bytes.get_mut(place..place.plus(length)).or_broken();
                 target.and_then(copy).inspect_err(|_| extent.bytes.truncate(had))?;
                 self.bytes = self.bytes.plus(more);
                 return Ok(());

@@ -19,6 +19,7 @@ use crate::driver::rbd::image::state::{Purpose, WriteContext};
 use crate::driver::rbd::journal::Journal;
 use crate::errno::Errno;
 use crate::host::{Buffer, Hold, Request};
+use crate::invariant::{broken, OrBroken};
 use crate::range::{as_len, as_u64, ByteRange, Exact};
 
 /// How many windows of a journaled write are in flight together: all that one step of a write-back has.
@@ -79,7 +80,7 @@ impl Journaled<'_> {
         let ranges = || self.layout().objects(range);
         let mut at = 0;
         for piece in ranges().flat_map(|range| range.pieces()) {
-            let piece = piece.of(bytes).ok_or(Errno::EIO)?;
+            let piece = piece.of(bytes).or_broken()?;
             buffer.bytes_mut(at, piece.len())?.copy_from_slice(piece);
             at = at.plus(piece.len());
         }
@@ -183,12 +184,12 @@ fn image_writes(layout: Layout, stored: &[Stored], max_write: i64) -> Result<Vec
         for (offset, mut rest) in generations.iter().flat_map(|extents| extents.iter()) {
             let ranges = layout.image_ranges(*object, offset, as_u64(rest.len()));
             for range in ranges.flat_map(|range| range.chunks(max_write)) {
-                let (bytes, later) = rest.split_at_checked(range.len()).ok_or(Errno::EIO)?;
+                let (bytes, later) = rest.split_at_checked(range.len()).or_broken()?;
                 writes.push((range, bytes));
                 rest = later;
             }
             if !rest.is_empty() {
-                return Err(Errno::EIO);
+                return Err(broken());
             }
         }
     }
@@ -229,7 +230,8 @@ mod tests {
             let stored = [(0, vec![Arc::new(extents)])];
             image_writes(Layout::plain(12).unwrap(), &stored, 512).map(|writes| writes.len())
         };
-        assert_eq!((count(3072), count(3584)), (Ok(2), Err(Errno::EIO)));
+        assert_eq!(count(3072), Ok(2));
+        assert!(crate::invariant::breaks(|| count(3584)));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use crate::backend::rados::WriteOp;
 use crate::errno::Errno;
+use crate::invariant::OrBroken;
 use crate::range::{as_u64, Exact};
 
 /// Blocks of this size, in bytes, are left out if they are zeroes.
@@ -120,7 +121,7 @@ fn write(op: WriteOp, bytes: &[u8], range: Range<usize>, start: usize) -> Result
     (first / PIECE..end.div_ceil(PIECE)).rev().try_fold(op, |op, piece| {
         let piece = piece.saturating_mul(PIECE);
         let (from, to) = (piece.max(first), piece.plus(PIECE).min(end));
-        Ok(op.write(bytes.get(from.minus(start)..to.minus(start)).ok_or(Errno::EIO)?, as_u64(from)))
+        Ok(op.write(bytes.get(from.minus(start)..to.minus(start)).or_broken()?, as_u64(from)))
     })
 }
 
