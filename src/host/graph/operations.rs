@@ -26,7 +26,7 @@ use crate::host::memory::Memory;
 use crate::host::pool::Pooled;
 use crate::host::request::Request;
 use crate::host::stats::Stats;
-use crate::invariant::{check_within, OrBroken};
+use crate::invariant::{broken, check_within, OrBroken};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{
@@ -311,9 +311,10 @@ impl Inner {
         self.memory.base().as_ptr().wrapping_add(slot.saturating_mul(self.capacity))
     }
 
-    /// The result of a slot's operation; `None` while it is in flight.
+    /// The result of a slot's operation; `None` while it is in flight. `EIO` if there is no such slot.
     fn outcome(&self, slot: usize) -> Option<Result<i64, Errno>> {
-        let result = self.slots.get(slot).map_or(0, |slot| slot.result.load(Ordering::Acquire));
+        let Some(slot) = self.slots.get(slot) else { return Some(Err(broken())) };
+        let result = slot.result.load(Ordering::Acquire);
         (result != PENDING).then(|| Errno::check(result))
     }
 
@@ -659,5 +660,6 @@ mod tests {
         assert!(breaks(|| operations.copy(2, 0, 0, 1)));
         assert!(breaks(|| operations.bytes(2, 0, 1)));
         assert!(breaks(|| operations.result(2)));
+        assert!(breaks(|| operations.0.as_ref().unwrap().outcome(2)));
     }
 }
