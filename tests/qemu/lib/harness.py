@@ -96,13 +96,13 @@ def wait_for(condition, seconds, what, pause=0.02):
         time.sleep(pause)
 
 
-def memory_folder(t):
-    """A folder in memory where there is room, for files whose speed matters; the runner removes it after the
-    test."""
+def memory_folder(t, size=1 << 30):
+    """A directory in memory if more than `size` bytes are free, and otherwise in the test's directory. The
+    runner removes it after the test."""
     shared = "/dev/shm"
     try:
         room = os.statvfs(shared)
-        base = shared if room.f_bavail * room.f_frsize > 1 << 30 else t.work
+        base = shared if room.f_bavail * room.f_frsize > size else t.work
     except OSError:
         base = t.work
     folder = tempfile.mkdtemp(prefix=f"qbr-{t.id}-", dir=base)

@@ -9,11 +9,10 @@ import shutil
 import signal
 import struct
 import subprocess
-import tempfile
 
 from lib.ceph import quick_keys
 from lib.cell import BUILD, TOP
-from lib.harness import Skip, check, check_equal, check_latency, test, wait_for
+from lib.harness import Skip, check, check_equal, check_latency, memory_folder, test, wait_for
 from lib.load import Load
 from lib.rbd import DATA_POOL, MIB, Served, features, plain, some_bytes
 from lib.trap import Trap
@@ -49,6 +48,7 @@ class Pool:
             raise Skip("check is for the modules of Debian's QEMU")
         t.needs_native_qemu("the tool can't start QEMU's binaries")
         self.t, self.ceph, self.name = t, ceph or plain(t), f"check-{name}"
+        self._folder = memory_folder(t, MIB)
         self.ceph.pool(self.name)
 
     def spec(self, image):
@@ -82,11 +82,8 @@ class Pool:
     def _trusted(self, conf):
         """A configuration in the build directory is copied to a directory that only root can change. The
         command gives up root's rights if a group may write to the checkout, as with Debian 13's umask."""
-        if not (conf.startswith(f"{BUILD}/") and os.path.exists(conf)):
-            return conf
-        folder = tempfile.mkdtemp(prefix="qbr-check-", dir="/dev/shm")
-        self.t.folders.append(folder)
-        return shutil.copy(conf, folder)
+        is_in_build = conf.startswith(f"{BUILD}/") and os.path.exists(conf)
+        return shutil.copy(conf, self._folder) if is_in_build else conf
 
     def _words(self, words, user, conf):
         return (
