@@ -244,17 +244,18 @@ pub enum Error {
     /// No failure: the request starts again, if it can.
     #[error(transparent)]
     Restart(#[from] Restart),
-    /// The journal is damaged.
+    /// The journal is damaged, or its pool is gone.
     #[error(
         "rbd image '{image}' can't be written, as its journal can't be replayed: {what}. No entry was \
-         applied. 'rbd journal reset' or 'rbd feature disable IMAGE journaling' discards the entries; a \
-         mirror needs 'rbd mirror image resync' then"
+         applied. {remedy}"
     )]
     Journal {
         /// The image.
         image: String,
         /// What is damaged.
         what: String,
+        /// How to get a writable image.
+        remedy: &'static str,
     },
     /// A flatten would copy the parent's data without encrypting it with the clone's key.
     #[error(

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import time
 
+from lib.cell import TOP
 from lib.harness import Failure, Skip, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, ZERO, Client, NbdError, StatusClient
@@ -340,6 +341,22 @@ def lock_is_released_after_the_deletion_of_the_data_pool(t):
             pool.delete()
             check_equal(outcome(lambda offset: guest.write(offset, CONTENT[:BLOCK]), LATER), "fails")
         check_equal(plain(t).rbd("lock", "ls", spec(t)), "")
+
+
+@test()
+def advised_copy_is_writable_after_the_deletion_of_the_journals_pool(t):
+    manual = pathlib.Path(TOP, "docs", "rbd-troubleshooting.md").read_text(encoding="utf-8")
+    advice = re.search(r"^rbd cp .*$", manual, re.M)[0]
+    with Doomed(t, PLACES["the journal's pool"][0], "a") as pool:
+        pool.delete()
+        with Served(t, cache={"direct": True}) as guest:
+            check_equal(outcome(lambda offset: guest.write(offset, bytes(BLOCK)), 0), "fails")
+            log = guest.daemon.output()
+        plain(t).rbd(*advice.replace("IMAGE COPY", f"{spec(t)} {spec(t, 'copy')}").split()[1:])
+    with Served(t, "copy") as guest:
+        guest.write(0, b"a" * BLOCK)
+    compare(b"a" * BLOCK + CONTENT[BLOCK:], exported(t, "copy"), "the copy")
+    check(f"'{advice}'" in log and "journal reset" not in log, log)
 
 
 @test()

@@ -72,7 +72,12 @@ impl JournalHeader {
 
     /// The error for a journal that can't be replayed.
     pub(crate) fn damaged(&self, what: impl ToString) -> Error {
-        Error::Journal { image: self.name.clone(), what: what.to_string() }
+        Error::Journal {
+            image: self.name.clone(),
+            what: what.to_string(),
+            remedy: "'rbd journal reset' or 'rbd feature disable IMAGE journaling' discards the entries; a \
+                     mirror needs 'rbd mirror image resync' then",
+        }
     }
 
     /// Reads the header.
@@ -165,7 +170,13 @@ impl JournalHeader {
             Some(id) => self.pool.in_pool(id, c""),
             None => self.pool.in_namespace(self.pool.namespace()),
         };
-        unless_object_or_pool_gone(pool)?.ok_or_else(|| self.damaged("the pool with its entries is gone"))
+        unless_object_or_pool_gone(pool)?.ok_or_else(|| Error::Journal {
+            image: self.name.clone(),
+            what: "the pool with its entries is gone".to_owned(),
+            // Without that pool, Ceph's `rbd` crashes if it resets or disables the journal.
+            remedy: "Stop the VM; 'rbd cp --image-feature layering,exclusive-lock IMAGE COPY' then makes a \
+                     writable copy",
+        })
     }
 
     /// The name of an object with entries.
