@@ -3,8 +3,7 @@
 /*
  * Shows which options the name of an rbd image stands for, as QEMU gets them from the driver:
  *
- *   $ cc rbd-name.c $(pkg-config --cflags --libs qemu-block-rs) -Wl,--unresolved-symbols=ignore-all \
- *       -o rbd-name
+ *   $ cc rbd-name.c $(pkg-config --cflags --libs qemu-block-rs) -o rbd-name
  *   $ ./rbd-name rbd:vms/disk@monday:id=alice
  *   pool=vms
  *   namespace=
@@ -13,7 +12,8 @@
  *   user=alice
  *
  * The archive calls its host for what only that can do. A program provides the services (qbr-host.h) that the
- * functions it uses need. No other one is called, so the linker may ignore that they are missing.
+ * functions it uses need. The linker's --gc-sections drops the other functions, and pkg-config adds that
+ * flag. A missing service is an error of the link.
  */
 
 #include <stdio.h>
@@ -63,6 +63,17 @@ void qbr_host_error_free(Error *error)
 void qbr_host_error_report(const char *message)
 {
     fprintf(stderr, "%s\n", message);
+}
+
+void qbr_host_info_report(const char *message)
+{
+    fprintf(stderr, "%s\n", message);
+}
+
+/* The library's functions share code that refers to this service. Only a call with a node reaches it. */
+void **qbr_host_bs_state(BlockDriverState *bs)
+{
+    abort();
 }
 
 int main(int argc, char **argv)

@@ -13,7 +13,8 @@ PACKAGES = ("fleet", "security", "domains", "install")
 # Besides the steps of make quick, only these steps read these files. Every other file is an input of all
 # steps.
 READERS = {
-    "*.md": ("*@*", "rustdoc*", *PACKAGES),
+    "*.md": ("*@*", "abi*", "rustdoc*", *PACKAGES),
+    "README.md": ("abi*", *PACKAGES),
     "tests/abi/*": ("abi*", "chaos", "fake-rados-*"),
     "tests/differential/*": ("differential-*",),
     "tests/packages/*": PACKAGES,
@@ -22,9 +23,7 @@ READERS = {
         for driver in ("gluster", "quorum", "rbd", "replication")
     },
     "tests/scripts/*": ("adapters-*", "local-users", "prometheus", "terminal*"),
-    **dict.fromkeys(
-        ("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "README.md", "docs/testing.md"), PACKAGES
-    ),
+    **dict.fromkeys(("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/testing.md"), PACKAGES),
 }
 # Any other variable of the project can change what a step tests.
 NEUTRAL_VARIABLES = ("QBR_BUILD", "QBR_LOCKS", "QBR_LOG", "QBR_TOP")

@@ -65,17 +65,30 @@ LC_ALL=C comm -23 <(grep -E '^(qbr|glfs|rados)_' <<< "$undefined") "$here/import
 outcome "$status" "symbols: the archive imports no service or library call that imports.txt doesn't list"
 sed 's/^/# /' "$out/imports.diff"
 
-# The example for C programmers does what its first comment says.
-example() {
-    run_logged abi-example gcc -Wall -Werror -I "$QBR_TOP/include" -I "$QBR_TOP/adapter" \
-        "$QBR_TOP/examples/rbd-name.c" "$archive" \
-        -lgfapi -lrados -lm -Wl,--unresolved-symbols=ignore-all -o "$out/rbd-name" || return 1
-    diff <(sed -n 's/^ \*   \([a-z]*=\)/\1/p' "$QBR_TOP/examples/rbd-name.c") <("$out/rbd-name" \
-        rbd:vms/disk@monday:id=alice)
+# example PROGRAM COMMAND
+# COMMAND builds the example for C programmers as PROGRAM, in a directory that looks like the source and like
+# an installation. The program does what its first comment says.
+example() (
+    rm -rf "$out/example"
+    mkdir -p "$out/example"/build/{lib,include/qemu-block-rs} && cd "$out/example" || exit
+    ln -s "$QBR_TOP"/{adapter,examples,include,examples/rbd-name.c} .
+    ln -s "$QBR_TOP"/{adapter/qbr-host.h,include/qemu-block-rs.h} build/include/qemu-block-rs
+    ln -s "$(realpath "$archive")" build/lib
+    sed "s|@prefix@|build|; s|@libdir@|lib|; s|@includedir@|include|" \
+        "$QBR_TOP/packaging/qemu-block-rs.pc.in" > qemu-block-rs.pc
+    if grep -E 'unresolved|undefined|noinhibit' - qemu-block-rs.pc <<< "$2"; then exit 1; fi
+    PKG_CONFIG_PATH=. bash -ec "cc() { command cc -Wall -Werror \"\$@\"; }; $2" 2>&1 || exit
+    diff <(sed -n 's/^ \*   \([a-z]*=\)/\1/p' rbd-name.c) <("$1" rbd:vms/disk@monday:id=alice)
+)
+check_example() {
+    example "${@:2}" > "$out/example.diff" && status=0 || status=1
+    outcome "$status" "example: rbd-name.c links $1 without ignoring a symbol, and prints what it says"
+    sed 's/^/# /' "$out/example.diff"
 }
-example > "$out/example.diff" && status=0 || status=1
-outcome "$status" "example: rbd-name.c compiles against the archive and prints what it says"
-sed 's/^/# /' "$out/example.diff"
+check_example "by the README's lines" build/rbd-name "$(sed -n '/^cc /,/ -o /p' "$QBR_TOP/README.md")"
+# Only the release archive is ever installed.
+[[ $profile == dev ]] ||
+    check_example "by pkg-config" ./rbd-name "$(sed -n 's/^.*\$ cc /cc /p' "$QBR_TOP/examples/rbd-name.c")"
 
 generated=$out/generated
 mkdir -p "$generated"

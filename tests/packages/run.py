@@ -298,8 +298,7 @@ class Life:
         self.tree.shell(
             "sh",
             "-ec",
-            f"cc -Wall -Werror {source} $(pkg-config --cflags --libs qemu-block-rs) "
-            "-Wl,--unresolved-symbols=ignore-all -o /repo/name",
+            f"cc -Wall -Werror {source} $(pkg-config --cflags --libs qemu-block-rs) -o /repo/name",
         )
         check(
             "image=disk\nsnapshot=monday\n" in self.tree.shell("/repo/name", "rbd:vms/disk@monday"),
