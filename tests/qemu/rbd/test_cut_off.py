@@ -7,7 +7,7 @@ driver. An entry of one second stands for the default of an hour.
 
 import contextlib
 import datetime
-import os
+import pathlib
 import re
 import subprocess
 
@@ -15,6 +15,7 @@ from lib.cell import TOP
 from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
 from lib.hosts import Namespace
 from lib.nbd import WRITE
+from lib.qmp import QmpError
 from lib.rbd import Served, c_cell, exported, make, plain, spec
 from lib.rbd_lock import BLOCK, DEFAULT, ESHUTDOWN
 from .test_quota import wait_for_osds
@@ -26,6 +27,7 @@ FIRST, LATE, FLUSHED = b"1" * BLOCK, b"l" * BLOCK, b"f" * BLOCK
 # Seconds.
 SHORT = 1
 EXPIRE = "mon_osd_blocklist_default_expire"
+HOST_IP = "10.0.1.2"
 
 
 class RemoteHost:
@@ -41,7 +43,7 @@ class RemoteHost:
         self._sysctl("conf/eth0/route_localnet", 1, self.prefix)
         self.connect()
         self._namespace.ip(
-            "link set eth0 up", "address add 10.0.1.2/24 dev eth0", "route add 127.0.0.1 via 10.0.1.1"
+            "link set eth0 up", f"address add {HOST_IP}/24 dev eth0", "route add 127.0.0.1 via 10.0.1.1"
         )
 
     @staticmethod
@@ -68,10 +70,17 @@ class RemoteHost:
         wait_for(lambda: self.unsent_bytes() < BLOCK, 60, "the timeout of the connections")
 
 
+def commands_of_the_manual(start):
+    """The arguments of each `ceph` command in the manual's section that begins with `start`."""
+    manual = pathlib.Path(TOP, "docs", "rbd-troubleshooting.md").read_text(encoding="utf-8")
+    section = manual.split("## A host was cut off or frozen\n")[1].split("\n## ")[0]
+    lines = re.findall(rf"^ *ceph ({start} .*)$", section, re.MULTILINE)
+    return [line.replace("HOST-IP", HOST_IP).split() for line in lines]
+
+
 def advice_of_the_manual():
-    """The seconds in the manual's command."""
-    with open(os.path.join(TOP, "docs", "rbd-troubleshooting.md"), encoding="utf-8") as manual:
-        return int(re.search(rf"^ceph config set mon {EXPIRE} (\d+)$", manual.read(), re.MULTILINE)[1])
+    """The seconds in the manual's setting."""
+    return int(commands_of_the_manual(f"config set mon {EXPIRE}")[0][-1])
 
 
 def configure(stack, ceph, who, name, value):
@@ -110,11 +119,16 @@ def errors(vm):
 class Outage:
     """Runs the scenario with `expire` as the monitors' setting. `settings` are those of the restarted VMs.
 
+    `wanted`: the images' features. `has_written`: the old VMs write before the outage; otherwise they only
+    read. `is_fenced`: the operator follows the manual's procedure, to its end.
+
     Each result has a value for each driver. `entries`: the seconds that were left of the old VM's blocklist
     entry at the host's return. `errors`: of the old writes. `lost`: how many flushed blocks.
     """
 
-    def __init__(self, t, expire, drivers=("ours", "C"), **settings):
+    def __init__(
+        self, t, expire, drivers=("ours", "C"), wanted=DEFAULT, has_written=True, is_fenced=False, **settings
+    ):
         self._t, self._ceph = t, plain(t)
         self._cells = {driver: c_cell(t) if driver == "C" else t.cell for driver in drivers}
         with contextlib.ExitStack() as self._stack:
@@ -122,27 +136,33 @@ class Outage:
             # The monitor removes expired entries at its ticks.
             configure(self._stack, self._ceph, "mon", "mon_tick_interval", 1)
             configure(self._stack, self._ceph, "osd", "osd_client_watch_timeout", 3)
-            self._run(settings)
+            for driver in drivers:
+                make(t, driver, WRITES * OBJECT, "--object-size", f"{OBJECT}B", wanted=wanted)
+            self._run(has_written, is_fenced, settings)
 
-    def _run(self, settings):
-        for driver in self._cells:
-            make(self._t, driver, WRITES * OBJECT, "--object-size", f"{OBJECT}B", wanted=DEFAULT)
+    def _run(self, has_written, is_fenced, settings):
+        fence, undo = commands_of_the_manual("osd blocklist")
         # This stack ends after the VMs have been killed.
         entries_to_remove = self._stack.enter_context(contextlib.ExitStack())
         host = RemoteHost(self._stack)
-        old = self._start_vms(FIRST, host.prefix, ms_max_backoff=0.5)
-        addresses = {driver: self._rbd(driver, "lock", "ls")[0]["address"] for driver in old}
-        for address in addresses.values():
+        old = self._start_vms(FIRST if has_written else None, host.prefix, ms_max_backoff=0.5)
+        addresses = {driver: lock["address"] for driver in old for lock in self._rbd(driver, "lock", "ls")}
+        check(has_written or not addresses, f"a reader has the lock: {addresses}")
+        for address in (*addresses.values(), HOST_IP):
             entries_to_remove.callback(self._ceph.blocklist, "rm", address)
 
         host.cut_off()
         for vm in old.values():
             submit(vm, LATE)
-        wait_for(lambda: host.unsent_bytes() >= len(old) * WRITES * BLOCK, 60, "the writes being sent")
+        # The writes of a reader wait for the lock.
+        if has_written:
+            wait_for(lambda: host.unsent_bytes() >= len(old) * WRITES * BLOCK, 60, "the writes being sent")
         host.time_out_connections()
         for driver in old:
             wait_for(lambda: not self._rbd(driver, "status")["watchers"], 60, "the watch's end", LONG_PAUSE)
 
+        if is_fenced:
+            self._ceph.cli(*fence)
         self._start_vms(FLUSHED, (), **settings)
         outlast_short_entries(self._ceph)
         entries = blocklist(self._ceph)
@@ -151,10 +171,33 @@ class Outage:
         host.connect()
         self.entries = {driver: entries.get(address, 0) for driver, address in addresses.items()}
         self.errors = {driver: errors(vm) for driver, vm in old.items()}
+        if is_fenced:
+            self._reboot_and_undo(host, old, undo)
         self.lost = self._lost_blocks()
 
+    def _reboot_and_undo(self, host, old, undo):
+        for vm in old.values():
+            vm.daemon.kill()
+        check_equal(self._drivers_that_work(host), [])
+        self._ceph.cli(*undo)
+        wait_for_osds(self._ceph)
+        check_equal(self._drivers_that_work(host), list(old))
+
+    def _drivers_that_work(self, host):
+        """The drivers with which a new process of the host opens an image, and writes to it."""
+        working = []
+        for driver, cell in self._cells.items():
+            with contextlib.suppress(QmpError):
+                with Served(self._t, driver, cell=cell.behind(*host.prefix), user="vm") as vm:
+                    # Between the blocks of the scenario.
+                    vm.write(BLOCK, FIRST)
+                    vm.flush()
+                working.append(driver)
+        return working
+
     def _start_vms(self, data, prefix, **settings):
-        """Driver -> a VM that has written `data` to each block, and has flushed."""
+        """Driver -> a VM that has written `data` to each block, and has flushed. Without `data` it has read
+        one block."""
         path = self._t.path("remote.conf" if prefix else "local.conf")
         conf, vms = self._ceph.with_settings(path, objecter_tick_interval=0.5, **settings), {}
         for driver, cell in self._cells.items():
@@ -163,8 +206,11 @@ class Outage:
             )
             self._stack.enter_context(served.daemon)
             vms[driver] = self._stack.enter_context(served.client)
-            submit(vms[driver], data)
-        for vm in vms.values():
+            vms[driver].daemon = served.daemon
+            vms[driver].read(0, BLOCK)
+            if data:
+                submit(vms[driver], data)
+        for vm in vms.values() if data else ():
             check_equal(errors(vm), {0})
             vm.flush()
         return vms
@@ -178,6 +224,26 @@ class Outage:
             driver: sum(image[offset : offset + BLOCK] != FLUSHED for offset in OFFSETS)
             for driver, image in images.items()
         }
+
+
+@test(alone=True)
+def fenced_host_overwrites_nothing_on_a_disk_that_it_had_only_read(t):
+    check_equal(Outage(t, SHORT, has_written=False, is_fenced=True).lost, {"ours": 0, "C": 0})
+
+
+@test(alone=True)
+def fenced_host_overwrites_nothing_on_a_disk_with_a_lock(t):
+    check_equal(Outage(t, SHORT, is_fenced=True).lost, {"ours": 0, "C": 0})
+
+
+@test(alone=True)
+def fenced_host_overwrites_nothing_on_a_disk_without_exclusive_lock(t):
+    check_equal(Outage(t, SHORT, wanted=("layering",), is_fenced=True).lost, {"ours": 0, "C": 0})
+
+
+@test(alone=True)
+def unfenced_host_overwrites_a_disk_that_it_had_only_read_despite_the_setting_of_the_manual(t):
+    check_equal(Outage(t, advice_of_the_manual(), has_written=False).lost, {"ours": WRITES, "C": WRITES})
 
 
 @test(alone=True)
