@@ -3,8 +3,12 @@
 wait."""
 
 import contextlib
+import fnmatch
+import pathlib
+import re
 import time
 
+from lib.cell import TOP
 from lib.harness import LONG_PAUSE, cases, check, check_equal, check_latency, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, WRITE, Client
@@ -299,6 +303,27 @@ def only_settings_that_are_not_followed_give_a_warning(t):
         and "the client's setting rbd_op_threads=4 is not followed" in lines[1],
         lines,
     )
+
+
+def live_settings_of_the_manual():
+    """The names and patterns of the settings that the manual's table lets the monitors change in a running
+    VM."""
+    manual = pathlib.Path(TOP, "docs", "rbd.md").read_text(encoding="utf-8")
+    table = manual.split("### Settings of Ceph\n")[1].split("\n#")[0]
+    for row in re.findall(r"^\| `.*", table, re.MULTILINE):
+        names, *_, levels, live = map(str.strip, row.split("|")[1:-1])
+        if re.search("all|client", levels) and not re.fullmatch("|no|.*not from the monitors", live):
+            yield from re.findall("`(.*?)`", names)
+
+
+@test()
+def ceph_can_update_each_live_setting_of_the_manual_at_run_time(t):
+    ceph = plain(t)
+    known = ceph.command("config ls")
+    live = [name for pattern in live_settings_of_the_manual() for name in fnmatch.filter(known, pattern)]
+    check(len(live) > 35, f"the table was not found: {live}")
+    fixed = [name for name in live if not ceph.command("config help", key=name)["can_update_at_runtime"]]
+    check_equal(fixed, [])
 
 
 def check_stall(t, ceph, pool, begin, end, cause):
