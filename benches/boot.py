@@ -38,12 +38,14 @@ SUBJECTS = {
     "cold": "with the parent cache, first clone",
     "warm": "with the parent cache, later clones",
 }
-# The requests of two boots of a disk of 4 GiB. GRUB's many small reads gain most from a read-ahead.
-GRUB, NO_LOADER = BOOTS = "boot-requests.txt", "boot-requests-no-loader.txt"
+# The requests of three boots of a disk of 4 GiB. GRUB's many small reads gain most from a read-ahead.
+GRUB, UEFI, NO_LOADER = BOOTS = "boot-requests.txt", "boot-requests-uefi.txt", "boot-requests-no-loader.txt"
 # Name: how many parents a clone has, how many clones boot at once, QEMU's cache mode, the requests.
 CELLS = {
     "boot-none": (1, 1, "none", GRUB),
     "boot-writeback": (1, 1, "writeback", GRUB),
+    "boot-uefi-none": (1, 1, "none", UEFI),
+    "boot-uefi-writeback": (1, 1, "writeback", UEFI),
     "boot-no-loader-none": (1, 1, "none", NO_LOADER),
     "boot-no-loader-writeback": (1, 1, "writeback", NO_LOADER),
     "boot-4-parents": (4, 1, "none", GRUB),

@@ -63,6 +63,7 @@ def cells():
         yield f"own-seq-128k-{cache}", (FULL, cache, subjects, [], sequential)
         yield f"own-cat-{cache}", (FULL, cache, subjects, [], cat)
         yield f"own-boot-{cache}", (BOOT, cache, subjects, [], boot.requests(boot.GRUB))
+        yield f"own-boot-uefi-{cache}", (BOOT, cache, subjects, [], boot.requests(boot.UEFI))
         yield f"own-boot-no-loader-{cache}", (BOOT, cache, subjects, [], boot.requests(boot.NO_LOADER))
         for image, (name, writes) in itertools.product(RANDOM, {"random": 0, "mixed": 0.3}.items()):
             some = scattered(image, writes)

@@ -45,6 +45,7 @@ def checks():
     offsets = [offset for _, (*_, requests) in own.cells() for _, offset, _ in requests]
     yield "the read-ahead meets a large disk", max(offsets) > REAL_SIZE / 2
     yield "a clone boots without a boot loader", any(boot.NO_LOADER in cell for cell in boot.CELLS.values())
+    yield "a clone boots with UEFI", any(boot.UEFI in cell for cell in boot.CELLS.values())
     sizes = [size for name, (size, *_) in zeroes.cells() if name.startswith("zeroes-job")]
     yield "a job copies a large disk", max(sizes) >= REAL_SIZE
     sizes = [gluster_fix.DISKS[load.disk] for load in gluster_fix.loads() if load.fsync_ms]
