@@ -317,6 +317,12 @@ mod tests {
         }
     }
 
+    #[test]
+    fn readme_has_at_most_1850_words() {
+        let words = read("README.md").split_whitespace().count();
+        assert!(words <= 1850, "README.md has {words} words");
+    }
+
     /// Figures and tests that are still to be filled in.
     #[test]
     fn documents_have_no_placeholders() {
