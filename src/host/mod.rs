@@ -51,7 +51,7 @@ pub use mutex::{Condvar, Mutex};
 pub use pool::{Pool, PoolGuard, Pooled};
 pub use qemu::Flags;
 pub use random::random;
-pub use range_lock::{Hold, RangeGuard, RangeLock};
+pub use range_lock::{RangeGuard, RangeLock};
 pub use request::{block_on, block_on_measured, Request};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};
 pub use thread::{run_at_idle_priority, run_parallel, spawn as spawn_thread};

@@ -3,29 +3,28 @@
 
 //! A lock on ranges of numbers. Requests whose ranges overlap get the lock in the order of their arrival.
 //!
+//! A holder may stall, in an outage or in a full pool. Its waiters must not pass that stall on, least of all
+//! to a discard that would free space. So after [`PATIENCE`] a request waits only for the holders that it
+//! overlaps.
+//!
 //! A request must not wait for a lock while it holds a range of the same lock: a waiter between the two
 //! ranges would deadlock it. [`RangeLock::lock_all`] takes several ranges at once.
 
 use std::ops::Range;
+use std::pin::Pin;
+use std::time::Duration;
 
 use super::mutex::Mutex;
 use super::request::Request;
-use super::token::Signal;
+use super::token::{Completion, Signal};
 use crate::errno::Errno;
+
+/// For how long a request stays behind earlier waiters: far longer than a request to healthy servers takes.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The requests that hold ranges, or wait for them.
 #[derive(Debug, Default)]
 pub struct RangeLock(Mutex<Queue>);
-
-/// For how long a request holds its ranges.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hold {
-    /// Until the servers have answered.
-    Brief,
-    /// Perhaps until other requests have freed space. So brief requests overtake a waiter as long as it
-    /// waits for such a request.
-    MayStall,
-}
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -38,7 +37,8 @@ struct Queue {
 struct Entry {
     ticket: u64,
     ranges: Vec<Range<u64>>,
-    hold: Hold,
+    /// The request has waited for [`PATIENCE`].
+    overtakes: bool,
     /// `None` once the request holds its ranges. Dropping the signal wakes the request.
     waiting: Option<Signal>,
 }
@@ -51,12 +51,12 @@ pub struct RangeGuard<'a> {
 }
 
 impl RangeLock {
-    /// Locks a range [briefly](Hold::Brief).
+    /// Locks a range.
     ///
     /// # Errors
     /// `ENOMEM`.
     pub async fn lock(&self, rq: &Request, range: Range<u64>) -> Result<RangeGuard<'_>, Errno> {
-        self.lock_all(rq, vec![range], Hold::Brief).await
+        self.lock_all(rq, vec![range]).await
     }
 
     /// Locks ranges, which are in ascending order and don't overlap. The request holds none of them while it
@@ -64,29 +64,45 @@ impl RangeLock {
     ///
     /// # Errors
     /// `ENOMEM`.
-    pub async fn lock_all(
+    pub async fn lock_all(&self, rq: &Request, ranges: Vec<Range<u64>>) -> Result<RangeGuard<'_>, Errno> {
+        let (guard, granted) = self.enqueue(rq, ranges)?;
+        let Some(mut granted) = granted else { return Ok(guard) };
+        // Without a timer the request keeps its place.
+        match rq.timeout(PATIENCE, Pin::new(&mut granted)).await {
+            Ok(Some(result)) => return result.map(|_| guard),
+            Ok(None) => guard.overtake_waiters(),
+            Err(_) => {}
+        }
+        granted.await.map(|_| guard)
+    }
+
+    /// Adds a request to the queue. Unless it holds its ranges at once, the completion ends its wait.
+    fn enqueue(
         &self,
         rq: &Request,
         ranges: Vec<Range<u64>>,
-        hold: Hold,
-    ) -> Result<RangeGuard<'_>, Errno> {
-        let mut guard = None;
-        let granted = rq.submit(|token| {
-            let mut queue = self.0.lock();
-            let entry = queue.entry(ranges, hold);
-            guard = Some(RangeGuard { lock: self, ticket: entry.ticket });
-            let waiting = Some(token.signal()).filter(|_| !queue.is_free(&entry));
-            queue.entries.push(Entry { waiting, ..entry });
-            Ok(())
+    ) -> Result<(RangeGuard<'_>, Option<Completion>), Errno> {
+        let mut queue = self.0.lock();
+        let mut entry = queue.entry(ranges);
+        let granted = (!queue.is_free(&entry)).then(|| {
+            rq.submit(|token| {
+                entry.waiting = Some(token.signal());
+                Ok(())
+            })
         });
-        granted.await?;
-        guard.ok_or(Errno::ENOMEM)
+        if granted.is_some() && entry.waiting.is_none() {
+            return Err(Errno::ENOMEM);
+        }
+        let ticket = entry.ticket;
+        queue.entries.push(entry);
+        drop(queue);
+        Ok((RangeGuard { lock: self, ticket }, granted))
     }
 
     /// As [`RangeLock::lock`]; `None` instead of waiting.
     pub fn try_lock(&self, range: Range<u64>) -> Option<RangeGuard<'_>> {
         let mut queue = self.0.lock();
-        let entry = queue.entry(vec![range], Hold::Brief);
+        let entry = queue.entry(vec![range]);
         let guard = queue.is_free(&entry).then(|| RangeGuard { lock: self, ticket: entry.ticket })?;
         queue.entries.push(entry);
         drop(queue);
@@ -105,45 +121,52 @@ impl Entry {
 
 impl Queue {
     /// The entry of a request that has just arrived.
-    fn entry(&mut self, ranges: Vec<Range<u64>>, hold: Hold) -> Entry {
+    fn entry(&mut self, ranges: Vec<Range<u64>>) -> Entry {
         self.last_ticket = self.last_ticket.wrapping_add(1);
-        Entry { ticket: self.last_ticket, ranges, hold, waiting: None }
+        Entry { ticket: self.last_ticket, ranges, overtakes: false, waiting: None }
     }
 
     /// Whether a request that doesn't hold its ranges may have them now.
     fn is_free(&self, entry: &Entry) -> bool {
-        let may_precede = |waiter: &Entry| {
-            entry.ticket <= waiter.ticket || entry.hold == Hold::Brief && self.may_be_stalled(waiter)
-        };
+        let may_precede = |waiter: &Entry| entry.overtakes || entry.ticket <= waiter.ticket;
         self.entries
             .iter()
-            .all(|other| !other.overlaps(entry) || other.waiting.is_some() && may_precede(other))
+            .all(|other| other.waiting.is_some() && may_precede(other) || !other.overlaps(entry))
     }
 
-    /// Whether a waiter is behind a request that [may stall](Hold::MayStall).
-    fn may_be_stalled(&self, waiter: &Entry) -> bool {
-        let mut earlier = self.entries.iter().take_while(|other| other.ticket < waiter.ticket);
-        earlier.any(|other| other.hold == Hold::MayStall && other.overlaps(waiter))
-    }
-
-    /// Gives a waiter its ranges, if they are free since `left` has gone. Returns its signal.
-    fn grant(&mut self, index: usize, left: &Entry) -> Option<Signal> {
+    /// Gives a waiter its ranges if `is_concerned` selects it, and they are free. Returns its signal.
+    fn grant(&mut self, index: usize, is_concerned: impl Fn(&Entry) -> bool) -> Option<Signal> {
         self.entries
             .get(index)
-            .filter(|entry| entry.waiting.is_some() && entry.overlaps(left) && self.is_free(entry))?;
+            .filter(|entry| entry.waiting.is_some() && is_concerned(entry) && self.is_free(entry))?;
         self.entries.get_mut(index)?.waiting.take()
+    }
+
+    fn find(&self, ticket: u64) -> Option<usize> {
+        self.entries.binary_search_by_key(&ticket, |entry| entry.ticket).ok()
+    }
+}
+
+impl RangeGuard<'_> {
+    /// From now on the request waits only for holders.
+    fn overtake_waiters(&self) {
+        let mut queue = self.lock.0.lock();
+        let granted = queue.find(self.ticket).and_then(|index| {
+            queue.entries.get_mut(index)?.overtakes = true;
+            queue.grant(index, |_| true)
+        });
+        drop(queue);
+        drop(granted);
     }
 }
 
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
         let mut queue = self.lock.0.lock();
-        let Ok(index) = queue.entries.binary_search_by_key(&self.ticket, |entry| entry.ticket) else {
-            return;
-        };
-        let left = queue.entries.remove(index);
-        let granted: Vec<_> =
-            (0..queue.entries.len()).filter_map(|index| queue.grant(index, &left)).collect();
+        let Some(left) = queue.find(self.ticket).map(|index| queue.entries.remove(index)) else { return };
+        let granted: Vec<_> = (0..queue.entries.len())
+            .filter_map(|index| queue.grant(index, |entry| entry.overlaps(&left)))
+            .collect();
         drop(queue);
         drop((left, granted));
     }
@@ -151,32 +174,41 @@ impl Drop for RangeGuard<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::Hold::{Brief, MayStall};
     use super::*;
     use crate::host::block_on;
-    use std::future::Future;
-    use std::task::{Context, Poll, Waker};
 
-    /// Lets requests arrive, each with the starts and ends of its ranges. Then they leave in the order of
-    /// `leaving`. Returns the numbers of the holders: before the first request leaves, and after each one.
-    fn holders(arriving: &[(&[(u64, u64)], Hold)], leaving: &[usize]) -> Vec<Vec<usize>> {
+    /// What happens to the request with this number.
+    enum Event {
+        Leaves(usize),
+        LosesPatience(usize),
+    }
+    use Event::{Leaves, LosesPatience};
+
+    /// Lets requests arrive, each with the starts and ends of its ranges. Returns the numbers of the holders:
+    /// before the first event, and after each one.
+    fn holders(arriving: &[&[(u64, u64)]], events: &[Event]) -> Vec<Vec<u64>> {
         let lock = RangeLock::default();
+        let holders = || {
+            let queue = lock.0.lock();
+            queue
+                .entries
+                .iter()
+                .filter(|entry| entry.waiting.is_none())
+                .map(|entry| entry.ticket.wrapping_sub(1))
+                .collect()
+        };
         let run = async |rq: &Request| {
-            let start = |(ranges, hold): &(&[(u64, u64)], Hold)| {
-                let ranges = ranges.iter().map(|(start, end)| *start..*end).collect();
-                (Some(Box::pin(lock.lock_all(rq, ranges, *hold))), None)
+            let arrive = |ranges: &&[(u64, u64)]| {
+                lock.enqueue(rq, ranges.iter().map(|(start, end)| *start..*end).collect()).ok()
             };
-            let (mut requests, mut found) = (arriving.iter().map(start).collect::<Vec<_>>(), Vec::new());
-            for left in leaving.iter().map(Some).chain([None]) {
-                for (waiter, guard) in requests.iter_mut().filter(|(_, guard)| guard.is_none()) {
-                    let context = &mut Context::from_waker(Waker::noop());
-                    if let Some(Poll::Ready(granted)) = waiter.as_mut().map(|one| one.as_mut().poll(context))
-                    {
-                        *guard = Some(granted.unwrap());
-                    }
+            let mut requests: Vec<_> = arriving.iter().map(arrive).collect();
+            let mut found = vec![holders()];
+            for event in events {
+                match *event {
+                    Leaves(number) => requests[number] = None,
+                    LosesPatience(number) => requests[number].as_ref().unwrap().0.overtake_waiters(),
                 }
-                found.push((0..requests.len()).filter(|number| requests[*number].1.is_some()).collect());
-                left.into_iter().for_each(|left| requests[*left] = (None, None));
+                found.push(holders());
             }
             found
         };
@@ -185,47 +217,34 @@ mod tests {
 
     #[test]
     fn lock_of_a_held_range_waits_and_others_do_not() {
-        let arriving: [(&[_], _); 3] = [(&[(2, 5)], Brief), (&[(4, 5)], Brief), (&[(5, 6)], Brief)];
-        assert_eq!(holders(&arriving, &[0]), [[0, 2], [1, 2]]);
+        assert_eq!(holders(&[&[(2, 5)], &[(4, 5)], &[(5, 6)]], &[Leaves(0)]), [[0, 2], [1, 2]]);
     }
 
     #[test]
     fn later_request_does_not_overtake_a_waiter() {
-        for hold in [Brief, MayStall] {
-            let arriving: [(&[_], _); 3] = [(&[(0, 1)], Brief), (&[(0, 9)], hold), (&[(8, 9)], hold)];
-            assert_eq!(holders(&arriving, &[0, 1]), [[0], [1], [2]]);
-        }
+        assert_eq!(holders(&[&[(0, 1)], &[(0, 9)], &[(8, 9)]], &[Leaves(0), Leaves(1)]), [[0], [1], [2]]);
     }
 
     #[test]
-    fn request_holds_neither_the_gaps_between_its_ranges_nor_any_range_while_it_waits() {
-        let ends = &[(0, 1), (8, 9)];
-        let arriving: [(&[_], _); 4] =
-            [(&[(8, 9)], MayStall), (ends, MayStall), (&[(1, 8)], MayStall), (&[(0, 1)], Brief)];
-        assert_eq!(holders(&arriving, &[0, 3]), [&[0, 2, 3][..], &[2, 3], &[1, 2]]);
+    fn request_does_not_hold_the_gaps_between_its_ranges() {
+        assert_eq!(holders(&[&[(0, 1), (8, 9)], &[(1, 8)], &[(7, 10)]], &[Leaves(1)]), [&[0, 1][..], &[0]]);
     }
 
     #[test]
     fn waiter_between_the_ranges_of_an_earlier_request_causes_no_deadlock() {
-        let arriving: [(&[_], _); 3] = [(&[(0, 1)], Brief), (&[(0, 1), (8, 9)], Brief), (&[(0, 9)], Brief)];
-        assert_eq!(holders(&arriving, &[0, 1]), [[0], [1], [2]]);
+        let found = holders(&[&[(0, 1)], &[(0, 1), (8, 9)], &[(0, 9)]], &[Leaves(0), Leaves(1)]);
+        assert_eq!(found, [[0], [1], [2]]);
     }
 
     #[test]
-    fn brief_requests_overtake_a_waiter_only_while_it_may_be_stalled() {
-        let arriving: [(&[_], _); 5] = [
-            (&[(0, 1)], MayStall),
-            (&[(0, 9)], MayStall),
-            (&[(8, 9)], Brief),
-            (&[(8, 9)], Brief),
-            (&[(7, 8)], MayStall),
-        ];
-        assert_eq!(holders(&arriving, &[0, 2, 1]), [&[0, 2][..], &[2], &[1], &[3, 4]]);
+    fn request_without_patience_overtakes_waiters_but_no_holder() {
+        let events = [LosesPatience(2), LosesPatience(3), Leaves(2), Leaves(0), Leaves(3)];
+        let found = holders(&[&[(0, 1)], &[(0, 9)], &[(8, 9)], &[(8, 9)]], &events);
+        assert_eq!(found, [&[0][..], &[0, 2], &[0, 2], &[0, 3], &[3], &[1]]);
     }
 
     #[test]
     fn waiter_that_gives_up_lets_later_requests_in() {
-        let arriving: [(&[_], _); 3] = [(&[(0, 1)], Brief), (&[(0, 9)], Brief), (&[(8, 9)], Brief)];
-        assert_eq!(holders(&arriving, &[1]), [&[0][..], &[0, 2]]);
+        assert_eq!(holders(&[&[(0, 1)], &[(0, 9)], &[(8, 9)]], &[Leaves(1)]), [&[0][..], &[0, 2]]);
     }
 }

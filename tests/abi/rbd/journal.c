@@ -611,28 +611,30 @@ TEST(rbd_journal_with_space_lets_a_discard_pass_between_writes_that_wait_for_spa
 }
 
 /* The header can't be read again, with an error that would be a refusal of the snapshot itself. */
-/* The second write overlaps the first one, and the discard overlaps only the second one. */
-TEST(rbd_journal_with_space_lets_a_discard_pass_a_write_that_waits_behind_another_one)
+/* Each request overlaps only its neighbours. */
+TEST(rbd_journal_with_space_lets_a_discard_pass_the_requests_behind_a_write_that_waits_for_space)
 {
     BlockDriverState bs = { 0 };
-    QEMUIOVector *small = qiov_bytes(BLOCK, 7), *large = qiov_bytes(2 * OBJECT, 8);
-    struct rbd_request *first, *second;
+    QEMUIOVector *small = qiov_bytes(BLOCK, 7);
+    struct rbd_request zeroes = { .op = R_ZERO, .bs = &bs, .bytes = 2 * OBJECT }, *first, *second, *third;
 
     journaled_image();
     open_and_replay(&bs);
     ceph_journals_have_space();
     ceph_full(EDQUOT);
     first = rbd_start_write(&bs, 0, small);
-    second = rbd_start_write(&bs, 0, large);
-    CHECK_INT(rbd_discard(&bs, OBJECT, OBJECT), 0);
+    second = rbd_start(loop_default(), zeroes);
+    zeroes.offset = OBJECT;
+    third = rbd_start(loop_default(), zeroes);
+    CHECK_INT(rbd_discard(&bs, 2 * OBJECT, OBJECT), 0);
+    CHECK_INT(rbd_finish(third), 0);
     check_map_state(1, CEPH_ABSENT);
     ceph_full(0);
     CHECK_INT(rbd_finish(first), 0);
     CHECK_INT(rbd_finish(second), 0);
-    check_image(&bs, 0, 2 * OBJECT, 8);
+    check_hole(&bs, 0, 3 * OBJECT);
     close_and_compare(&bs);
     qiov_free(small);
-    qiov_free(large);
 }
 
 TEST(rbd_journal_has_a_snapshot_that_exists_although_a_later_step_has_failed)

@@ -26,7 +26,7 @@ use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Wait;
-use crate::host::{Completion, Hold, Mutex, RangeLock, Request, Signal};
+use crate::host::{Completion, Mutex, RangeLock, Request, Signal};
 use crate::range::{as_u64, ByteRange};
 
 /// The sizes of a guest's sectors in bytes. An entry may have the smaller one, whatever
@@ -148,12 +148,11 @@ impl Journal {
         &self,
         rq: &Request,
         ranges: &[ByteRange],
-        hold: Hold,
         events: impl Iterator<Item = Event<'e>>,
         apply: impl AsyncFn() -> Result<(), Error>,
     ) -> Result<(), Error> {
         let ranges = ranges.iter().map(|range| range.offset().unsigned_abs()..range.end().unsigned_abs());
-        let _range_guard = self.ranges.lock_all(rq, ranges.collect(), hold).await?;
+        let _range_guard = self.ranges.lock_all(rq, ranges.collect()).await?;
         let applied = async {
             let Some(first) = self.append(rq, |_| events).await? else { return apply().await };
             // Another request has changed the object map meanwhile. A second attempt spares a replay.

@@ -31,7 +31,7 @@ use crate::driver::rbd::format::object_map::{self, ObjectMap, State};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::stats::Wait;
-use crate::host::{Hold, RangeLock, Request};
+use crate::host::{RangeLock, Request};
 
 /// The number of counters for writes in flight: enough that few requests share a counter.
 const COUNTERS: usize = 1024;
@@ -199,8 +199,7 @@ impl LockedMap {
         waits: bool,
     ) -> Result<(), Error> {
         let range = object..object.saturating_add(1);
-        let hold = if waits { Hold::MayStall } else { Hold::Brief };
-        let _range_guard = self.changing.lock_all(rq, vec![range.clone()], hold).await?;
+        let _range_guard = self.changing.lock(rq, range.clone()).await?;
         let (new, current) =
             if is_clean { (State::Clean, Some(State::Absent)) } else { (State::Exists, None) };
         self.update_if(owner, rq, &range, (new, current), waits && self.is_absent(object)).await

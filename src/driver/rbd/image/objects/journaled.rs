@@ -18,7 +18,7 @@ use crate::driver::rbd::format::striping::{Layout, ObjectRange};
 use crate::driver::rbd::image::state::{Purpose, WriteContext};
 use crate::driver::rbd::journal::Journal;
 use crate::errno::Errno;
-use crate::host::{Buffer, Hold, Request};
+use crate::host::{Buffer, Request};
 use crate::invariant::{broken, OrBroken};
 use crate::range::{as_len, as_u64, ByteRange, Exact};
 
@@ -130,8 +130,7 @@ impl Journaled<'_> {
         let events = ByteRange::merge(exact).into_iter().map(|range| Event::Discard(range, 0));
         // A mirror has zeroes there, so the image needs them also in a full pool.
         let apply = async || discard.unmap(Purpose::Write, blocks).await;
-        let hold = if purpose == Purpose::Discard { Hold::Brief } else { Hold::MayStall };
-        Box::pin(journal.record(rq, &[range], hold, events, apply)).await
+        Box::pin(journal.record(rq, &[range], events, apply)).await
     }
 
     /// Appends a write to the journal, and then applies it.
@@ -154,8 +153,7 @@ impl Journaled<'_> {
         let writes = image_writes(layout, &stored, i64::try_from(journal.max_write()).unwrap_or(i64::MAX))?;
         let events = writes.iter().map(|(range, bytes)| Event::Write(*range, bytes));
         let ranges = ByteRange::merge(writes.iter().map(|(range, _)| *range));
-        let apply = async || self.apply_stored(options, &stored).await;
-        journal.record(rq, &ranges, Hold::MayStall, events, apply).await
+        journal.record(rq, &ranges, events, async || self.apply_stored(options, &stored).await).await
     }
 
     /// Applies a write that the journal has.
