@@ -531,11 +531,14 @@ TEST(rbd_part_of_a_sector_is_written_however_often_another_client_comes_first)
     BlockDriverState bs = { 0 };
 
     encrypted_node(&bs, 2, 0);
-    write_at(&bs, 0, BLOCK, 1);
+    write_at(&bs, 0, 2 * BLOCK, 1);
+    ceph_log_clear();
     ceph_forge(lose_the_sector_to_another_client);
-    write_at(&bs, 512, 512, 2);
-    check_image(&bs, 0, 512, 1);
-    check_image(&bs, 512, 512, 2);
+    write_at(&bs, 0, BLOCK + 512, 2);
+    /* The whole sector was not repeated. */
+    CHECK_INT(ceph_log_count(" 0+4096"), 1);
+    check_image(&bs, 0, BLOCK + 512, 2);
+    check_image(&bs, BLOCK + 512, 512, 1 + BLOCK + 512);
     close_encrypted(&bs);
 }
 

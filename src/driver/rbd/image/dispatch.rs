@@ -52,8 +52,7 @@ impl Image {
         if self.state.header().readiness.has(Reason::Blocklisted) {
             Box::pin(self.recovery.run(rq, &self.state, &self.lock, needs)).await?;
         }
-        let mut left = MAX_RESTARTS;
-        while left > 0 {
+        for left in (0..MAX_RESTARTS).rev() {
             let restart = match attempt().await {
                 Ok(value) => return Ok(value),
                 Err(Error::Restart(restart)) => restart,
@@ -61,10 +60,6 @@ impl Image {
             };
             self.state.stats().add(Count::Restarts, 1);
             self.state.stats().event(format_args!("a request starts again, as {restart}"));
-            // Two clients may compete for a sector as long as they like: each time one of them has advanced.
-            if restart != Restart::Again(Changed::Sector) {
-                left = left.saturating_sub(1);
-            }
             match restart {
                 _ if left == 0 => self.report_restarts(restart),
                 // Rare branches are on the heap, which keeps the future of a request small.

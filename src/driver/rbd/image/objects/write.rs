@@ -19,7 +19,7 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::WriteContext;
-use crate::driver::rbd::restart::Changed;
+use crate::driver::rbd::restart::{Changed, Restart};
 use crate::host::{Buffer, Pool, Request};
 use crate::iov::GuestIov;
 use crate::range::{as_len, ByteRange, Exact};
@@ -93,6 +93,11 @@ impl Writer {
         }
     }
 
+    /// False if the header has changed, or the lock has gone, while a request has waited with its guard.
+    fn may_keep_guard(&self) -> bool {
+        self.objects.state().header().readiness.is_ready_but_for(Reason::WatchLost)
+    }
+
     /// Writes the merged bytes of several requests, and completes the other requests.
     async fn write_batch(
         &self,
@@ -101,8 +106,7 @@ impl Writer {
         mut leader: Leader<'_>,
     ) -> Result<(), Error> {
         let extents = [Arc::new(mem::take(leader.extents()))];
-        // The header may have changed, or the lock may have gone, while the batch has waited.
-        let result = if self.objects.state().header().readiness.is_ready_but_for(Reason::WatchLost) {
+        let result = if self.may_keep_guard() {
             let journaled = Journaled { rq, objects: &self.objects, context };
             journaled.write_extents(&[(leader.object(), &extents)], &|_, _| ()).await
         } else {
@@ -161,7 +165,11 @@ impl Writer {
                 let mut buffer = self.buffers.borrow(rq, sector.len()).await?;
                 let before = usize::try_from(part.offset().minus(sector.offset())).unwrap_or(0);
                 let modify = |buffer: &mut Buffer| iov.copy_to(at, buffer.bytes_mut(before, part.len())?);
-                rmw::write_sector(rq, &self.objects, context, sector, &mut buffer, modify).await?;
+                match rmw::write_sector(rq, &self.objects, context, sector, &mut buffer, modify).await {
+                    // Each lost attempt is another client's progress, so there is no limit.
+                    Err(Error::Restart(Restart::Again(Changed::Sector))) if self.may_keep_guard() => continue,
+                    result => result?,
+                }
                 rest = rest.advance(part.bytes());
             }
         }
