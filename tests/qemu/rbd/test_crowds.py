@@ -2,11 +2,12 @@
 """Requests that crowd into one object: none fails, copies the object up again, or starves."""
 
 import itertools
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from lib.ceph import quick_keys
 from lib.costs import KIB, OBJECT, Trial
-from lib.harness import cases, check, check_equal, test
+from lib.harness import cases, check, check_equal, check_latency, test
 from lib.model import compare
 from lib.nbd import TRIM, WRITE, ZEROES, Client
 from lib.rbd import ERASURE_POOL, MIB, Served, c_cell, exported, make, plain, some_bytes, spec
@@ -14,6 +15,7 @@ from lib.rbd_lock import DEFAULT
 from .test_encryption import FORMATS, PASSPHRASE, passphrase_file
 from .test_full import full
 from .test_journal import JOURNALED
+from .test_quota import wait_for_osds
 
 SIZE, SHARED = 2 * OBJECT, ("layering",)
 DATA = some_bytes(SIZE)
@@ -222,6 +224,27 @@ def write_across_objects_that_are_being_discarded_does_not_starve(t):
         overtakers(t, streams, [(WRITE, 0, 16 * size)]) <= 20 * len(streams),
         "too many requests have overtaken",
     )
+
+
+@test(alone=True)
+def requests_that_wait_for_a_copyup_time_out_together(t):
+    """The parent's pool is down. Only the first requests wait for the parent."""
+    ceph, pool = t.clusters.fragile(("crowd-parent",)), "crowd-parent"
+    ceph.load(spec(t, "parent", pool), DATA)
+    clone(ceph, spec(t, "parent", pool), spec(t), DEFAULT)
+    conf, requests = ceph.with_settings(t.path("ceph.conf"), rados_osd_op_timeout=2), spread([TRIM], 64 * KIB)
+    with Served(t, ceph=ceph, conf=conf, cache={"direct": True}) as client:
+        client.write(OBJECT, DATA[OBJECT:])
+        ceph.set_pool(pool, "min_size", 2)
+        try:
+            wait_for_osds(ceph)
+            began = time.monotonic()
+            for request in requests:
+                client.submit(*request)
+            check(all([client.receive()[1] for _ in requests]), "a discard has succeeded")
+            check_latency(time.monotonic() - began < 16, "the discards have timed out one after the other")
+        finally:
+            ceph.set_pool(pool, "min_size", 1)
 
 
 @test(alone=True)

@@ -16,7 +16,7 @@
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::change::{Change, Condition, Mutation};
 use super::deep_copy::DeepCopy;
@@ -191,8 +191,8 @@ impl Copyup {
     /// copyup `generation`.
     ///
     /// # Errors
-    /// Only for a discard: `ENOSPC`, as a copyup that waits for space would wait for this discard; the
-    /// librados error.
+    /// `ETIMEDOUT` if the earlier copyups have failed for longer than `rados_osd_op_timeout`. For a discard
+    /// also `ENOSPC`, as a copyup that waits for space would wait for this discard, and the librados error.
     async fn take_turn(
         &self,
         rq: &Request,
@@ -201,17 +201,24 @@ impl Copyup {
         generation: u64,
         purpose: Purpose,
     ) -> Result<Option<RangeGuard<'_>>, Errno> {
-        let mut waiting = pin!(self.locks.lock(rq, one(object)));
+        let (mut waiting, began) = (pin!(self.locks.lock(rq, one(object))), Instant::now());
         let turn = loop {
             if purpose != Purpose::Discard {
                 break waiting.await?;
             }
+            context.pool(WhenFull::Fail).check_space()?;
             if let Some(turn) = rq.timeout(SPACE_CHECK, waiting.as_mut()).await? {
                 break turn?;
             }
             self.sender.probe_space(rq, context, object).await?;
         };
-        Ok((context.is_absent(object) || !self.generations.is_newer(object, generation)).then_some(turn))
+        if !context.is_absent(object) && self.generations.is_newer(object, generation) {
+            return Ok(None);
+        }
+        match self.state.data().pool.cluster().op_timeout() {
+            Some(timeout) if !timeout.is_zero() && began.elapsed() >= timeout => Err(Errno::ETIMEDOUT),
+            _ => Ok(Some(turn)),
+        }
     }
 
     /// Gives an object its parent data if it is missing, so that neither the image nor its snapshots need the

@@ -115,7 +115,6 @@ impl Sender {
         object: u64,
     ) -> Result<(), Errno> {
         let (pool, name) = (context.pool(WhenFull::Fail), self.state.data().identity.names.name(object));
-        pool.check_space()?;
         match Errno::check(pool.change(rq, name.as_c_str(), WriteOp::new()?.assert_exists()).await?) {
             Err(errno) if errno != Errno::ENOENT => Err(cancelled_as_full(errno)),
             _ => Ok(()),
