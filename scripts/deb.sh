@@ -28,11 +28,12 @@ fi
 (($#)) || set -- bookworm trixie
 need_package_suites "$@"
 OUT=$QBR_BUILD/deb
-# The host may be a hypervisor, so Rust and the other tools are the tree's.
-need_packages python3
-[[ ! -e $QBR_TOP/.git ]] || need_packages git
+[[ ! -e $QBR_TOP/.git ]] || try_packages git || say "$harm. So this counts as a source without git"
 take_lock deb
 mkdir -p "$OUT/cache"
+
+# The host may be a hypervisor, so Rust, Python and the other tools are those of the tree $suite.
+in_tree() { "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"; }
 
 # Everything that git knows, as it is now; or everything, in a source that was unpacked from an archive.
 # The modes don't depend on the umask of the checkout.
@@ -42,22 +43,22 @@ copy_project() {
         git -C "$QBR_TOP" ls-files -z --cached --others --exclude-standard | (cd "$QBR_TOP" &&
             tar -c --null --files-from=- --ignore-failed-read) | tar -x -C "$1"
     else
-        tar -c -C "$QBR_TOP" --exclude=./build . | tar -x -C "$1"
+        tar -c -C "$QBR_TOP" --exclude=./{build,.git} . | tar -x -C "$1"
     fi
     chmod -R u+w,go=rX "$1"
 }
 
-# vendor SUITE: the crates of Cargo.lock, once for all suites. Programs for other systems, which some bring
+# The crates of Cargo.lock, once for all suites. Programs for other systems, which some bring
 # for their tests, are left out.
 vendor() {
     local folder=$OUT/vendor
     if [[ -f $folder.lock ]] && cmp -s "$QBR_TOP/Cargo.lock" "$folder.lock"; then return; fi
     step "downloading the crates of Cargo.lock into $folder"
     rm -rf "$folder" "$folder.lock"
-    run_logged deb-vendor "$QBR_TOP/scripts/servers/in-root" "$1" env -C "$QBR_TOP" bash -ec \
+    run_logged deb-vendor in_tree env -C "$QBR_TOP" bash -ec \
         "source scripts/lib.sh; need_rust; cargo vendor --locked --versioned-dirs ${folder@Q}" ||
         die "the crates could not be fetched"
-    python3 - "$folder" << 'END'
+    in_tree python3 - "$folder" << 'END'
 import glob, json, os, sys
 for name in glob.glob(sys.argv[1] + "/*/.cargo-checksum.json"):
     crate = os.path.dirname(name)
@@ -74,13 +75,11 @@ END
     cp "$QBR_TOP/Cargo.lock" "$folder.lock"
 }
 
-# pack SUITE FOLDER ARCHIVE: the same bytes for the same files; nothing if it is there already.
+# pack FOLDER ARCHIVE: the same bytes for the same files; nothing if it is there already.
 pack() {
-    [[ ! -f $3 ]] || return 0
-    tar -c -C "$(dirname "$2")" --sort=name --owner=0 --group=0 --numeric-owner \
-        --mtime="@$SOURCE_DATE_EPOCH" "$(basename "$2")" |
-        "$QBR_TOP/scripts/servers/in-root" "$1" xz -T0 -1 > "$3.new" &&
-        mv "$3.new" "$3"
+    [[ ! -f $2 ]] || return 0
+    tar -c -C "$(dirname "$1")" --sort=name --owner=0 --group=0 --numeric-owner \
+        --mtime="@$SOURCE_DATE_EPOCH" "$(basename "$1")" | in_tree xz -T0 -1 > "$2.new" && mv "$2.new" "$2"
 }
 
 # All packages but those with the modules.
@@ -103,18 +102,18 @@ package() {
     SOURCE_DATE_EPOCH=$(git -C "$QBR_TOP" log -1 --format=%ct 2> /dev/null ||
         stat -c %Y "$QBR_TOP/Cargo.lock")
     export SOURCE_DATE_EPOCH
-    pack "$suite" "$work/$folder" "$work/qemu-block-rs_$version.orig.tar.xz"
+    pack "$work/$folder" "$work/qemu-block-rs_$version.orig.tar.xz"
     inputs=$(cat "$work"/*.orig.tar.xz ${QBR_ARCHIVE:+"$QBR_ARCHIVE"} - <<< "${DEB_BUILD_OPTIONS-nocheck}" |
         sha256sum)
     if [[ -f $out/.inputs && $(< "$out/.inputs") == "$inputs" ]]; then
         rm -rf "$work"
         return
     fi
-    vendor "$suite"
+    vendor
     step "source package qemu-block-rs $version-$revision"
     rm -rf "$out" "$out.new"
     cp -a "$OUT/vendor" "$work/$folder/"
-    run_logged "deb-$suite" pack "$suite" "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
+    run_logged "deb-$suite" pack "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
     cp "$OUT/cache/vendor.tar.xz" "$work/qemu-block-rs_$version.orig-vendor.tar.xz"
 
     cp -a "$work/$folder/packaging/debian" "$work/$folder/"
@@ -125,16 +124,14 @@ qemu-block-rs ($version-$revision) ${suite%%-*}; urgency=medium
 
  -- $(sed -n 's/^Maintainer: //p' "$work/$folder/debian/control")  $(date -u -R -d "@$SOURCE_DATE_EPOCH")
 END
-    python3 "$QBR_TOP/packaging/copyright.py" "$work/$folder" > "$work/$folder/debian/copyright"
-    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" dpkg-source \
-        -b "$folder" ||
+    in_tree python3 "$QBR_TOP/packaging/copyright.py" "$work/$folder" > "$work/$folder/debian/copyright"
+    run_logged "deb-$suite" in_tree env -C "${work#"$tree"}" dpkg-source -b "$folder" ||
         die "the source package for $suite could not be made"
     rm -rf "${work:?}/$folder"
 
     step "installing in the private tree: the package's build dependencies, and lintian"
     # shellcheck disable=SC2016
-    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive \
-        "cross=$cross" env -C "${work#"$tree"}" \
+    run_logged "deb-$suite" in_tree DEBIAN_FRONTEND=noninteractive "cross=$cross" env -C "${work#"$tree"}" \
         flock /.complete sh -ec 'apt-get -q update || true
             apt-get -q -y build-dep $cross ./*.dsc; apt-get -q -y install lintian' ||
         die "what the packages are built with could not be installed in the $suite tree"
@@ -142,7 +139,7 @@ END
     step "building the packages for Debian $number (10 to 20 minutes of CPU time)"
     # The user of the build may not enter a home directory.
     [[ -z ${QBR_ARCHIVE:-} ]] || cp "$QBR_ARCHIVE" "$work/archive.a"
-    hand_to_builder "$work"
+    hand_to_builder "$work" in_tree
     # shellcheck disable=SC2016
     run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/servers/in-root" "$suite" \
         "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" "cross=$cross" \
@@ -152,7 +149,7 @@ END
         die "the packages for $suite could not be built"
     chown -R root:root "$work"
     # What the crates bring along is their affair.
-    run_logged "lintian-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" \
+    run_logged "lintian-$suite" in_tree env -C "${work#"$tree"}" \
         sh -ec "lintian --allow-root --fail-on error ./*_$architecture.changes" ||
         die "lintian finds errors in the packages for $suite"
     rm -rf "$work/source" "$work/archive.a"

@@ -23,7 +23,6 @@ trixie) release=13 series=10.0 ;;
 esac
 need_tree "$suite"
 may_mount && has_gluster=1 || has_gluster=''
-[[ -n ${QBR_HOST_NETWORK:-} ]] || exec "$QBR_TOP/scripts/servers/in-network" bash "$0" "$@"
 
 # qemu-io would set the modes of the terminal, which stops a job in the background.
 exec < /dev/null
@@ -193,20 +192,25 @@ clean_up() {
 
 # --- set-up -------------------------------------------------------------------------------------------------
 
-SECONDS=0
-printf '%sDebian %s, its own QEMU%s and a Ceph pool: %s%s\n\n' "$bold" "$release" \
-    "${has_gluster:+, a Gluster volume}" 'our block drivers instead of the C ones' "$plain"
-announce_container
+# The script starts again in the private tree, and in its own network.
+if [[ -z ${QBR_DEMO_START:-} ]]; then
+    export QBR_DEMO_START=$EPOCHSECONDS
+    printf '%sDebian %s, its own QEMU%s and a Ceph pool: %s%s\n\n' "$bold" "$release" \
+        "${has_gluster:+, a Gluster volume}" 'our block drivers instead of the C ones' "$plain"
+    announce_container
+fi
+SECONDS=$((EPOCHSECONDS - QBR_DEMO_START))
 take_lock demo
 # The servers run from a private tree in any case: their packages would start services on this machine.
 "$QBR_TOP/scripts/servers/root.sh" create "$suite" > /dev/null
 reason=$(why_not_installed)
 # All that this host needs, while the demo can still do without it.
 packages='e2fsprogs python3 procps iproute2'
-[[ -n $reason ]] || packages+=" strace $(qemu_packages "$series")"
+[[ -n $reason ]] || packages+=" strace $(qemu_packages "$series"; blkio_packages "$series"; source_packages)"
 ! builds_archive_for "$suite" || packages+=" $(archive_packages) $(rust_packages)"
 # shellcheck disable=SC2086
 try_packages $packages || continue_in_tree "$suite" "$harm"
+[[ -n ${QBR_HOST_NETWORK:-} ]] || exec "$QBR_TOP/scripts/servers/in-network" bash "$0" "$@"
 
 at_exit clean_up
 clean_up

@@ -17,10 +17,10 @@
 #   need_mounts                            end with a clear message where file systems can't be mounted
 #   container_is_tree [SUITE]              whether this container takes the place of the private tree
 #   need_tree SUITE                        end with the reason unless one of these two holds
-#   hand_to_builder DIRECTORY              give it to a user id that nothing else has; "${AS_BUILDER[@]}" CMD
-#                                          runs CMD with that id
+#   hand_to_builder DIRECTORY [WRAPPER...] give it to a user id that nothing else has; "${AS_BUILDER[@]}" CMD
+#                                          runs CMD with that id. Python runs through WRAPPER
 #   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with
-#                                          QBR_NO_INSTALL=1. End if that would harm the host's servers or VMs
+#                                          QBR_NO_INSTALL=1. End if apt would change a protected package
 #   try_packages PACKAGE...                the same, but fail then, with the reason in $harm
 #   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or
 #                                          QBR_SECURITY_MIRROR, else apt's; or nothing
@@ -255,7 +255,7 @@ continue_in_tree() {
     step "$reason. So everything runs in a private tree of Debian $suite"
     "$QBR_TOP/scripts/servers/root.sh" create "$suite"
     [[ ! -d ${QEMU:-} ]] || export QBR_MOUNT=$QEMU
-    for name in QEMU DRIVER STEPS; do
+    for name in QEMU DRIVER STEPS SUDO_UID SUDO_GID; do
         [[ -z ${!name:-} ]] || keep+=("$name=${!name}")
     done
     exec "$QBR_TOP/scripts/servers/in-root" "$suite" "${keep[@]}" bash "$(realpath "$0")" "$@"
@@ -265,7 +265,7 @@ continue_in_tree() {
 # root runs at the installation. `nobody` is shared with daemons.
 hand_to_builder() {
     local id
-    id=$(python3 -I -B -c '
+    id=$("${@:2}" python3 -I -B -c '
 import os, sys
 sys.path.insert(0, sys.argv[1])
 from qemu_block_rs import privileges
@@ -327,12 +327,12 @@ install_once() {
     mapfile -t changed < <(awk '$1 ~ /^(Inst|Remv|Purg)$/ && $3 ~ /^\[/ { print $2 }' <<< "$plan"
         dpkg-query -W -f '${db:Status-Abbrev} ${binary:Package} ${Config-Version}\n' |
             awk '$1 ~ /^.[UFH]/ && NF == 3 { print $2 }')
-    # An upgrade of a running systemd restarts its services, such as systemd-networkd.
-    [[ ! -d /run/systemd/system ]] || protected+='|^systemd$'
+    # Under a running systemd any upgrade may restart services. That of libc6 restarts systemd-networkd.
+    [[ ! -d /run/systemd/system ]] || protected=.
     if ((${#changed[@]})) && ! is_private_tree; then
         harm=$(dpkg-query -W -f '${Package} ${source:Package}\n' "${changed[@]}" |
-            awk -v protected="$protected" '$2 ~ protected { printf " %s", $1 }') ||
-            die "dpkg-query has failed"
+            awk -v protected="$protected" '$2 ~ protected && ++n <= 3 { printf " %s", $1 }
+                END { if (n > 3) printf " and %d more", n - 3 }') || die "dpkg-query has failed"
         harm=${harm:+installing what is missing $where would upgrade or remove$harm}
         [[ -z $harm ]] || return 1
     fi

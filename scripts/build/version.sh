@@ -11,7 +11,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 # The source may belong to another user than the one who builds it.
 git() { TZ=UTC command git -c safe.directory="$PWD" --no-optional-locks "$@"; }
-if [[ -e .git ]] && [[ $(git log -1 --format=%s) != "release: $version" ||
+if [[ -e .git && -n $(type -P git) ]] && [[ $(git log -1 --format=%s) != "release: $version" ||
     -n $(git status --porcelain --untracked-files=no) ]]; then
     version+=$(git log -1 --format=+%cd --date=format-local:%Y%m%d.%H%M%S)
 fi

@@ -26,7 +26,8 @@ programs() {
         command -v "$program" > /dev/null || missing+=("$program") debs+=("$deb") rpms+=("$rpm")
     done
     ((${#missing[@]})) || return 0
-    if [[ -z ${QBR_NO_INSTALL:-} ]] && command -v dnf > /dev/null && [[ ! -e /etc/debian_version ]]; then
+    if [[ -z ${QBR_NO_INSTALL:-} && ! -e /etc/debian_version && ! -d /run/systemd/system ]] &&
+        command -v dnf > /dev/null; then # dnf may upgrade what the programs depend on.
         step "installing on this host: ${rpms[*]}"
         run_logged dnf dnf install -y "--exclude=*"{ceph,rados,rbd,gluster,qemu,libvirt}"*" "${rpms[@]}" ||
             die "dnf has failed; install these programs: ${missing[*]}"

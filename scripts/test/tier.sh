@@ -27,6 +27,7 @@ has_linters() { [[ $tier != check && $tier != check-extra ]]; }
 # What the steps need on this machine. It is installed beforehand, as two apt-get can't run at the same time.
 packages() {
     archive_packages
+    (rust_packages) 2> /dev/null || true # need_rust reports a Rust that is too old.
     echo git libxxhash-dev make python3
     ! has_linters || echo flake8 mypy shellcheck
     ! has_servers || echo debootstrap e2fsprogs iproute2 strace
@@ -50,10 +51,9 @@ need_build "$@"
 take_lock check
 if may_be_root; then
     # shellcheck disable=SC2046
-    try_packages $(packages) || continue_in_tree "$(host_suite)" "$harm" "$@"
-    need_rust
-    # shellcheck disable=SC2046
-    ! has_linters || need_packages $(rust_lint_package fmt) $(rust_lint_package clippy)
+    try_packages $(packages) && need_rust &&
+        { ! has_linters || try_packages $(rust_lint_package fmt) $(rust_lint_package clippy); } ||
+        continue_in_tree "$(host_suite)" "$harm" "$@"
 fi
 command -v python3 > /dev/null || need_packages python3
 # Steps have no terminal at which sudo could ask for a password.

@@ -5,7 +5,6 @@
 The host is an overlay of this one, in memory. Its real apt and dpkg know only a few empty packages.
 """
 
-import itertools
 import os
 import subprocess
 import sys
@@ -59,7 +58,14 @@ stub() { printf '#!/bin/bash\n%s\n' "$2" | install /dev/stdin "$1"; }
 lib() { bash -ec "source scripts/lib.sh; $1" || echo "status $?"; }
 without_mounts() { setpriv --bounding-set=-sys_admin --inh-caps=-all "$@" || echo "status $?"; }
 changes() { echo "changes: $(grep -cE ' (install|upgrade|remove) ' /var/log/dpkg.log)"; }
+# lacks NAME: of all that the commands ask for, only this package is missing. It needs the pending update.
+lacks() {
+    package "$1" 2 other 'Depends: library (= 2)'; publish
+    stub tools/dpkg-query '[[ $* != *Abbrev* || $* == *" '"$1"'" ]] || exec echo ii
+        exec /usr/bin/dpkg-query "$@"'
+}
 """
+SYSTEMD = "mkdir -p /run/systemd/system"
 
 
 class Skip(Exception):
@@ -98,8 +104,29 @@ def servers_and_hypervisor_are_not_upgraded():
         check_refusal(f"old_server {source}; apt-get -qq update")
 
 
-def running_systemd_is_not_upgraded():
-    check_refusal("old_server systemd; mkdir -p /run/systemd/system")
+def nothing_is_upgraded_under_systemd():
+    check_refusal(f"old_server other; {SYSTEMD}")
+
+
+def nothing_is_removed_under_systemd():
+    check_refusal(f"old_server other; {SYSTEMD}; package librados-dev 2 other 'Conflicts: library'; publish")
+
+
+def new_package_is_installed_under_systemd_beside_a_pending_update():
+    said = host(
+        f"old_server other; {SYSTEMD}; package new 1 new 'Depends: library'; publish\n"
+        "lib 'need_packages new'; changes"
+    )
+    assert "changes: 1" in said and "1 new, 0 upgraded" in said, said
+
+
+def dnf_is_not_run_under_systemd():
+    programs = "scripts/servers/debootstrap.sh programs || true"
+    said = host(
+        f"""rm -f /etc/debian_version /usr/bin/{{apt-get,wget}}; stub tools/dnf 'echo called >> /tmp/dnf'
+        {programs}; {SYSTEMD}; {programs}; cat /tmp/dnf"""
+    )
+    assert "install these programs" in said and said.count("called") == 1, said
 
 
 def systemd_is_upgraded_in_a_chroot():
@@ -158,17 +185,66 @@ def asking_for_the_price_installs_nothing():
     assert "changes: 0" in said and " to download, " in said, said
 
 
+def check_way_to_the_tree(command, prepare):
+    """Returns the words that enter the tree."""
+    said = host(
+        f"""old_server other; {SYSTEMD}
+        for name in rustc cargo; do stub tools/$name 'echo rust 1.85.0'; done
+        stub scripts/servers/root.sh true; stub scripts/servers/in-root 'echo "in the tree: $*"'
+        {prepare}; scripts/{command}.sh; changes"""
+    )
+    *_, reason, entry, changes = said.splitlines()
+    assert "would upgrade or remove library server" in reason and "private tree" in reason, said
+    assert entry.startswith("in the tree: ") and command in entry and changes == "changes: 0", said
+    return entry
+
+
 def demo_and_check_continue_in_the_tree():
-    for command, source in itertools.product(("demo", "check"), ("ceph", "systemd")):
+    for command in ("demo", "check"):
+        check_way_to_the_tree(command, "lacks librados-dev")
+
+
+def check_continues_in_the_tree_if_only_rust_needs_an_upgrade():
+    check_way_to_the_tree("check", "echo 'rust_packages() { echo rustc; }' >> scripts/lib.sh; lacks rustc")
+
+
+def lint_continues_in_the_tree_if_only_clippy_needs_an_upgrade():
+    check_way_to_the_tree(
+        "lint", "echo 'rust_lint_package() { echo clippy; }' >> scripts/lib.sh; lacks clippy"
+    )
+
+
+def demo_continues_in_the_tree_if_only_its_network_needs_an_upgrade():
+    check_way_to_the_tree("demo", "rm -f /usr/{,s}bin/ip; lacks iproute2")
+
+
+def demo_continues_in_the_tree_if_only_the_source_of_the_installed_qemu_needs_an_upgrade():
+    check_way_to_the_tree("demo", "sed -i 's/^reason=.*/reason=/' scripts/demo.sh; lacks xz-utils")
+
+
+def caller_of_sudo_is_known_in_the_tree():
+    """Otherwise git refuses the caller's checkout."""
+    assert " SUDO_UID=1 " in (entry := check_way_to_the_tree("check", "lacks make; export SUDO_UID=1")), entry
+
+
+def reason_names_three_packages():
+    said = host(
+        f"""for n in 1 2 3 4 5; do package p$n 1 other; done; publish; apt-get -qq update
+        apt-get -qq install p{{1..5}} > /dev/null; for n in 1 2 3 4 5; do package p$n 2 other; done
+        package new 1 new "Depends: $(echo p{{1..4}}' (= 2),') p5 (= 2)"; publish
+        {SYSTEMD}; lib 'need_packages new'"""
+    )
+    assert "upgrade or remove p1 p2 p3 and 2 more. " in said, said
+
+
+def packages_are_built_if_git_or_python_needs_an_upgrade():
+    for name in ("git", "python3"):
         said = host(
-            f"""old_server {source}; mkdir -p /run/systemd/system
-            stub tools/dpkg-query '[[ $* != *Abbrev* || $* == *rados-dev ]] || exec echo ii
-                exec /usr/bin/dpkg-query "$@"'
-            for name in rustc cargo; do stub tools/$name 'echo rust 1.85.0'; done
-            stub scripts/servers/root.sh true; stub scripts/servers/in-root 'echo "in the tree: $*"'
-            QBR_HOST_NETWORK=own scripts/{command}.sh; changes"""
+            f"""old_server other; {SYSTEMD}; lacks {name}; mkdir .git; rm -f /usr/{{,local/}}bin/{name}
+            echo 'version = "1.2.3"' > Cargo.toml; stub scripts/servers/root.sh 'echo creating; exit 1'
+            scripts/deb.sh trixie || changes; [ {name} != git ] || scripts/build/version.sh"""
         )
-        assert "in the tree: " in said and command in said.splitlines()[-2] and "changes: 0" in said, said
+        assert "creating\nchanges: 0\n" in said and (name != "git" or said.endswith("\n1.2.3\n")), said
 
 
 def demo_compares_with_qemus_driver_on_a_switched_host():
@@ -200,7 +276,7 @@ def container_runs_the_servers_if_no_init_system_runs():
 def refusal_of_a_container_names_the_condition():
     for prepare, reason in (
         ("touch /sbin/init", "a host's files"),
-        ("touch /.dockerenv; mkdir -p /run/systemd/system", "an init system runs"),
+        (f"touch /.dockerenv; {SYSTEMD}", "an init system runs"),
         ("touch /.dockerenv; printf runit > /proc/1/comm", "an init system runs"),
         ("touch /.dockerenv; ln -s /bin/bash /sbin/init", "an init system runs"),
     ):
@@ -279,7 +355,10 @@ def file_system_without_devices_is_named():
 
 TESTS = [
     servers_and_hypervisor_are_not_upgraded,
-    running_systemd_is_not_upgraded,
+    nothing_is_upgraded_under_systemd,
+    nothing_is_removed_under_systemd,
+    new_package_is_installed_under_systemd_beside_a_pending_update,
+    dnf_is_not_run_under_systemd,
     systemd_is_upgraded_in_a_chroot,
     systemd_is_upgraded_in_a_container,
     update_that_only_the_second_attempt_finds_is_not_installed,
@@ -291,6 +370,13 @@ TESTS = [
     other_upgrades_are_named,
     asking_for_the_price_installs_nothing,
     demo_and_check_continue_in_the_tree,
+    check_continues_in_the_tree_if_only_rust_needs_an_upgrade,
+    lint_continues_in_the_tree_if_only_clippy_needs_an_upgrade,
+    demo_continues_in_the_tree_if_only_its_network_needs_an_upgrade,
+    demo_continues_in_the_tree_if_only_the_source_of_the_installed_qemu_needs_an_upgrade,
+    caller_of_sudo_is_known_in_the_tree,
+    reason_names_three_packages,
+    packages_are_built_if_git_or_python_needs_an_upgrade,
     demo_compares_with_qemus_driver_on_a_switched_host,
     container_runs_the_servers_if_no_init_system_runs,
     refusal_of_a_container_names_the_condition,
