@@ -43,7 +43,8 @@ def disk_gets_a_new_connection_after_a_change_of_the_configuration_file(t):
     with Daemon(t.cell, t.work, variables=SHARING) as daemon:
         for name in "abc":
             make(t, name, MIB)
-            daemon.add(node(t, name, name, conf=conf))
+            # librados reads the first file of a list that exists.
+            daemon.add(node(t, name, name, conf=f"/nonexistent,{conf}"))
             if name == "b":
                 ceph.with_settings(conf, rbd_qos_iops_limit=1000)
         check_equal(client_of(t, "a"), client_of(t, "b"))

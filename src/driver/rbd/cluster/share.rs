@@ -56,7 +56,7 @@ fn configuration(options: &Options) -> Vec<Option<Vec<u8>>> {
     let named = options.conf.as_ref().map(|conf| OsStr::from_bytes(conf.to_bytes()).to_owned());
     let home = env::var_os("HOME").map(|home| Path::new(&home).join(".ceph/ceph.conf").into());
     let files: Vec<OsString> = match named.or_else(|| env::var_os("CEPH_CONF")) {
-        Some(file) => vec![file],
+        Some(list) => paths(list.as_bytes()).map(Into::into).collect(),
         None => ["/etc/ceph/ceph.conf".into(), "ceph.conf".into()].into_iter().chain(home).collect(),
     };
     files.iter().map(|file| content(Path::new(file))).collect()
@@ -67,9 +67,14 @@ fn configuration(options: &Options) -> Vec<Option<Vec<u8>>> {
 /// and the metavariables in these settings. `None` if a setting is too long to be read.
 fn keys(client: &Cluster) -> Option<Vec<Option<Vec<u8>>>> {
     let (key, keyfile, keyring) = (client.get(c"key")?, client.get(c"keyfile")?, client.get(c"keyring")?);
-    let keyrings = keyring.to_bytes().split(|byte| b";,= \t".contains(byte));
-    let files = keyrings.chain([keyfile.to_bytes()]).map(|file| content(Path::new(OsStr::from_bytes(file))));
+    let files =
+        paths(keyring.to_bytes()).chain([Path::new(OsStr::from_bytes(keyfile.to_bytes()))]).map(content);
     Some(files.chain([Some(key.into_bytes())]).collect())
+}
+
+/// The paths in a list, as librados splits it.
+fn paths(list: &[u8]) -> impl Iterator<Item = &Path> {
+    list.split(|byte| b";,= \t".contains(byte)).map(|path| Path::new(OsStr::from_bytes(path)))
 }
 
 /// The content of a regular file. A pipe must keep its content for librados.
