@@ -130,14 +130,17 @@ impl Drop for Buffer {
 pub struct Lent<'a>(&'a mut Buffer);
 
 impl Lent<'_> {
-    /// `length` bytes from offset `at`; `None` if the range exceeds the buffer.
-    #[must_use]
-    pub fn span(&self, at: usize, length: usize) -> Option<Span<'_>> {
-        let end = at.checked_add(length)?;
+    /// `length` bytes from offset `at`.
+    ///
+    /// # Errors
+    /// `EIO` if the range exceeds the buffer.
+    #[track_caller]
+    pub fn span(&self, at: usize, length: usize) -> Result<Span<'_>, Errno> {
+        check_within(at, length, self.0.memory.bytes())?;
         let start = self.0.memory.base().as_ptr().wrapping_add(at);
         // SAFETY: the range is within the mapping, which stays valid until `returned` finds no operation in
         // flight, or is leaked.
-        (end <= self.0.memory.bytes()).then(|| unsafe { Span::from_raw(start, length) })
+        Ok(unsafe { Span::from_raw(start, length) })
     }
 
     /// Waits until `rq` has no operation in flight, and makes the buffer accessible again.

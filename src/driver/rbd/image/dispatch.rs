@@ -564,7 +564,7 @@ impl Image {
         let mut buffer = Buffer::with_length(range.len())?;
         let lent = buffer.lend();
         let attempt = async || {
-            let memory = ReadMemory::Buffer(lent.span(0, range.len()).ok_or(Errno::EINVAL)?);
+            let memory = ReadMemory::Buffer(lent.span(0, range.len())?);
             self.refresh.validate(rq, self.chain.read(rq, range, memory, &config).await?).await
         };
         let read = self.restart(rq, Access::Read, attempt).await;

@@ -337,7 +337,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         match task.target {
             Target::Nothing => None,
             Target::Memory => self.memory.span(task.extent.part.at.plus(as_len(stored.first)), length),
-            Target::Bounce(offset) => lent?.span(offset, length),
+            Target::Bounce(offset) => lent?.span(offset, length).ok(),
         }
     }
 
@@ -461,7 +461,7 @@ pub(crate) async fn read_raw(
     let mut buffer = Buffer::with_length(range.len())?;
     let lent = buffer.lend();
     let read = async {
-        let memory = ReadMemory::Buffer(lent.span(0, range.len()).ok_or(Errno::EINVAL)?);
+        let memory = ReadMemory::Buffer(lent.span(0, range.len())?);
         let mut reader = Reader::new(walk.raw(), memory, (), None);
         reader.push(Part { depth, range, at: 0 });
         reader.run(rq, &Pool::new()).await

@@ -413,8 +413,8 @@ impl Copyup {
         let mut buffer = self.buffers.borrow(rq, length).await?;
         let lent = buffer.lend();
         let holes = match lent.span(0, length) {
-            Some(span) => self.chain.read_parents(rq, ancestry, ranges, span, false).await,
-            None => Err(Errno::EINVAL.into()),
+            Ok(span) => self.chain.read_parents(rq, ancestry, ranges, span, false).await,
+            Err(errno) => Err(errno.into()),
         };
         lent.returned(rq).await;
         let mut holes = holes?;

@@ -364,10 +364,10 @@ impl DeepCopy {
         let mut buffer = Buffer::with_length(length)?;
         let lent = buffer.lend();
         let holes = match lent.span(0, length) {
-            Some(span) => {
+            Ok(span) => {
                 self.chain.read_parents(rq, &version.ancestry, self.ranges(object, size), span, is_raw).await
             }
-            None => Err(Errno::EINVAL.into()),
+            Err(errno) => Err(errno.into()),
         };
         lent.returned(rq).await;
         for hole in holes? {

@@ -85,7 +85,7 @@ impl Journaled<'_> {
             at = at.plus(piece.len());
         }
         let lent = buffer.lend();
-        let change = |range: &ObjectRange, at| lent.span(at, as_len(range.length)).map(Change::Write);
+        let change = |range: &ObjectRange, at| lent.span(at, as_len(range.length)).ok().map(Change::Write);
         let result = self.write(&Options::WRITE, &changes(ranges, change)).await;
         lent.returned(self.rq).await;
         result

@@ -48,7 +48,7 @@ pub(super) async fn write_sector(
     state.data().encrypt(range.object, range.offset, buffer.bytes_mut(0, sector.len())?)?;
     let lent = buffer.lend();
     let write = async {
-        let change = Change::Write(lent.span(0, sector.len()).ok_or(Errno::EINVAL)?);
+        let change = Change::Write(lent.span(0, sector.len())?);
         let Some(condition) = condition else {
             let changes = changes(|| iter::once(range), |_, _| Some(change));
             return Journaled { rq, objects, context }.write(&Options::WRITE, &changes).await;
@@ -73,8 +73,8 @@ async fn read(rq: &Request, objects: &Objects, sector: ByteRange, buffer: &mut B
         ..Config::clone(&objects.state().config())
     };
     let read = match lent.span(0, sector.len()) {
-        Some(span) => objects.chain().read(rq, sector, ReadMemory::Buffer(span), &config).await,
-        None => Err(Errno::EINVAL.into()),
+        Ok(span) => objects.chain().read(rq, sector, ReadMemory::Buffer(span), &config).await,
+        Err(errno) => Err(errno.into()),
     };
     lent.returned(rq).await;
     read.map(drop)
@@ -94,8 +94,8 @@ async fn read_shared(
     let (generation, is_guarded) = (copyup.generation(), objects.chain().has_parent_data(sector.object));
     let lent = buffer.lend();
     let read = match lent.span(0, length) {
-        Some(span) => data.read(rq, ReadMode::default(), sector, span).await.and_then(Errno::check),
-        None => Err(Errno::EINVAL),
+        Ok(span) => data.read(rq, ReadMode::default(), sector, span).await.and_then(Errno::check),
+        Err(errno) => Err(errno),
     };
     lent.returned(rq).await;
     let found = match read {

@@ -67,12 +67,8 @@ async fn trim(discard: Discard<'_>, whole: ObjectRange, block: u64, remove_empty
     let mut buffer = Buffer::with_length(as_len(whole.length))?;
     let lent = buffer.lend();
     let read = async {
-        let mut read = objects.state().data().read(
-            rq,
-            ReadMode::default(),
-            &whole,
-            lent.span(0, as_len(whole.length)).ok_or(Errno::EINVAL)?,
-        );
+        let mut read =
+            objects.state().data().read(rq, ReadMode::default(), &whole, lent.span(0, as_len(whole.length))?);
         (&mut read).await.and_then(Errno::check).map(|length| (length, read.version()))
     };
     let read = read.await;

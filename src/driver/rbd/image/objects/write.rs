@@ -137,7 +137,8 @@ impl Writer {
             data.encrypt(range.object, range.offset, buffer.bytes_mut(start, as_len(range.length))?)?;
         }
         let lent = buffer.lend();
-        let change = |range: &ObjectRange, start| lent.span(start, as_len(range.length)).map(Change::Write);
+        let change =
+            |range: &ObjectRange, start| lent.span(start, as_len(range.length)).ok().map(Change::Write);
         let journaled = Journaled { rq, objects: &self.objects, context };
         let result = journaled.write(&Options::WRITE, &changes(ranges, change)).await;
         lent.returned(rq).await;
