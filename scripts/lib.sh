@@ -320,7 +320,7 @@ price() {
 
 # install_once RUNNER...: one attempt of try_packages. It asks apt first, as new lists change the answer.
 install_once() {
-    local plan changed package protected='ceph|gluster|qemu|libvirt'
+    local plan planned changed package protected='ceph|gluster|qemu|libvirt'
     local simulate=("${apt[@]}" --simulate --ignore-hold --allow-change-held-packages install "${missing[@]}")
     plan=$("${simulate[@]}" 2>&1) || { "$@" "${simulate[@]}"; return 1; }
     # A new package has no old version in brackets. apt also finishes each upgrade that was interrupted.
@@ -338,7 +338,9 @@ install_once() {
     fi
     step "installing $where: ${missing[*]} ($(price "${missing[@]}"))"
     ((${#changed[@]} == 0)) || say "this upgrades ${changed[*]}"
-    "$@" "${apt[@]}" --no-remove install "${missing[@]}" || return
+    # apt may wait for its lock while another apt fetches newer lists, so it gets the versions of the plan.
+    mapfile -t planned < <(sed -n 's/^Inst \([^ ]*\) (\([^ ]*\) .*/\1=\2/p' <<< "$plan")
+    "$@" "${apt[@]}" --no-remove install "${planned[@]}" "${missing[@]}" || return
     for package in "${missing[@]}"; do
         package_installed "$package" ||
             die "apt-get says it is done, but $package is not installed (see $QBR_LOG/apt.log)"

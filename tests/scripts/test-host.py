@@ -120,6 +120,11 @@ def new_package_is_installed_under_systemd_beside_a_pending_update():
     assert "changes: 1" in said and "1 new, 0 upgraded" in said, said
 
 
+def update_that_arrives_after_the_plan_is_not_installed():
+    fetch = '[[ $* != *--no-remove* ]] || /usr/bin/apt-get -qq update; exec /usr/bin/apt-get "$@"'
+    check_refusal(f"old_server other; {SYSTEMD}; stub tools/apt-get '{fetch}'")
+
+
 def dnf_is_not_run_under_systemd():
     programs = "scripts/servers/debootstrap.sh programs || true"
     said = host(
@@ -358,6 +363,7 @@ TESTS = [
     nothing_is_upgraded_under_systemd,
     nothing_is_removed_under_systemd,
     new_package_is_installed_under_systemd_beside_a_pending_update,
+    update_that_arrives_after_the_plan_is_not_installed,
     dnf_is_not_run_under_systemd,
     systemd_is_upgraded_in_a_chroot,
     systemd_is_upgraded_in_a_container,
