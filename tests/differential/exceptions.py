@@ -161,12 +161,13 @@ def read_ahead(e):
 
 
 def copy_on_read_lock(e):
-    """With copy-on-read, each client of librbd takes the lock for its reads: the VM, and the tool."""
-    is_rollback = e.now.step.arguments.get("action") == "apply" and bool(e.now.vm)
-    is_cost = (
-        e.rule == "changes data where C refuses" or e.rule == "failed" and "is in use by" in e.now.message
-    )
-    return e.disk["copy_on_read"] and e.layout != "layering" and is_rollback and is_cost
+    """With copy-on-read, each reader of librbd takes the lock: from a VM, and from a dead client."""
+    if not e.disk["copy_on_read"] or e.layout == "layering":
+        return False
+    if e.now.step.arguments.get("action") == "apply" and e.now.vm:
+        is_refused = e.rule == "failed" and "is in use by" in e.now.message
+        return is_refused or e.rule == "changes data where C refuses"
+    return any(one.step.is_kill() for one in e.past) and e.has_more_by_at_most(1, "locks", "dead locks")
 
 
 def blocklist_checks(e):

@@ -13,7 +13,7 @@ import time
 
 from content import MIB
 from lib.ceph import Ceph, quick_keys
-from lib.costs import operations, traffic
+from lib.costs import messages, traffic
 from lib.gluster import Gluster
 from lib.replication import free_port
 from lib.virtio import BUFFER
@@ -274,7 +274,7 @@ class RbdStorage(Storage):
         return {"driver": "rbd", "pool": "rbd", "image": name, **key}
 
     def operations(self):
-        return collections.Counter(op=operations(self._ceph))
+        return messages(self._ceph)
 
     def traffic(self):
         return traffic(self._ceph)

@@ -82,12 +82,18 @@ def operations(ceph):
 
 def traffic(ceph):
     """The bytes that the OSDs have "received" and "sent" so far, including those of failed operations."""
-    found = collections.Counter()
-    for osd in range(ceph.osds):
-        for counters in ceph.perf_dump(osd).values():
-            found["received"] += counters.get("msgr_recv_bytes", 0)
-            found["sent"] += counters.get("msgr_send_bytes", 0)
-    return found
+    return _of_messengers(ceph, received="msgr_recv_bytes", sent="msgr_send_bytes")
+
+
+def messages(ceph):
+    """The messages that the OSDs have received so far, as "op". operations() also counts each time that an
+    OSD puts an operation back, as it does with concurrent comparisons in one object."""
+    return _of_messengers(ceph, op="msgr_recv_messages")
+
+
+def _of_messengers(ceph, **names):
+    loggers = [logger for osd in range(ceph.osds) for logger in ceph.perf_dump(osd).values()]
+    return collections.Counter({key: sum(one.get(name, 0) for one in loggers) for key, name in names.items()})
 
 
 class Trial:
