@@ -165,7 +165,7 @@ def copy_on_read_lock(e):
     if not e.disk["copy_on_read"] or e.layout == "layering":
         return False
     if e.now.step.arguments.get("action") == "apply" and e.now.vm:
-        is_refused = e.rule == "failed" and "is in use by" in e.now.message
+        is_refused = e.rule == "failed" and any(text in e.now.message for text in ("is in use by", FULL_POOL))
         return is_refused or e.rule == "changes data where C refuses"
     return any(one.step.is_kill() for one in e.past) and e.has_more_by_at_most(1, "locks", "dead locks")
 
