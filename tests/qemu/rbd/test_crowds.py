@@ -159,14 +159,16 @@ cases(
 STREAMED = 3000
 
 
-def overtakers(t, streams, waiters):
+def overtakers(t, streams, waiters, counted_kind):
     """Sends the requests `waiters` while each request of `streams` is repeated. Returns how many later
-    requests have ended before the last waiter."""
-    trial = Trial(t, t.cell, None, 0.001)
+    requests of one kind have ended before the last waiter."""
+    trial, kinds = Trial(t, t.cell, None, 0.001), {}
 
     def submit(request):
         kind, offset, length = request
-        return client.submit(kind, offset, length, bytes(length) if kind == WRITE else b"")
+        handle = client.submit(kind, offset, length, bytes(length) if kind == WRITE else b"")
+        kinds[handle] = kind
+        return handle
 
     def receive():
         handle, code, _ = client.receive()
@@ -185,7 +187,7 @@ def overtakers(t, streams, waiters):
         last = max(waiting)
         while waiting:
             waiting.discard(handle := receive())
-            count += handle > last
+            count += handle > last and kinds[handle] == counted_kind
         while client.in_flight:
             client.receive()
     t.note(f"{count} later requests have overtaken")
@@ -195,7 +197,7 @@ def overtakers(t, streams, waiters):
 def journaled_writes_are_not_starved(t, kind, waiters, rounds):
     make(t, size=SIZE, wanted=JOURNALED)
     streams = [(kind, MIB + at * 128 * KIB, 128 * KIB) for at in range(8)]
-    check(overtakers(t, streams, waiters) <= rounds * len(streams), "too many requests have overtaken")
+    check(overtakers(t, streams, waiters, kind) <= rounds * len(streams), "too many requests have overtaken")
 
 
 ENDS = [(WRITE, at * 4 * KIB + at % 2 * 3 * MIB, 4 * KIB) for at in range(6)]
@@ -220,10 +222,9 @@ def write_across_objects_that_are_being_discarded_does_not_starve(t):
         for at in range(0, 16, 3)
         for kind, length in ((TRIM, size), (WRITE, 4 * KIB))
     ]
-    check(
-        overtakers(t, streams, [(WRITE, 0, 16 * size)]) <= 20 * len(streams),
-        "too many requests have overtaken",
-    )
+    # The discard of a missing object needs no round trip, so any number of discards may end meanwhile.
+    count = overtakers(t, streams, [(WRITE, 0, 16 * size)], WRITE)
+    check(count <= 4 * len(streams), "too many requests have overtaken")
 
 
 @test(alone=True)
