@@ -8,10 +8,11 @@ import threading
 import time
 
 from lib.gluster import Gluster
-from lib.harness import Skip, check, test, wait_for
+from lib.harness import Skip, check, test
 from lib.model import Model, compare
 from lib.nbd import Client, NbdError
 from lib.qmp import Daemon, QmpError
+from .test_reboots import Volume
 
 SIZE = 16 << 20
 
@@ -30,7 +31,8 @@ def volume(t, name, kind, *settings, restart=False):
 
 @test(alone=True)
 def brick_killed_and_restarted_under_load_loses_nothing(t):
-    name = volume(t, "crash", "replica3")
+    replicas = Volume(t, "replica3")
+    name = replicas.name
     t.img("create", "-q", "-f", "raw", t.url(volume=name), str(SIZE))
     model, done = Model(SIZE, 77), threading.Event()
     trouble = []
@@ -39,15 +41,15 @@ def brick_killed_and_restarted_under_load_loses_nothing(t):
         try:
             for index in (0, 1, 2):
                 # The next one only goes when the last one has caught up: two of three must always agree.
-                t.gluster.kill_brick(name, index)
-                t.gluster.restart_bricks(name)
-                wait_for(lambda: t.gluster.is_healed(name), 120, "healing")
+                replicas.kill(index)
+                replicas.recover(index)
         except Exception as error:
             trouble.append(error)
         finally:
             done.set()
 
     with Daemon(t.cell, t.work) as daemon:
+        replicas.watch(daemon)
         daemon.add(t.node(volume=name, discard="unmap"))
         export = daemon.export()
         with Client(t.work, export) as client:

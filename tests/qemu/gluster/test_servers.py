@@ -10,6 +10,7 @@ from lib.gluster import Gluster
 from lib.harness import cases, check, check_equal, test, wait_for
 from lib.nbd import NO_HOLE, ZEROES, Client
 from lib.qmp import Daemon, QmpError
+from .test_reboots import Volume
 
 MIB = 1 << 20
 
@@ -105,12 +106,12 @@ def volumes_of_two_clusters_with_the_same_name_are_kept_apart(t):
 
 @test(alone=True)
 def concurrent_writes_of_zeroes_survive_a_restart_of_one_replica_after_the_other(t):
-    volume, piece, count = "replica3", 65536, 32
+    piece, count = 65536, 32
 
     def zero_without(client, brick):
         client.write(0, b"d" * piece * count)
         client.flush()
-        t.gluster.kill_brick(volume, brick)
+        volume.kill(brick)
         try:
             client.write(0, b"d" * piece)
             client.flush()
@@ -120,21 +121,20 @@ def concurrent_writes_of_zeroes_survive_a_restart_of_one_replica_after_the_other
             client.flush()
             check(client.read_all() == bytes(piece * count), "the disk is not zeroed")
         finally:
-            t.gluster.restart_bricks(volume)
-            wait_for(lambda: t.gluster.is_healed(volume), 120, "the heal")
-        wait_for(lambda: has_reached(client, brick), 60, "the client's connection to the brick")
+            volume.recover(brick)
+        wait_for(lambda: has_reached(client, brick), 60, "a write to the brick")
 
     def has_reached(client, brick):
         data = os.urandom(512)
         client.write(0, data)
         client.flush()
-        with open(t.gluster.on_brick(volume, t.image(), brick), "rb") as file:
+        with open(t.gluster.on_brick(volume.name, t.image(), brick), "rb") as file:
             return file.read(512) == data
 
-    t.gluster.volume(volume, volume)
-    t.img("create", "-q", "-f", "raw", t.url(volume=volume), str(piece * count))
-    with Daemon(t.cell, t.work) as daemon:
-        daemon.add(t.node(volume=volume))
+    with Volume(t, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
+        volume.watch(daemon)
+        t.img("create", "-q", "-f", "raw", t.url(volume=volume.name), str(piece * count))
+        daemon.add(t.node(volume=volume.name))
         with Client(t.work, daemon.export()) as client:
             for brick in (0, 1):
                 zero_without(client, brick)
