@@ -33,7 +33,10 @@ COLUMNS = {
     "striped": Column(DEFAULT | BITS["striping"], 64 * KIB, 4),
 }
 # Only single cells use the other kinds of images.
-KINDS = COLUMNS | {"plain clone": Column(DEFAULT, is_clone=True, is_plain=True)}
+KINDS = COLUMNS | {
+    "plain clone": Column(DEFAULT, is_clone=True, is_plain=True),
+    "layering clone": Column(BITS["layering"], is_clone=True, is_plain=True),
+}
 
 # The size of a disk, the objects that exist, and how many bytes each has. Short objects cost as many
 # operations as full ones.

@@ -6,14 +6,17 @@ cost FACTOR times as much, plus SLACK. docs/rbd.md has the reasons of EXCEPTIONS
 """
 
 import contextlib
+import itertools
 import os
 import random
 import re
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from lib.cell import TOP
 from lib.costs import COLUMNS, DENSE, EMPTY, FULL, GIB, KIB, OBJECT, SCATTERED, THIN, Content, Cost, Trial
-from lib.harness import NO_CELL, Skip, cases, check, check_equal
+from lib.harness import NO_CELL, Skip, cases, check, check_equal, wait_for
 from lib.migration import Move
 from lib.nbd import FLUSH, NO_HOLE, READ, TRIM, WRITE, ZEROES, Client, StatusClient, StructuredClient
 from lib.qmp import Machine
@@ -488,6 +491,51 @@ def judge(t, slack, column, work, *arguments):
     check(not above, f"too many {' and '.join(above)}")
 
 
+# --- an administrator beside a deep queue ---
+
+# The arguments of `rbd`. The image is a clone with the snapshot "old".
+COMMANDS = {
+    "snap create": "snap create --no-progress {}@new",
+    "snap rm": "snap rm --no-progress {}@old",
+    "snap protect": "snap protect {}@old",
+    "snap rename": "snap rename {0}@old {0}@new",
+    "resize": "resize --no-progress --size 32M {}",
+    "flatten": "flatten --no-progress {}",
+}
+# QEMU's NBD server takes 16 requests of a client at a time.
+CLIENTS, DEPTH = 4, 16
+
+
+def reads_beside_a_deep_queue(t, cell, column, command):
+    """The reads at the OSD, including the administrator's. The guest overwrites, so it reads no data."""
+    trial, is_done = Trial(t, cell, column, 0.01), threading.Event()
+    image, writes = trial.image(SMALL), small_writes(20 * DEPTH, len(SMALL.objects))
+    trial.ceph.rbd("snap", "create", "--no-progress", f"{image}@old")
+
+    def write(client):
+        busy = itertools.takewhile(lambda _: not is_done.is_set(), itertools.cycle(writes))
+        run(client, itertools.chain(busy, writes), DEPTH)
+
+    with trial.guest(image) as guest, contextlib.ExitStack() as stack:
+        run(guest, writes, DEPTH)
+        clients = [stack.enter_context(Client(t.work, f"nbd{guest.daemon.tag}", "r")) for _ in range(CLIENTS)]
+        before = trial.ceph.counters(0)
+        writers = stack.enter_context(ThreadPoolExecutor(CLIENTS)).map(write, clients)
+        try:
+            wait_for(lambda: trial.ceph.counters(0)["op"] > before["op"] + len(writes), 60, "the writes")
+            trial.ceph.rbd(*command.format(image).split())
+        finally:
+            is_done.set()
+        list(writers)
+        return trial.ceph.counters(0)["op_r"] - before["op_r"]
+
+
+def judge_administrator(t, column, command):
+    c, ours = (reads_beside_a_deep_queue(t, cell, column, command) for cell in (c_cell(t), t.cell))
+    t.note(f"C, ours: {c}, {ours} reads")
+    check(ours <= 2 * c, "too many reads of metadata")
+
+
 def manual_has_the_exceptions(_):
     with open(os.path.join(TOP, "docs", "rbd.md"), encoding="utf-8") as file:
         section = file.read().split("### Load on the cluster\n")[1].split("\n#")[0]
@@ -511,6 +559,11 @@ cases(
     [
         ("the manual has the exceptions", manual_has_the_exceptions),
         *((cell, judge, slack_of(cell), *rest) for cell, *rest in CELLS),
+        *(
+            (f"{name} beside {CLIENTS * DEPTH} writes [{column}]", judge_administrator, column, command)
+            for name, command in COMMANDS.items()
+            for column in ("plain clone", "layering clone")
+        ),
     ],
     alone=True,
     only_in=NO_CELL,

@@ -5,10 +5,24 @@ lost."""
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from lib.harness import LONG_PAUSE, Skip, check, check_equal, test, wait_for
+from lib.load import Load
 from lib.model import compare
 from lib.nbd import FLUSH, TRIM, WRITE, Client, NbdError
 from lib.qmp import Daemon
-from lib.rbd import FEATURES, MIB, POOL, Served, exported, info, make, node, objects, snapshots, some_bytes
+from lib.rbd import (
+    FEATURES,
+    MIB,
+    POOL,
+    Served,
+    exported,
+    info,
+    make,
+    node,
+    objects,
+    snapshots,
+    some_bytes,
+    spec,
+)
 from .test_journal import JOURNALED
 
 
@@ -136,6 +150,27 @@ def growth_and_snapshot_in_a_full_pool_wait_for_space(t):
         and snapshots(t, pool="quota-map", ceph=ceph) == ["s"],
         found,
     )
+
+
+@test(alone=True)
+def discard_frees_space_in_a_full_pool_after_a_notification_that_changes_nothing(t):
+    """An earlier notification, beside writes, has changed the header."""
+    ceph, pool = t.clusters.fragile(()), "quota-notified"
+    ceph.pool(pool)
+    make(t, "a", 4 * MIB, "--object-size", "1M", "--data-pool", pool, ceph=ceph, wanted=("layering",))
+    with Served(t, ceph=ceph, cache={"direct": True}) as client:
+        client.write(0, some_bytes(3 * MIB))
+        with Load(client, 3 * MIB, depth=16, pause=0, reads=0):
+            ceph.rbd("resize", "--no-progress", "--size", "5M", spec(t))
+        make_full(ceph, pool)
+        write = client.submit(WRITE, 3 * MIB, data=b"w" * 4096)
+        for number in range(3):
+            ceph.rbd("image-meta", "set", spec(t), "key", number)
+            discard = client.submit(TRIM, number * MIB, MIB)
+            check_equal(client.receive()[:2], (discard, 0))
+        check_equal(objects(t, ceph=ceph, data=pool), 0)
+        more_space(ceph, pool)
+        check_equal(client.receive()[:2], (write, 0))
 
 
 @test(alone=True)

@@ -27,7 +27,7 @@ use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{RangeLock, Request};
+use crate::host::{RangeLock, Request, SharedAnswer};
 
 /// How long the other clients have to acknowledge `HeaderUpdate`, in milliseconds.
 const NOTIFY_TIMEOUT: u64 = 5000;
@@ -51,8 +51,11 @@ pub(super) struct Refresh {
     revalidation: Revalidation,
     /// Lets one request at a time reopen the parents.
     reopening: RangeLock,
-    /// Lets one request at a time refresh under a shared guard.
-    comparing: RangeLock,
+    /// Whether a refresh under a shared guard has succeeded. The requests that share an answer have their
+    /// guards at the same time, and so have the same write context.
+    comparing: SharedAnswer,
+    /// The same for [`Refresh::can_be_skipped`].
+    skipping: SharedAnswer,
     /// How many attempts have failed since the parents were last current.
     failed_reopens: AtomicU32,
     /// Whether the last attempt has failed because a header names a deleted pool.
@@ -74,7 +77,8 @@ impl Refresh {
             cache,
             revalidation,
             reopening: RangeLock::default(),
-            comparing: RangeLock::default(),
+            comparing: SharedAnswer::default(),
+            skipping: SharedAnswer::default(),
             failed_reopens: AtomicU32::new(0),
             needs_deleted_pool: AtomicBool::new(false),
             notifying: AtomicU32::new(0),
@@ -137,7 +141,8 @@ impl Refresh {
 
     /// Takes the exclusive guard for a refresh. That waits for the writes in flight, which may wait for
     /// another pool, and keeps all later writes out. So while writes are in flight this first tries to
-    /// refresh beside them; `None` if that has succeeded. Without a watch each call reads the header.
+    /// refresh beside them; `None` if that has succeeded. Without a watch each call needs a new look at
+    /// the header. Concurrent calls share that look, which they can't under the exclusive guard.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -146,16 +151,19 @@ impl Refresh {
         rq: &Request,
     ) -> Result<Option<ExclusiveGuard<'_>>, Errno> {
         let (context, readiness) = (self.state.context(), &self.state.header().readiness);
-        if let Some(guard) = context.try_block_writes() {
-            return Ok(Some(guard));
+        if !readiness.has(Reason::WatchLost) {
+            if let Some(guard) = context.try_block_writes() {
+                return Ok(Some(guard));
+            }
         }
         if self.is_ready_but_for_header() {
             let guard = context.shared(rq, Purpose::Write).await?;
-            let _range_guard = self.comparing.lock(rq, 0..1).await?;
             // After an error the refresh under the exclusive guard tries again, and reports its own.
-            if !HEADER_IN_DOUBT.into_iter().any(|reason| readiness.has(reason))
-                || Box::pin(self.refresh_if_unchanged(rq, &guard)).await.unwrap_or(false)
-            {
+            let is_unchanged = async || {
+                !HEADER_IN_DOUBT.into_iter().any(|reason| readiness.has(reason))
+                    || Box::pin(self.refresh_if_unchanged(rq, &guard)).await.unwrap_or(false)
+            };
+            if self.comparing.get(rq, is_unchanged).await? {
                 return Ok(None);
             }
         }
@@ -280,8 +288,8 @@ impl Refresh {
     /// except that snapshots were removed. A refresh waits for all writes, and in a full pool those wait for
     /// discards.
     pub(super) async fn can_be_skipped(&self, rq: &Request, context: &WriteContext) -> bool {
-        self.is_ready_but_for_header()
-            && self.read_header(rq).await.is_ok_and(|(header, snapshots)| {
+        let compare = async || {
+            self.read_header(rq).await.is_ok_and(|(header, snapshots)| {
                 (header.snap_context == context.snap_context
                     || header.snap_context.is_rest_of(&context.snap_context))
                     && (header.size, header.features, header.flags)
@@ -292,6 +300,8 @@ impl Refresh {
                         .ancestry()
                         .has_link(self.state.data(), self.parent_link(&header, &snapshots).as_ref())
             })
+        };
+        self.is_ready_but_for_header() && self.skipping.get(rq, compare).await.unwrap_or(false)
     }
 
     /// Whether the snapshot that is read, if there is one, is among the users' snapshots.
