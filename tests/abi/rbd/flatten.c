@@ -11,6 +11,8 @@
 
 #include <pthread.h>
 
+#include "../stats.h"
+
 #define PARENT "parent"
 #define GRANDPARENT "grandparent"
 #define FILLED 8
@@ -119,6 +121,41 @@ TEST(rbd_reads_while_the_parents_are_opened_again_have_their_data)
     qiov_free(first);
     qiov_free(second);
     loop_stop(loop);
+}
+
+TEST(rbd_read_that_has_waited_for_the_reopened_parents_waits_for_no_write)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *first = qiov_flat(OBJECT), *second = qiov_flat(OBJECT), *block = qiov_bytes(512, 1);
+    struct rbd_request read = { .op = R_READ, .bs = &bs, .bytes = OBJECT, .qiov = first };
+    struct rbd_request *one, *other, *write;
+
+    make_chain(CEPH_LAYERING);
+    open_clone(&bs);
+    flatten_parent();
+    remove_grandparent();
+    ceph_hold_object(ceph_header(IMAGE));
+    one = rbd_start(loop_default(), read);
+    ceph_wait_for_held(1);
+    read.qiov = second;
+    other = rbd_start(loop_default(), read);
+    WAIT_UNTIL(stats_now()->totals.counts[STATS_RESTARTS] == 2);
+    write = rbd_start_write(&bs, FILLED * OBJECT, block);
+    co_wait_parked(write->co, 1);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    ceph_hold_object("");
+    CHECK(ceph_release(0));
+    CHECK_INT(rbd_finish(one), 0);
+    CHECK_INT(rbd_finish(other), 0);
+    check_bytes(second, 0, OBJECT, 0);
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    rbd_close(&bs);
+    qiov_free(first);
+    qiov_free(second);
+    qiov_free(block);
 }
 
 TEST(rbd_reads_fail_as_long_as_the_parents_can_not_be_opened_again)

@@ -365,10 +365,11 @@ impl Refresh {
     /// `ENODEV` at once if the image needs a deleted pool.
     pub(super) async fn reopen_parents(&self, rq: &Request) -> Result<(), Error> {
         let _range_guard = self.reopening.lock(rq, 0..1).await?;
-        loop {
+        // The exclusive guard waits for the writes in flight, so only a request that reopens takes it.
+        while self.outdated_parents().is_some() {
             let mut guard = self.state.context().block_writes(rq).await?;
             if self.try_reopen_parents(rq, &mut guard).await? {
-                return Ok(());
+                break;
             }
             drop(guard);
             let failed = self.failed_reopens.fetch_add(1, Ordering::Relaxed);
@@ -378,15 +379,19 @@ impl Refresh {
             // Nobody notifies changes of a parent's header.
             rq.sleep(REOPEN_PAUSE.saturating_mul(failed.saturating_add(1))).await?;
         }
+        Ok(())
+    }
+
+    fn outdated_parents(&self) -> Option<Arc<Parents>> {
+        self.chain.ancestry().parents.filter(|parents| parents.is_outdated())
     }
 
     /// One attempt. Returns whether the parents are current.
     async fn try_reopen_parents(&self, rq: &Request, context: &mut WriteContext) -> Result<bool, Error> {
-        let outdated = || self.chain.ancestry().parents.filter(|parents| parents.is_outdated());
-        if outdated().is_some() {
+        if self.outdated_parents().is_some() {
             self.refresh(rq, context).await?;
         }
-        let Some(outdated) = outdated() else { return Ok(true) };
+        let Some(outdated) = self.outdated_parents() else { return Ok(true) };
         match outdated.check_pools() {
             Err(errno) if self.needs_deleted_pool.load(Ordering::Relaxed) => Err(errno.into()),
             // The outdated chain can have a deleted pool that no header names any more.
