@@ -34,6 +34,8 @@ const LIMITS: [&CStr; 2] = [c"objecter_inflight_ops", c"objecter_inflight_op_byt
 #[derive(Debug)]
 pub struct Cluster {
     raw: NonNull<std::ffi::c_void>,
+    /// See [`Cluster::keep`].
+    kept: BTreeMap<&'static CStr, Option<CString>>,
     blocklisted: AtomicBool,
     /// Set when the client connects, if the library limits what is in flight.
     queue: OnceLock<SubmitQueue>,
@@ -63,6 +65,7 @@ impl Cluster {
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
         Ok(Self {
             raw,
+            kept: BTreeMap::new(),
             blocklisted: AtomicBool::new(false),
             queue: OnceLock::new(),
             pending: PendingOperations::default(),
@@ -112,6 +115,12 @@ impl Cluster {
         self.with_value(key, |value| value.map(CStr::to_owned))
     }
 
+    /// From now on [`Cluster::get`] returns the value that a setting has now. librados itself drops a value
+    /// that the monitors remove, even for a setting that takes no new value at run time.
+    pub fn keep(&mut self, key: &'static CStr) {
+        self.kept.insert(key, self.get(key));
+    }
+
     /// Whether [`Cluster::get`] would return `expected`. Does not allocate.
     #[must_use]
     pub fn has_value(&self, key: &CStr, expected: Option<&CStr>) -> bool {
@@ -121,6 +130,9 @@ impl Cluster {
     fn with_value<T>(&self, key: &CStr, look: impl FnOnce(Option<&CStr>) -> T) -> T {
         /// Large enough for every setting that the driver reads.
         const SIZE: usize = 512;
+        if let Some(kept) = self.kept.get(key) {
+            return look(kept.as_deref());
+        }
         let mut value = [0; SIZE];
         let ret = with_thread_locals(|| {
             let place: *mut c_char = value.as_mut_ptr().cast();

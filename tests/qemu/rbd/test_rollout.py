@@ -147,6 +147,31 @@ def vms_continue_when_their_pool_gets_the_setting(t):
             compare(bytes(running.works().content), exported(t, name, pool)[:SIZE], "the image")
 
 
+@test(alone=True)
+def vm_keeps_the_setting_that_the_monitors_remove(t):
+    """librados drops the value at run time, and takes no new one. The image's value stays live."""
+    ceph, other = plain(t), "rbd_cache_target_dirty"
+    make_larger(t)
+    with contextlib.ExitStack() as stack:
+        for name in (SETTING, other):
+            stack.callback(ceph.command, "config rm", who="client", name=name)
+        ceph.command("config set", who="client", name=SETTING, value="exclusive")
+        running = stack.enter_context(host(t, PLAIN))
+        running.attach().works()
+        ceph.command("config rm", who="client", name=SETTING)
+        # The warning about a later change shows that the VM has seen the removal.
+        ceph.command("config set", who="client", name=other, value="4M")
+        wait_for(lambda: other in running.output(), 30, "the warning")
+        with host(t, LIBRBD) as second:
+            check_equal(start_and_write(second), FAILS)
+            second.quit()
+        ceph.rbd("config", "image", "set", spec(t), SETTING, "rw")
+        with host(t, LIBRBD) as second:
+            check_equal(start_and_write(second), WRITES)
+            second.quit()
+        running.works()
+
+
 @test(core=True)
 def newcomer_is_refused_beside_a_vm_with_librbd_which_keeps_its_lock(t):
     make_disk(t)

@@ -28,6 +28,8 @@ impl std::fmt::Debug for Key {
 
 /// The setting by which librados after Ceph 18 sends all reads of a client to replicas.
 const READ_POLICY: &CStr = c"rados_replica_read_policy";
+/// The setting with the words `exclusive` and `abort_on_full`.
+pub(crate) const MAP_OPTIONS: &CStr = c"rbd_default_map_options";
 
 /// Connects as the options say. `key` is the secret key, in base64.
 ///
@@ -41,8 +43,10 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
 ///
 /// # Errors
 /// No monitor accepts this client.
-pub(super) fn connect_configured(cluster: Cluster, options: &Options) -> Result<Cluster, Error> {
+pub(super) fn connect_configured(mut cluster: Cluster, options: &Options) -> Result<Cluster, Error> {
     cluster.connect().map_err(|errno| Error::Connect { user: user_name(options.user.as_deref()), errno })?;
+    // A protection that the monitors remove and set again would otherwise be lost.
+    cluster.keep(MAP_OPTIONS);
     // Reads of headers, and the wait for writes that have timed out, rely on the order that only the primary
     // OSD keeps.
     let Some(policy) = cluster.get(READ_POLICY) else { return Ok(cluster) };

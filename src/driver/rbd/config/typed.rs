@@ -13,6 +13,7 @@ use super::resolver::{Found, Level, Resolver};
 use super::unsupported;
 use super::value::{boolean, one_of, positive, seconds, size, uint};
 use crate::backend::rados::{Compression, ReadMode, Replica};
+use crate::driver::rbd::cluster::connect::MAP_OPTIONS;
 use crate::range::as_len;
 
 const COMPRESSION_HINTS: [(&str, Option<Compression>); 3] = [
@@ -281,7 +282,7 @@ fn is_cache_allowed(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> boo
 /// stores it at every level.
 fn map_option(resolver: &mut Resolver<'_>, word: &str) -> Option<Found<bool>> {
     let has_word = |text: &str| Some(text.split(',').any(|option| option.trim() == word));
-    resolver.find(c"rbd_default_map_options", has_word).filter(|found| found.value)
+    resolver.find(MAP_OPTIONS, has_word).filter(|found| found.value)
 }
 
 // DIVERGES: the map option `exclusive` keeps a second writer out; librbd ignores it.
