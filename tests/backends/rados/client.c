@@ -23,6 +23,7 @@ static struct {
     { "key", "" },
     { "keyfile", "" },
     { "keyring", "" },
+    { "monmap", "" },
     { "client_mount_timeout", "300.000000" },
     { "mon_client_hunt_parallel", "3" },
     { "objecter_inflight_ops", "1024" },

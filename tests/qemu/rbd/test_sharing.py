@@ -1,15 +1,18 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Shared connections: a new disk gets what the cluster and the configuration say now."""
 
+import base64
 import contextlib
+import os
 import pathlib
+import re
 import time
 
 from lib.harness import cases, check, check_equal, check_latency, test
 from lib.model import Model, compare
 from lib.nbd import Client, NbdError
 from lib.qmp import Daemon, QmpError
-from lib.rbd import DATA_POOL, MIB, POOL, exported, make, node, plain, spec
+from lib.rbd import DATA_POOL, MIB, POOL, exported, make, node, plain, some_bytes, spec
 
 from .test_pools import BLOCK, CONTENT, DOOMED, Doomed, level
 
@@ -49,6 +52,63 @@ def disk_gets_a_new_connection_after_a_change_of_the_configuration_file(t):
                 ceph.with_settings(conf, rbd_qos_iops_limit=1000)
         check_equal(client_of(t, "a"), client_of(t, "b"))
         check(client_of(t, "c") != client_of(t, "a"), "the old connection is shared")
+
+
+def changed_file(t, setting, name, spelling):
+    """`spelling` is how the `setting` names the file `name`, which changes between two opens."""
+    ceph, file = plain(t), pathlib.Path(t.path(name))
+    file.parent.mkdir(exist_ok=True)
+    file.write_bytes(pathlib.Path(ceph.conf if setting == "conf" else ceph.keyring()).read_bytes())
+    path = t.path(spelling)
+    conf = path if setting == "conf" else ceph.with_settings(t.path("host.conf"), keyring=path)
+    with Daemon(t.cell, t.work, variables=SHARING) as daemon:
+        for image in "ab":
+            make(t, image, MIB)
+            daemon.add(node(t, image, image, conf=conf))
+            file.write_bytes(file.read_bytes() + b"\n")
+        check(client_of(t, "a") != client_of(t, "b"), "the old connection is shared")
+        check("gets a connection of its own" in daemon.output(), daemon.output())
+
+
+cases(
+    "rbd/sharing",
+    [
+        (f"disk gets a new connection after a change of the file [{row[0]}={row[2]}]", changed_file, *row)
+        for row in (
+            ("conf", "with space/c", "with space/c"),
+            ("conf", "a=b/c", "a=b/c"),
+            ("conf", "client.admin.c", "$name.c"),
+            ("keyring", "with space/k", "with space/k"),
+        )
+    ],
+)
+
+
+def is_in_memory(pid, text):
+    """Searches the private, writable mappings of a process."""
+    maps = pathlib.Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
+    with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+        for mapping in re.findall(r"^(\w+)-(\w+) rw-p", maps, re.MULTILINE):
+            start, end = (int(address, 16) for address in mapping)
+            # A thread may have ended since.
+            with contextlib.suppress(OSError):
+                if text in os.pread(memory.fileno(), end - start, start):
+                    return True
+    return False
+
+
+@test()
+def key_that_librados_does_not_read_is_not_in_memory(t):
+    ceph, unused = plain(t), base64.b64encode(some_bytes(30))
+    pathlib.Path(t.path("unused")).write_bytes(b"[client.other]\nkey = " + unused + b"\n")
+    conf = ceph.with_settings(t.path("host.conf"), keyring=f"{ceph.keyring()},{t.path('unused')}")
+    with Daemon(t.cell, t.work, variables=SHARING) as daemon:
+        for name in "ab":
+            make(t, name, MIB)
+            daemon.add(node(t, name, name, conf=conf))
+        check_equal(client_of(t, "a"), client_of(t, "b"))
+        check(is_in_memory(daemon.process.pid, conf.encode()), "the search finds nothing")
+        check(not is_in_memory(daemon.process.pid, unused), "QEMU has the key")
 
 
 @test()

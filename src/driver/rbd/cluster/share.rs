@@ -8,27 +8,30 @@
 //! connection, and two nodes of one image have to be two clients. A blocklisted connection gets no new nodes.
 //!
 //! A connection keeps the configuration and the key that it has read, and the capabilities of its tickets. So
-//! a changed configuration file or keyring counts as different parameters. If an open is denied on an older
-//! connection, it is retried on a new connection.
+//! a changed configuration file or keyring counts as different parameters. A node whose files are in doubt
+//! shares nothing. If an open is denied on an older connection, it is retried on a new connection.
 //!
 //! A connection also keeps its OSD map, which has the names and flags of the pools. So a connection gets a
 //! node only after it has fetched the newest map. If that fails, the connection gets no more nodes.
 
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{CString, OsStr};
+use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{env, fs};
 
-use super::connect::{configure, connect, connect_configured, Key};
+use sha2::{Digest, Sha256};
+
+use super::connect::{configure, connect, connect_configured, text, Key};
 use super::header::Header;
 use super::monitor;
 use crate::backend::rados::Cluster;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
-use crate::host::Mutex;
+use crate::host::{qemu, Mutex};
 
 /// The environment variable that enables sharing, if it is "1".
 const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
@@ -41,45 +44,57 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(PartialEq, Eq)]
 struct ConnectParams {
     conf: Option<CString>,
-    /// See [`configuration`].
-    configuration: Vec<Option<Vec<u8>>>,
+    configuration: File,
     user: Option<CString>,
     pairs: Vec<(CString, CString)>,
     mon_host: Option<CString>,
     auth: Option<CString>,
-    /// See [`keys`].
-    keys: Vec<Option<Vec<u8>>>,
+    key: CString,
+    keyfile: File,
+    keyring: File,
+    monmap: File,
 }
 
-/// The content of each configuration file that librados may read.
-fn configuration(options: &Options) -> Vec<Option<Vec<u8>>> {
-    let named = options.conf.as_ref().map(|conf| OsStr::from_bytes(conf.to_bytes()).to_owned());
-    let home = env::var_os("HOME").map(|home| Path::new(&home).join(".ceph/ceph.conf").into());
-    let files: Vec<OsString> = match named.or_else(|| env::var_os("CEPH_CONF")) {
-        Some(list) => paths(list.as_bytes()).map(Into::into).collect(),
-        None => ["/etc/ceph/ceph.conf".into(), "ceph.conf".into()].into_iter().chain(home).collect(),
-    };
-    files.iter().map(|file| content(Path::new(file))).collect()
+/// The file that librados reads for one purpose.
+#[derive(PartialEq, Eq)]
+enum File {
+    Missing,
+    /// Its path, and the hash of its content, which may have other users' keys.
+    Found(PathBuf, [u8; 32]),
 }
 
-/// Everything from which a configured client may take its key: the setting `key`, and the content of the
-/// files that the settings `keyfile` and `keyring` name. librados has resolved the environment, the defaults
-/// and the metavariables in these settings. `None` if a setting is too long to be read.
-fn keys(client: &Cluster) -> Option<Vec<Option<Vec<u8>>>> {
-    let (key, keyfile, keyring) = (client.get(c"key")?, client.get(c"keyfile")?, client.get(c"keyring")?);
-    let files =
-        paths(keyring.to_bytes()).chain([Path::new(OsStr::from_bytes(keyfile.to_bytes()))]).map(content);
-    Some(files.chain([Some(key.into_bytes())]).collect())
-}
+impl File {
+    /// The configuration file. `None` in doubt.
+    fn configuration(options: &Options) -> Option<Self> {
+        let named = options.conf.as_ref().map(|conf| OsStr::from_bytes(conf.to_bytes()).to_owned());
+        if let Some(list) = named.or_else(|| env::var_os("CEPH_CONF")) {
+            return Self::first_in_list(list.as_bytes());
+        }
+        let home = [env::var_os("HOME").unwrap_or_default().as_bytes(), b"/.ceph/ceph.conf"].concat();
+        Self::first([b"/etc/ceph/ceph.conf".as_slice(), &home, b"ceph.conf"])
+    }
 
-/// The paths in a list, as librados splits it.
-fn paths(list: &[u8]) -> impl Iterator<Item = &Path> {
-    list.split(|byte| b";,= \t".contains(byte)).map(|path| Path::new(OsStr::from_bytes(path)))
-}
+    /// As [`File::first`], for a list in Ceph's syntax. Also `None` if the list has a metavariable, or a
+    /// character at which only some versions of librados split it.
+    fn first_in_list(list: &[u8]) -> Option<Self> {
+        if list.iter().any(|byte| b"$= \t".contains(byte)) {
+            return None;
+        }
+        Self::first(list.split(|byte| b";,".contains(byte)))
+    }
 
-/// The content of a regular file. A pipe must keep its content for librados.
-fn content(file: &Path) -> Option<Vec<u8>> {
-    file.is_file().then(|| fs::read(file).ok()).flatten()
+    /// The first file that can be read. `None` after an error that may pass, and for anything but a regular
+    /// file: a pipe must keep its content for librados.
+    fn first<'a>(paths: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        for path in paths.into_iter().map(|path| Path::new(OsStr::from_bytes(path))) {
+            match fs::metadata(path).and_then(|file| file.is_file().then(|| fs::read(path)).transpose()) {
+                Ok(content) => return Some(Self::Found(path.to_owned(), Sha256::digest(content?).into())),
+                Err(error) if [NotFound, NotADirectory, PermissionDenied].contains(&error.kind()) => {}
+                Err(_) => return None,
+            }
+        }
+        Some(Self::Missing)
+    }
 }
 
 /// Pool, namespace and name of an image. A snapshot counts as its image.
@@ -124,7 +139,7 @@ pub(crate) struct Connection {
 /// The client that an image would get without sharing. It is configured, and not connected yet.
 pub(crate) struct NewClient {
     cluster: Cluster,
-    /// `None` unless sharing is enabled.
+    /// `None` unless sharing is enabled, and the files are known.
     params: Option<ConnectParams>,
 }
 
@@ -140,9 +155,10 @@ impl NewClient {
     pub(crate) fn configure(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
         let is_enabled = env::var_os(VARIABLE).is_some_and(|value| value == "1");
         // Files are read before librados reads them, so the connection is never older than its parameters.
-        let configuration = is_enabled.then(|| configuration(options));
+        let configuration = is_enabled.then(|| File::configuration(options)).flatten();
         let cluster = configure(options, key.map(|key| &key.0))?;
         let params = configuration.and_then(|configuration| {
+            // librados has resolved the environment, the defaults and the metavariables in these settings.
             Some(ConnectParams {
                 conf: options.conf.clone(),
                 configuration,
@@ -150,9 +166,19 @@ impl NewClient {
                 pairs: options.pairs.clone(),
                 mon_host: options.mon_host.clone(),
                 auth: options.auth.clone(),
-                keys: keys(&cluster)?,
+                key: cluster.get(c"key")?,
+                keyfile: File::first([cluster.get(c"keyfile")?.to_bytes()])?,
+                keyring: File::first_in_list(cluster.get(c"keyring")?.to_bytes())?,
+                monmap: File::first([cluster.get(c"monmap")?.to_bytes()])?,
             })
         });
+        if is_enabled && params.is_none() {
+            qemu::report_warning(&format!(
+                "rbd image '{}' gets a connection of its own: sharing needs a configuration and a keyring \
+                 in regular files, without a space, '=' or '$' in their paths",
+                text(&options.image)
+            ));
+        }
         Ok(Self { cluster, params })
     }
 
