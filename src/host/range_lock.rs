@@ -3,9 +3,8 @@
 
 //! A lock on ranges of numbers. Requests whose ranges overlap get the lock in the order of their arrival.
 //!
-//! A holder may stall, in an outage or in a full pool. Its waiters must not pass that stall on, least of all
-//! to a discard that would free space. So after [`PATIENCE`] a request waits only for the holders that it
-//! overlaps.
+//! A holder may stall, and its waiters then pass that stall on to requests that overlap only them. An owner
+//! who can't accept that chooses [`RangeLock::with_patience`].
 //!
 //! A request must not wait for a lock while it holds a range of the same lock: a waiter between the two
 //! ranges would deadlock it. [`RangeLock::lock_all`] takes several ranges at once.
@@ -18,13 +17,14 @@ use super::mutex::Mutex;
 use super::request::Request;
 use super::token::{Completion, Signal};
 use crate::errno::Errno;
+use crate::invariant;
 
-/// For how long a request stays behind earlier waiters: far longer than a request to healthy servers takes.
-const PATIENCE: Duration = Duration::from_secs(2);
-
-/// The requests that hold ranges, or wait for them.
+/// The requests that hold ranges, or wait for them. By default no request overtakes another.
 #[derive(Debug, Default)]
-pub struct RangeLock(Mutex<Queue>);
+pub struct RangeLock {
+    queue: Mutex<Queue>,
+    patience: Option<Duration>,
+}
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -37,7 +37,7 @@ struct Queue {
 struct Entry {
     ticket: u64,
     ranges: Vec<Range<u64>>,
-    /// The request has waited for [`PATIENCE`].
+    /// The request has lost its patience.
     overtakes: bool,
     /// `None` once the request holds its ranges. Dropping the signal wakes the request.
     waiting: Option<Signal>,
@@ -51,6 +51,13 @@ pub struct RangeGuard<'a> {
 }
 
 impl RangeLock {
+    /// A lock in which a request stays behind earlier waiters only for `patience`, and then waits only for
+    /// the holders that it overlaps. Without a [`Ticker`](super::Ticker) it has no patience at all.
+    #[must_use]
+    pub fn with_patience(patience: Duration) -> Self {
+        Self { queue: Mutex::default(), patience: Some(patience) }
+    }
+
     /// Locks a range.
     ///
     /// # Errors
@@ -63,15 +70,18 @@ impl RangeLock {
     /// waits. Dropping the future leaves the queue.
     ///
     /// # Errors
-    /// `ENOMEM`.
+    /// `ENOMEM`; that of [`invariant::broken`] for other ranges.
     pub async fn lock_all(&self, rq: &Request, ranges: Vec<Range<u64>>) -> Result<RangeGuard<'_>, Errno> {
+        if !ranges.is_sorted_by(|range, next| range.end <= next.start) {
+            return Err(invariant::broken());
+        }
         let (guard, granted) = self.enqueue(rq, ranges)?;
         let Some(mut granted) = granted else { return Ok(guard) };
-        // Without a timer the request keeps its place.
-        match rq.timeout(PATIENCE, Pin::new(&mut granted)).await {
-            Ok(Some(result)) => return result.map(|_| guard),
-            Ok(None) => guard.overtake_waiters(),
-            Err(_) => {}
+        if let Some(patience) = self.patience {
+            if let Ok(Some(result)) = rq.timeout(patience, Pin::new(&mut granted)).await {
+                return result.map(|_| guard);
+            }
+            guard.overtake_waiters();
         }
         granted.await.map(|_| guard)
     }
@@ -82,7 +92,7 @@ impl RangeLock {
         rq: &Request,
         ranges: Vec<Range<u64>>,
     ) -> Result<(RangeGuard<'_>, Option<Completion>), Errno> {
-        let mut queue = self.0.lock();
+        let mut queue = self.queue.lock();
         let mut entry = queue.entry(ranges);
         let granted = (!queue.is_free(&entry)).then(|| {
             rq.submit(|token| {
@@ -101,7 +111,7 @@ impl RangeLock {
 
     /// As [`RangeLock::lock`]; `None` instead of waiting.
     pub fn try_lock(&self, range: Range<u64>) -> Option<RangeGuard<'_>> {
-        let mut queue = self.0.lock();
+        let mut queue = self.queue.lock();
         let entry = queue.entry(vec![range]);
         let guard = queue.is_free(&entry).then(|| RangeGuard { lock: self, ticket: entry.ticket })?;
         queue.entries.push(entry);
@@ -150,7 +160,7 @@ impl Queue {
 impl RangeGuard<'_> {
     /// From now on the request waits only for holders.
     fn overtake_waiters(&self) {
-        let mut queue = self.lock.0.lock();
+        let mut queue = self.lock.queue.lock();
         let granted = queue.find(self.ticket).and_then(|index| {
             queue.entries.get_mut(index)?.overtakes = true;
             queue.grant(index, |_| true)
@@ -162,7 +172,7 @@ impl RangeGuard<'_> {
 
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
-        let mut queue = self.lock.0.lock();
+        let mut queue = self.lock.queue.lock();
         let Some(left) = queue.find(self.ticket).map(|index| queue.entries.remove(index)) else { return };
         let granted: Vec<_> = (0..queue.entries.len())
             .filter_map(|index| queue.grant(index, |entry| entry.overlaps(&left)))
@@ -175,7 +185,7 @@ impl Drop for RangeGuard<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::block_on;
+    use crate::host::{block_on, Ticker};
 
     /// What happens to the request with this number.
     enum Event {
@@ -189,7 +199,7 @@ mod tests {
     fn holders(arriving: &[&[(u64, u64)]], events: &[Event]) -> Vec<Vec<u64>> {
         let lock = RangeLock::default();
         let holders = || {
-            let queue = lock.0.lock();
+            let queue = lock.queue.lock();
             queue
                 .entries
                 .iter()
@@ -241,6 +251,49 @@ mod tests {
         let events = [LosesPatience(2), LosesPatience(3), Leaves(2), Leaves(0), Leaves(3)];
         let found = holders(&[&[(0, 1)], &[(0, 9)], &[(8, 9)], &[(8, 9)]], &events);
         assert_eq!(found, [&[0][..], &[0, 2], &[0, 2], &[0, 3], &[3], &[1]]);
+    }
+
+    /// A request holds `0..1` until `is_due` says so of the waiters' count and of the requests that have
+    /// ended. Meanwhile a thread asks for `0..9`, and then another one for `8..9`. Returns the starts of
+    /// their ranges, in the order in which the threads have got them.
+    fn order_of_waiters(lock: &RangeLock, is_due: impl Fn(usize, &[u64]) -> bool) -> Vec<u64> {
+        let (holder, order) = (lock.try_lock(0..1), Mutex::new(Vec::new()));
+        let waiters = || lock.queue.lock().entries.iter().filter(|entry| entry.waiting.is_some()).count();
+        let wait_until = |condition: &dyn Fn() -> bool| {
+            while !condition() {
+                std::thread::yield_now();
+            }
+        };
+        let take =
+            |start| block_on(async |rq| lock.lock(rq, start..9).await.map(|_guard| order.lock().push(start)));
+        std::thread::scope(|scope| {
+            scope.spawn(|| take(0));
+            wait_until(&|| waiters() == 1);
+            scope.spawn(|| take(8));
+            wait_until(&|| is_due(waiters(), &order.lock().clone()));
+            drop(holder);
+        });
+        let order = order.lock().clone();
+        order
+    }
+
+    #[test]
+    fn waiters_wake_in_the_order_of_their_arrival() {
+        assert_eq!(order_of_waiters(&RangeLock::default(), |waiters, _| waiters == 2), [0, 8]);
+    }
+
+    #[test]
+    fn waiter_overtakes_when_its_patience_has_ended() {
+        let _ticker = Ticker::start(|_| Duration::from_secs(60)).unwrap();
+        let lock = RangeLock::with_patience(Duration::from_millis(5));
+        assert_eq!(order_of_waiters(&lock, |_, ended| !ended.is_empty()), [8, 0]);
+    }
+
+    #[test]
+    fn lock_all_of_unsorted_or_overlapping_ranges_breaks_an_invariant() {
+        let lock = |ranges| block_on(async |rq| RangeLock::default().lock_all(rq, ranges).await.is_ok());
+        assert!(lock(vec![4..5, 0..1]).is_err() && lock(vec![0..2, 1..3]).is_err());
+        assert_eq!(lock(vec![0..2, 2..3]), Ok(true));
     }
 
     #[test]

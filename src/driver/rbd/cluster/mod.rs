@@ -12,9 +12,15 @@ pub(crate) mod readiness;
 pub(crate) mod share;
 pub(crate) mod window;
 
+use std::time::Duration;
+
 use super::error::Error;
 use crate::errno::Errno;
 use crate::host::{block_on, Request};
+
+/// For how long a change of a range stays behind earlier waiters: far longer than a request to a healthy
+/// cluster takes. In a full pool the waiters must not pass a stall on to a discard that would free space.
+pub(crate) const TURN_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Runs a future outside of coroutines; a panic in it is an error of the request.
 pub(crate) fn run<T>(start: impl AsyncFnOnce(&Request) -> Result<T, Error>) -> Result<T, Error> {

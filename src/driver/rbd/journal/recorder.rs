@@ -16,6 +16,7 @@ use super::queue::Queue;
 use crate::backend::rados::{PoolHandle, WriteOp};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::window::for_each;
+use crate::driver::rbd::cluster::TURN_PATIENCE;
 use crate::driver::rbd::error::{cancelled_as_full, ignore, is_refusal, unless_object_or_pool_gone, Error};
 use crate::driver::rbd::format::encoding::Time;
 use crate::driver::rbd::format::journal::entry::{self, EntryId, OVERHEAD};
@@ -123,7 +124,7 @@ impl Journal {
             header,
             state: Arc::new(Mutex::new(State { queue, abandoned: None, in_flight: 0, waiting: Vec::new() })),
             sending: Mutex::new(()),
-            ranges: RangeLock::default(),
+            ranges: RangeLock::with_patience(TURN_PATIENCE),
             committed: Mutex::new((position, Instant::now())),
             is_unsettled: AtomicBool::new(false),
         })

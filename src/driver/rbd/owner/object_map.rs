@@ -23,6 +23,7 @@ use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::window::{join_each, WINDOW};
+use crate::driver::rbd::cluster::TURN_PATIENCE;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::Flags;
@@ -127,7 +128,7 @@ impl LockedMap {
                 states: RwLock::new(states),
                 is_valid: AtomicBool::new(is_valid),
                 invalidations: AtomicU32::new(0),
-                changing: RangeLock::default(),
+                changing: RangeLock::with_patience(TURN_PATIENCE),
                 in_flight: Arc::new([const { AtomicU32::new(0) }; COUNTERS]),
             })),
             Err(errno) if errno.code() == libc::ESHUTDOWN => Err(errno.into()),
