@@ -41,6 +41,9 @@ pub enum Changed {
     /// The sector of a read-modify-write was copied up, or another client has written it.
     #[error("an encrypted sector")]
     Sector,
+    /// An object may have been copied up, and is still missing, or is missing again.
+    #[error("the state of an object that needs a copyup")]
+    Copyup,
     /// The write was merged with others, and the header or the lock changed while they waited, or their
     /// leader had to start again.
     #[error("the state of a merged write")]

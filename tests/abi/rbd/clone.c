@@ -6,6 +6,8 @@
 
 #include <pthread.h>
 
+#include "../stats.h"
+
 #define PARENT "parent"
 #define PARENT_OPTIONS "pool=rbd,image=" PARENT
 /* A clone of the snapshot "one" of an image whose objects all have the bytes of their positions. */
@@ -428,6 +430,30 @@ TEST(rbd_discards_of_a_missing_object_copy_it_once_and_then_run_side_by_side)
     check_hole(&bs, OBJECT, COUNT * BLOCK);
     check_image(&bs, OBJECT + COUNT * BLOCK, BLOCK, OBJECT + COUNT * BLOCK);
     rbd_close(&bs);
+}
+
+/* The driver can't tell the copyups of these two objects apart. */
+TEST(rbd_copyup_that_looks_at_its_object_again_records_why)
+{
+    enum { OTHER = 64 };
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *sector = qiov_bytes(512, 1);
+    struct rbd_request *write;
+
+    ceph_image(PARENT, 2 * OTHER * OBJECT, ORDER, CEPH_LAYERING);
+    ceph_image(IMAGE, 2 * OTHER * OBJECT, ORDER, CEPH_LAYERING);
+    ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "s"), 2 * OTHER * OBJECT);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_hold_object(ceph_data(IMAGE, 1));
+    write = rbd_start_write(&bs, OBJECT, sector);
+    ceph_wait_for_held(1);
+    CHECK_INT(rbd_write(&bs, (1 + OTHER) * OBJECT, sector), 0);
+    ceph_hold_object("");
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    CHECK(stats_has_event("a request starts again, as the state of an object that needs a copyup"));
+    rbd_close(&bs);
+    qiov_free(sector);
 }
 
 /* The discard ends in the object of the write. */

@@ -11,6 +11,8 @@
 #include "map.h"
 #include "operator.h"
 
+#include "../stats.h"
+
 #define PARENT "parent"
 /* More than a header and 16 objects need. */
 #define SIZE ((2 << 20) + OBJECTS * OBJECT)
@@ -535,6 +537,7 @@ TEST(rbd_part_of_a_sector_is_written_however_often_another_client_comes_first)
     ceph_log_clear();
     ceph_forge(lose_the_sector_to_another_client);
     write_at(&bs, 0, BLOCK + 512, 2);
+    CHECK(stats_has_event("a request starts again, as an encrypted sector has changed"));
     /* The whole sector was not repeated. */
     CHECK_INT(ceph_log_count(" 0+4096"), 1);
     check_image(&bs, 0, BLOCK + 512, 2);

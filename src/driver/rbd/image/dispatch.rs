@@ -58,8 +58,7 @@ impl Image {
                 Err(Error::Restart(restart)) => restart,
                 Err(error) => return Err(self.failed(error)),
             };
-            self.state.stats().add(Count::Restarts, 1);
-            self.state.stats().event(format_args!("a request starts again, as {restart}"));
+            self.state.record_restart(restart);
             match restart {
                 _ if left == 0 => self.report_restarts(restart),
                 // Rare branches are on the heap, which keeps the future of a request small.

@@ -33,7 +33,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::{read_raw, Ancestry, Chain};
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
-use crate::driver::rbd::restart::Restart;
+use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::Errno;
 use crate::host::stats::{Count, Wait};
 use crate::host::{Buffer, Pool, RangeGuard, RangeLock, Request};
@@ -140,6 +140,7 @@ impl Copyup {
                 self.chain.set_exists(object, true);
                 return Ok(());
             }
+            self.state.record_restart(Restart::Again(Changed::Copyup));
         };
         // What the change overwrites need not be copied, unless a snapshot has to keep it.
         let replaced =

@@ -168,7 +168,12 @@ impl Writer {
                 let modify = |buffer: &mut Buffer| iov.copy_to(at, buffer.bytes_mut(before, part.len())?);
                 match rmw::write_sector(rq, &self.objects, context, sector, &mut buffer, modify).await {
                     // Each lost attempt is another client's progress, so there is no limit.
-                    Err(Error::Restart(Restart::Again(Changed::Sector))) if self.may_keep_guard() => continue,
+                    Err(Error::Restart(restart @ Restart::Again(Changed::Sector)))
+                        if self.may_keep_guard() =>
+                    {
+                        self.objects.state().record_restart(restart);
+                        continue;
+                    }
                     result => result?,
                 }
                 rest = rest.advance(part.bytes());

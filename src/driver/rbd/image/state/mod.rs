@@ -25,8 +25,9 @@ use crate::driver::rbd::format::striping::Layout;
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::Requests;
+use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
-use crate::host::stats::Stats;
+use crate::host::stats::{Count, Stats};
 use crate::host::{Mutex, ReadGuard, Request, RwLock, WriteGuard};
 
 /// The handles of an open image, and its header as it was last read; librbd's `ImageCtx`.
@@ -95,6 +96,12 @@ impl ImageState {
     /// The statistics and the flight recorder of the node.
     pub(crate) fn stats(&self) -> &Stats {
         &self.owner.header.stats
+    }
+
+    /// Counts a request, or a step of one, that starts again, and records the cause.
+    pub(crate) fn record_restart(&self, restart: Restart) {
+        self.stats().add(Count::Restarts, 1);
+        self.stats().event(format_args!("a request starts again, as {restart}"));
     }
 
     pub(crate) fn data(&self) -> &DataObjects {
