@@ -18,6 +18,7 @@ use crate::driver::quorum::vote::is_zero;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op};
 use crate::host::{Mutex, Pooled, Request};
+use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 
 const SECTOR: usize = 512;
@@ -233,7 +234,7 @@ pub(super) async fn write_record(
     copy: usize,
     record: &[u8],
 ) -> Result<(), Errno> {
-    let offset = *COPIES.get(copy).ok_or(Errno::EINVAL)?;
+    let offset = *COPIES.get(copy).or_broken()?;
     write_padded(rq, fanout, child, range(offset, RECORD_BYTES), record.to_vec()).await
 }
 

@@ -21,6 +21,7 @@ use crate::driver::quorum::superblock::{
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
 use crate::host::{clock, random, Mutex, RangeLock, Request, RwLock};
+use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 
 /// The kept writes are flushed at this interval. A chunk loses its mark after one to two intervals without a
@@ -634,7 +635,7 @@ impl Metadata {
     async fn find(&self, rq: &Request, replica: &Replica) -> Result<Finding, Errno> {
         let (mirror, child) = (self.mirror(), replica.id);
         let (_, candidate) =
-            self.headers.read(rq, &self.fanout, |other| other.id == child).await?.pop().ok_or(Errno::EIO)?;
+            self.headers.read(rq, &self.fanout, |other| other.id == child).await?.pop().or_broken()?;
         let candidate = candidate?;
         let standing = self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger)));
         let standing = standing.map(|standing| self.consider_claim(&candidate, standing));

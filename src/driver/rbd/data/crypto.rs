@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::backend::crypto::Cipher;
 use crate::driver::rbd::format::striping::Layout;
 use crate::errno::Errno;
+use crate::invariant::OrBroken;
 use crate::range::as_u64;
 
 /// The cipher of each image in a chain. The open finds them once, as the driver keeps no passphrase.
@@ -82,10 +83,10 @@ impl Crypto {
             while !rest.is_empty() {
                 let is_hole = |sector: &&[u8]| sector.iter().all(|byte| *byte == 0);
                 let holes = rest.chunks(size).take_while(is_hole).map(<[u8]>::len).sum();
-                let (skipped, others) = rest.split_at_mut_checked(holes).ok_or(Errno::EINVAL)?;
+                let (skipped, others) = rest.split_at_mut_checked(holes).or_broken()?;
                 let written =
                     others.chunks(size).take_while(|sector| !is_hole(sector)).map(<[u8]>::len).sum();
-                let (now, later) = others.split_at_mut_checked(written).ok_or(Errno::EINVAL)?;
+                let (now, later) = others.split_at_mut_checked(written).or_broken()?;
                 at = at.saturating_add(as_u64(skipped.len()));
                 self.cipher.decrypt(at, now)?;
                 at = at.saturating_add(as_u64(now.len()));
@@ -109,7 +110,7 @@ impl Crypto {
         for range in layout.image_ranges(object, offset, as_u64(rest.len())) {
             let at =
                 u64::try_from(range.offset().saturating_sub(self.data_offset)).map_err(|_| Errno::EINVAL)?;
-            let (now, later) = rest.split_at_mut_checked(range.len()).ok_or(Errno::EINVAL)?;
+            let (now, later) = rest.split_at_mut_checked(range.len()).or_broken()?;
             run(at, now)?;
             rest = later;
         }

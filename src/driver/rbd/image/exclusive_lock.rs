@@ -33,6 +33,7 @@ use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::{Count, Wait};
 use crate::host::{Mutex, Request, RwLock};
+use crate::invariant::OrBroken;
 
 /// How long the main loop waits for another client to release the lock. The time that the cluster takes to
 /// answer does not count. A request in a coroutine waits as long as the owner lives.
@@ -92,7 +93,7 @@ impl ExclusiveLock {
             let guard = match self.state.try_shared() {
                 Some(guard) => guard,
                 // On the heap, which keeps the future of a write small.
-                None => Box::pin(self.shared_if(rq, purpose, || true)).await?.ok_or(Errno::EIO)?,
+                None => Box::pin(self.shared_if(rq, purpose, || true)).await?.or_broken()?,
             };
             // Under the guard, as reads may have acquired the lock while this request waited.
             if self.owner().begin_write() {

@@ -207,7 +207,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     async fn check_copied(&mut self, rq: &Request) -> Result<(), Errno> {
         let unchecked = std::mem::take(&mut self.unchecked);
         let check = async |rq: &Request, Extent { part, range, .. }: &Extent| {
-            self.walk.migration(part.depth).ok_or(Errno::EINVAL)?.check_copied(rq, range.object).await
+            self.walk.migration(part.depth).or_broken()?.check_copied(rq, range.object).await
         };
         let checked = rq.join_all(unchecked.iter(), check).await;
         for (extent, is_copied) in unchecked.into_iter().zip(checked) {
@@ -328,7 +328,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         if let Target::Nothing = task.target {
             return data.stat_at(rq, mode.replica, stored.object);
         }
-        Ok(data.read(rq, mode, &stored, self.span(task, &stored, lent).ok_or(Errno::EINVAL)?))
+        Ok(data.read(rq, mode, &stored, self.span(task, &stored, lent).or_broken()?))
     }
 
     /// The memory that a task reads into.
@@ -417,7 +417,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         }
         // Another client may have cut the object within a sector. Only that sector is lost.
         let data = self.walk.data(depth);
-        let sectors = read.get_mut(..bytes.next_multiple_of(as_len(data.sector_size()))).ok_or(Errno::EIO)?;
+        let sectors = read.get_mut(..bytes.next_multiple_of(as_len(data.sector_size()))).or_broken()?;
         sectors.get_mut(bytes..).unwrap_or_default().fill(0);
         data.decrypt(stored.object, stored.offset, sectors)
     }

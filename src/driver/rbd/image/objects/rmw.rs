@@ -21,6 +21,7 @@ use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
+use crate::invariant::OrBroken;
 use crate::iov::ReadMemory;
 use crate::range::{as_len, ByteRange};
 
@@ -37,7 +38,7 @@ pub(super) async fn write_sector(
     modify: impl FnOnce(&mut Buffer) -> Result<(), Errno>,
 ) -> Result<(), Error> {
     let state = objects.state();
-    let range = state.layout().objects(sector).next().ok_or(Errno::EINVAL)?;
+    let range = state.layout().objects(sector).next().or_broken()?;
     let condition = match state.owner().lock.state() {
         Lock::Disabled => Some(read_shared(rq, objects, context, &range, buffer).await?),
         _ => read(rq, objects, sector, buffer).await.map(|()| None)?,

@@ -36,6 +36,7 @@ use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{spawn_blocking, Mutex, RangeLock, Request};
+use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 
 /// The most bytes of writes that are collected, and then applied together.
@@ -406,7 +407,7 @@ impl Writes {
         for object in state.layout().objects(range) {
             let (extents, mut offset) = (self.objects.entry(object.object).or_default(), object.offset);
             for piece in object.pieces() {
-                extents.put_bytes(offset, piece.of(bytes).ok_or(Errno::EINVAL)?)?;
+                extents.put_bytes(offset, piece.of(bytes).or_broken()?)?;
                 offset = offset.saturating_add(piece.length);
                 self.extents = self.extents.saturating_add(1);
             }

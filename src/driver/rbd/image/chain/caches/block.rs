@@ -9,6 +9,7 @@ use super::memory::Reservation;
 use crate::backend::rados::Canceller;
 use crate::errno::Errno;
 use crate::host::{Buffer, Mutex, Request, Signal};
+use crate::invariant::OrBroken;
 
 /// A block, shared by the table, the fetch and the requests that read it.
 #[derive(Debug)]
@@ -62,7 +63,7 @@ impl Block {
             });
             woken.await?;
         }
-        let (buffer, length) = self.result.get().ok_or(Errno::EIO)?.as_ref().map_err(|errno| *errno)?;
+        let (buffer, length) = self.result.get().or_broken()?.as_ref().map_err(|errno| *errno)?;
         buffer.bytes(0, *length)
     }
 
