@@ -610,7 +610,6 @@ TEST(rbd_journal_with_space_lets_a_discard_pass_between_writes_that_wait_for_spa
     close_and_compare(&bs);
 }
 
-/* The header can't be read again, with an error that would be a refusal of the snapshot itself. */
 /* Each request overlaps only its neighbours. */
 TEST(rbd_journal_with_space_lets_a_discard_pass_the_requests_behind_a_write_that_waits_for_space)
 {
@@ -637,6 +636,7 @@ TEST(rbd_journal_with_space_lets_a_discard_pass_the_requests_behind_a_write_that
     qiov_free(small);
 }
 
+/* The header can't be read again, with an error that would be a refusal of the snapshot itself. */
 TEST(rbd_journal_has_a_snapshot_that_exists_although_a_later_step_has_failed)
 {
     BlockDriverState bs = { 0 };

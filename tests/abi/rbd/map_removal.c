@@ -220,7 +220,6 @@ TEST(rbd_write_over_objects_waits_for_the_one_that_is_removed)
     qiov_free(qiov);
 }
 
-/* Two removals of the same object at once: the second one finds it gone. */
 /* The object 1 is removed while the write waits for the removal of the object 0. */
 TEST(rbd_write_over_objects_repeats_none_for_one_that_is_removed_meanwhile)
 {
@@ -248,6 +247,7 @@ TEST(rbd_write_over_objects_repeats_none_for_one_that_is_removed_meanwhile)
     qiov_free(qiov);
 }
 
+/* Two removals of the same object at once: the second one finds it gone. */
 TEST(rbd_removals_of_an_object_at_once_remove_it_once)
 {
     BlockDriverState bs = { 0 };
