@@ -320,20 +320,20 @@ price() {
 
 # install_once RUNNER...: one attempt of try_packages. It asks apt first, as new lists change the answer.
 install_once() {
-    local plan planned changed package protected='ceph|gluster|qemu|libvirt'
+    local plan planned changed package protected='ceph|gluster|qemu|libvirt' unfinished='/^.[UFH]/ && NF == 3'
     local simulate=("${apt[@]}" --simulate --ignore-hold --allow-change-held-packages install "${missing[@]}")
     plan=$("${simulate[@]}" 2>&1) || { "$@" "${simulate[@]}"; return 1; }
-    # A new package has no old version in brackets. apt also finishes each upgrade that was interrupted.
+    # Under a running systemd any upgrade, configuration or trigger may restart services, as libc6's do.
+    [[ ! -d /run/systemd/system ]] || protected=. unfinished='/^.[UFHWt]/'
+    # A new package has no old version in brackets. apt also finishes the work of an interrupted dpkg.
     mapfile -t changed < <(awk '$1 ~ /^(Inst|Remv|Purg)$/ && $3 ~ /^\[/ { print $2 }' <<< "$plan"
         dpkg-query -W -f '${db:Status-Abbrev} ${binary:Package} ${Config-Version}\n' |
-            awk '$1 ~ /^.[UFH]/ && NF == 3 { print $2 }')
-    # Under a running systemd any upgrade may restart services. That of libc6 restarts systemd-networkd.
-    [[ ! -d /run/systemd/system ]] || protected=.
+            awk "$unfinished"' { print $2 }')
     if ((${#changed[@]})) && ! is_private_tree; then
         harm=$(dpkg-query -W -f '${Package} ${source:Package}\n' "${changed[@]}" |
             awk -v protected="$protected" '$2 ~ protected && ++n <= 3 { printf " %s", $1 }
                 END { if (n > 3) printf " and %d more", n - 3 }') || die "dpkg-query has failed"
-        harm=${harm:+installing what is missing $where would upgrade or remove$harm}
+        harm=${harm:+installing what is missing $where would configure, upgrade or remove$harm}
         [[ -z $harm ]] || return 1
     fi
     step "installing $where: ${missing[*]} ($(price "${missing[@]}"))"

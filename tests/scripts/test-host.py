@@ -180,6 +180,24 @@ def interrupted_first_installation_is_finished():
     assert said.endswith("\ninstalled\n"), said
 
 
+def check_unfinished_work(interruption):
+    """`interruption` leaves work for the script of the package "old"."""
+    said = host(
+        f"""package new 1 new; package old 1 other '' 'echo "$1" >> /tmp/runs'; publish; apt-get -qq update
+        echo 'interest-noawait event' > /tmp/p/DEBIAN/triggers; dpkg-deb -b /tmp/p /tmp/old.deb
+        {interruption}; : > /tmp/runs; {SYSTEMD}; lib 'need_packages new'; echo "runs: $(< /tmp/runs)." """
+    )
+    assert "or remove old. Nothing was installed" in said and "runs: ." in said, said
+
+
+def pending_trigger_is_not_run_under_systemd():
+    check_unfinished_work("dpkg -i /tmp/old.deb; dpkg-trigger --no-await event; dpkg --no-triggers -P none")
+
+
+def interrupted_first_installation_is_not_finished_under_systemd():
+    check_unfinished_work("dpkg --unpack /tmp/old.deb")
+
+
 def other_upgrades_are_named():
     said = host("old_server other; lib 'need_packages librados-dev'; changes")
     assert "changes: 3" in said and "1 new, 2 upgraded" in said and "this upgrades" in said, said
@@ -199,7 +217,7 @@ def check_way_to_the_tree(command, prepare):
         {prepare}; scripts/{command}.sh; changes"""
     )
     *_, reason, entry, changes = said.splitlines()
-    assert "would upgrade or remove library server" in reason and "private tree" in reason, said
+    assert "configure, upgrade or remove library server" in reason and "private tree" in reason, said
     assert entry.startswith("in the tree: ") and command in entry and changes == "changes: 0", said
     return entry
 
@@ -373,6 +391,8 @@ TESTS = [
     pinned_server_leaves_the_way_to_the_tree,
     interrupted_upgrade_of_a_server_is_not_finished,
     interrupted_first_installation_is_finished,
+    pending_trigger_is_not_run_under_systemd,
+    interrupted_first_installation_is_not_finished_under_systemd,
     other_upgrades_are_named,
     asking_for_the_price_installs_nothing,
     demo_and_check_continue_in_the_tree,
