@@ -159,7 +159,7 @@ def play_steps(w, scenario, judge, outcomes):
         outcome = outcomes[step.number] = play_step(w, step)
         if trouble & UNCOUNTED:
             counter = counters()
-        had_fault |= bool(step.fault or "restart" in trouble)
+        had_fault |= step.has_fault()
         has_outage = step.fault and step.fault.kind not in ("locked", "frozen")
         is_explained = has_outage if steps.KINDS[step.kind].is_tool else had_fault
         outcome.is_refusal = (

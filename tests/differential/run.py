@@ -32,7 +32,7 @@ from lib.harness import Environment  # noqa: E402
 from play import play  # noqa: E402
 from scenario import generate  # noqa: E402
 from storage import STORAGES  # noqa: E402
-from verdict import costs, faults  # noqa: E402
+from verdict import costs, errors, faults  # noqa: E402
 from world import World  # noqa: E402
 
 # QEMU's drivers have races too. They get these rounds of further runs to show the same fault as ours.
@@ -149,14 +149,20 @@ def until(scenario, run, finding):
 
 
 def check_faults(lab, scenario, sides, run, judges):
-    """Raises Found for a crash, and for any other fault that QEMU's drivers don't show."""
-    if not (found := list(faults(judges, run))):
+    """Raises Found for a crash, and for any other fault that QEMU's drivers don't show. An error before the
+    scenario's first fault counts, too, unless a trade admits it."""
+
+    def find():
+        unexplained = (one for one in errors(judges, run) if not trades_of(scenario, judges[0], run, one))
+        return sorted([*faults(judges, run), *unexplained], key=lambda one: one.step.number)
+
+    if not (found := find()):
         return
     short, first = until(scenario, run, found[-1]), found[0]
     for count in HEARINGS:
         if found and all(one.rule != "crashed" for one in found):
             judges = judges + in_parallel(lambda _: lab.judge(short), range(count))
-            found = list(faults(judges, run))
+            found = find()
     if found:
         raise Found(Case(until(scenario, run, found[0]), sides, run, found[0]))
     say(f"# {scenario.driver} {scenario.seed}: QEMU's driver has it too: {describe(sides, first)}")

@@ -55,6 +55,10 @@ Fault = collections.namedtuple("Fault", "kind servers seconds start")
 class Step(collections.namedtuple("Step", "number kind arguments fault is_busy", defaults=({}, None, False))):
     """`kind` is a key of steps.KINDS. With `is_busy`, the guest writes during the step."""
 
+    def has_fault(self):
+        """A restart of the servers counts, too."""
+        return bool(self.fault) or "restart" in self.arguments.values()
+
     def is_kill(self):
         return self.kind == "kill" or "SIGKILL" in self.arguments.values()
 
@@ -179,7 +183,7 @@ class Generator:
     def _add(self, *steps):
         for step in steps:
             self.steps.append(step._replace(number=len(self.steps) + 1))
-            if self._storage.needs_heal(self.disk) and (step.fault or "restart" in step.arguments.values()):
+            if self._storage.needs_heal(self.disk) and step.has_fault():
                 self._add(INSPECT)
 
     def walk(self):

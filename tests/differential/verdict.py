@@ -4,6 +4,7 @@
 import collections
 import dataclasses
 import enum
+import itertools
 
 from content import MIB, SECTOR
 
@@ -120,6 +121,18 @@ def faults(judges, ours):
             if wrong := wrong.difference(*excused):
                 detail = f"{image}: {len(wrong)} sectors, from byte {min(wrong) * SECTOR}"
                 yield Finding("wrong data", our.step, detail)
+
+
+def errors(judges, ours):
+    """Yields the errors of the Run `ours` before the scenario's first fault that none of the Runs `judges`
+    has. No outage explains them, so they need no repetition: a race may be rare."""
+    steps = (one.step for one in ours.outcomes.values())
+    calm = {step.number for step in itertools.takewhile(lambda step: not step.has_fault(), steps)}
+    for finding in costs(judges[0], ours):
+        if finding.rule in ("retried", "failed", "fatal") and (number := finding.step.number) in calm:
+            theirs = [c.outcomes[number] for c in judges if number in c.outcomes]
+            if all(their.status < ours.outcomes[number].status for their in theirs):
+                yield finding
 
 
 def costs(c, ours):

@@ -196,10 +196,17 @@ def repeats():
             bad = good | status
             yield f"{what} in one run's {step.kind} fails", reported([good], [bad, good]), "damaged image"
             yield f"{what} in C's {step.kind} too passes", reported([good] * 3 + [bad], [bad]), None
-    yield "a crash while an error is repeated fails", reported([{}], [FAILED, CRASHED, {}]), "crashed"
-    yield "an error of every second run fails", reported([{}], [FAILED, {}] * 3), "failed"
-    yield "an error of one run passes", reported([{}], [FAILED, {}]), None
-    yield "an error that a later run of C has too passes", reported([{}] * 6 + [FAILED], [FAILED]), None
+    good = {"step": SCENARIO.steps[0]}
+    bad = good | FAILED
+    yield "a crash while an error is repeated fails", reported([good], [bad, good | CRASHED, good]), "crashed"
+    yield "an error of every second run fails", reported([good], [bad, good] * 3), "failed"
+    yield "an error of one run with a fault passes", reported([good], [bad, good]), None
+    yield "an error that a later run of C has too passes", reported([good] * 6 + [bad], [bad]), None
+    for status in (Status.RETRIED, Status.FAILED, Status.FATAL):
+        rule, once = status.name.lower(), [{"status": status}, {}]
+        yield f"one run without a fault fails if it has {rule}", reported([{}], once), rule
+    yield "that error passes if a later run of C has it", reported([{}] * 5 + [FAILED], [FAILED, {}]), None
+    yield "that error fails while a cost is repeated", reported([{}], [{"seconds": 20}, FAILED, {}]), "failed"
     yield "shrinking keeps what is needed", shrunk(lambda parts: {"2", "5f"} <= parts), ["2", "5", "5f", "9"]
     yield "shrinking keeps one of two alternatives", len(shrunk(lambda parts: {"2", "7"} & parts)), 2
 
