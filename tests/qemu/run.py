@@ -48,6 +48,8 @@ from lib.rbd import Clusters  # noqa: E402
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
 VOLUMES = (("plain", "plain"), ("replica3", "replica3"), ("shard", "shard"))
 PRINTING = threading.Lock()
+# The signal that has stopped the run, if one has.
+SIGNALS = []
 
 
 def label(cell):
@@ -109,6 +111,9 @@ def run_one(function, cell, gluster, clusters, number, is_second=False):
             "\n".join([explain(error).rstrip(), *getattr(error, "events", ())]),
             is_second or not is_excused(error),
         )
+    # The signal has killed the test's processes, and an error of its cleanup may have replaced the exit.
+    if SIGNALS:
+        sys.exit(128 + SIGNALS[0])
     # The package's tools start our drivers from the stock binaries.
     if crashes := context.cell.crashes() + context.stock.panics():
         reason, skip, is_final = "\n".join(filter(None, (reason, *crashes))), None, True
@@ -197,6 +202,7 @@ def main():
     def stop(number, _):
         for again in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(again, signal.SIG_IGN)
+        SIGNALS.append(number)
         kill_all()
         sys.exit(128 + number)
 

@@ -6,6 +6,7 @@ tests."""
 import contextlib
 import io
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -21,12 +22,12 @@ from lib import harness, top  # noqa: E402
 from lib.harness import Environment, check, check_latency, wait_for  # noqa: E402
 
 
-def outcome(first_try, second_try=None, load=0):
+def outcome(first_try, second_try=None, load=0, alone=False):
     """The exit status and the output of a run whose only test does `first_try`, and the next time
     `second_try` or nothing."""
     tries = [first_try, second_try or (lambda _: None)]
     harness.TESTS.clear()
-    harness.cases("rbd/probe", [("probe", lambda t: tries.pop(0)(t))])
+    harness.cases("rbd/probe", [("probe", lambda t: tries.pop(0)(t))], alone=alone)
     said = io.StringIO()
     with (
         contextlib.redirect_stdout(said),
@@ -115,6 +116,22 @@ def is_retried(*tries, **more):
     return status == 0 and ", at the second try)" in said, said
 
 
+def ends_after_sigterm():
+    def terminated(t):
+        try:
+            os.kill(os.getpid(), signal.SIGTERM)
+            wait_for(lambda: False, 60, "the signal")
+        finally:
+            server_fault(t)
+
+    try:
+        return False, outcome(terminated, alone=True)[1]
+    except SystemExit as end:
+        return end.code == 128 + signal.SIGTERM, f"status {end.code}"
+    finally:
+        run.SIGNALS.clear()
+
+
 def main():
     results = [
         (f"{fault.__name__.replace('_', ' ')} is red at once", is_red(fault))
@@ -139,6 +156,7 @@ def main():
     ]
     results += [
         ("server fault gets a second try", is_retried(server_fault)),
+        ("SIGTERM ends the run, also if a cleanup fails", ends_after_sigterm()),
         ("server fault gets no third try", is_red(server_fault, server_fault)),
         ("high latency on an overloaded host gets a second try", is_retried(high_latency, load=10000)),
         ("missing cause is red at once", is_red(top_says((0, "unclear")))),
