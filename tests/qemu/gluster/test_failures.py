@@ -31,7 +31,11 @@ def volume(t, name, kind, *settings, restart=False):
 
 @test(alone=True)
 def brick_killed_and_restarted_under_load_loses_nothing(t):
-    replicas = Volume(t, "replica3")
+    with Volume(t, "replica3") as replicas:
+        kill_each_brick_under_load(t, replicas)
+
+
+def kill_each_brick_under_load(t, replicas):
     name = replicas.name
     t.img("create", "-q", "-f", "raw", t.url(volume=name), str(SIZE))
     model, done = Model(SIZE, 77), threading.Event()
