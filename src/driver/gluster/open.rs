@@ -135,6 +135,8 @@ fn node(file: Arc<File>, options: Options, access: Access, stats: &Stats) -> Res
 }
 
 /// Probes the request alignment, in bytes, that the bricks need when they bypass their page cache.
+///
+/// Returns 512 if the file's first block is a hole or preallocated: a read of any size succeeds there.
 // DIVERGES: the C driver takes 512 for granted, and can't read from disks with larger sectors.
 fn direct_alignment(file: &File) -> u32 {
     /// The sector sizes that disks have.
