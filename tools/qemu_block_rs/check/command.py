@@ -401,7 +401,7 @@ def lines(result: Result) -> Iterator[str]:
         if len(shown) < len(subjects):
             yield f"    and {len(subjects) - len(shown)} more; --json lists all"
     yield ""
-    yield "The differences that apply to every site are in /usr/share/doc/qemu-block-rs/docs/divergences.md."
+    yield "More differences from QEMU's driver are in /usr/share/doc/qemu-block-rs/docs/divergences.md."
 
 
 class Parser(argparse.ArgumentParser):
@@ -419,8 +419,8 @@ def parse(words: list[str]) -> argparse.Namespace:
         prog="qemu-block-rs check",
         epilog="Exit status: 0 ok, 1 warning, 2 critical, 3 incomplete.",
         description=(
-            "Finds the images that our rbd driver refuses, the settings that it doesn't follow, and what "
-            "behaves differently. Works before the switch. Writes nothing, and takes no lock."
+            "Finds the images that our rbd driver refuses, the settings that it doesn't follow, and some "
+            "differences from QEMU's driver. Works before the switch. Writes nothing, and takes no lock."
         ),
     )
     parser.add_argument(

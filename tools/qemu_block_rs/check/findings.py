@@ -15,7 +15,7 @@ from .drivers import Node
 @dataclass(frozen=True)
 class Finding:
     """What the subjects of a finding share. `state`: what it makes of the result; "critical" only if a VM
-    won't start or work after the switch."""
+    may not start or work after the switch."""
 
     kind: str
     state: str
