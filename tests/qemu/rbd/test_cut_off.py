@@ -9,6 +9,7 @@ import contextlib
 import datetime
 import pathlib
 import re
+import shlex
 import subprocess
 
 from lib.cell import TOP
@@ -70,12 +71,29 @@ class RemoteHost:
         wait_for(lambda: self.unsent_bytes() < BLOCK, 60, "the timeout of the connections")
 
 
-def commands_of_the_manual(start):
-    """The arguments of each `ceph` command in the manual's section that begins with `start`."""
+def section_of_the_manual(address=HOST_IP):
     manual = pathlib.Path(TOP, "docs", "rbd-troubleshooting.md").read_text(encoding="utf-8")
-    section = manual.split("## A host was cut off or frozen\n")[1].split("\n## ")[0]
-    lines = re.findall(rf"^ *ceph ({start} .*)$", section, re.MULTILINE)
-    return [line.replace("HOST-IP", HOST_IP).split() for line in lines]
+    return manual.split("## A host was cut off or frozen\n")[1].split("\n## ")[0].replace("HOST-IP", address)
+
+
+def commands_of_the_manual(start, address=HOST_IP):
+    """The arguments of each `ceph` command in the manual's section that begins with `start`."""
+    lines = re.findall(rf"^ *ceph ({start} .*)$", section_of_the_manual(address), re.MULTILINE)
+    return [shlex.split(line) for line in lines]
+
+
+def passes_the_check(ceph, address):
+    """Runs the manual's pipe that looks for the entry of an address."""
+    (words,) = commands_of_the_manual("osd blocklist ls", address)
+    pipe = words.index("|")
+    entries = ceph.cli(*words[:pipe])
+    return not subprocess.run(words[pipe + 1 :], input=entries, text=True, capture_output=True).returncode
+
+
+def fence(ceph, address):
+    """Step 1 of the manual. Returns whether its check passes."""
+    ceph.cli(*commands_of_the_manual("osd blocklist add", address)[0])
+    return passes_the_check(ceph, address)
 
 
 def advice_of_the_manual():
@@ -141,7 +159,6 @@ class Outage:
             self._run(has_written, is_fenced, settings)
 
     def _run(self, has_written, is_fenced, settings):
-        fence, undo = commands_of_the_manual("osd blocklist")
         # This stack ends after the VMs have been killed.
         entries_to_remove = self._stack.enter_context(contextlib.ExitStack())
         host = RemoteHost(self._stack)
@@ -162,7 +179,7 @@ class Outage:
             wait_for(lambda: not self._rbd(driver, "status")["watchers"], 60, "the watch's end", LONG_PAUSE)
 
         if is_fenced:
-            self._ceph.cli(*fence)
+            check(fence(self._ceph, HOST_IP), "the manual's check fails")
         self._start_vms(FLUSHED, (), **settings)
         outlast_short_entries(self._ceph)
         entries = blocklist(self._ceph)
@@ -172,14 +189,22 @@ class Outage:
         self.entries = {driver: entries.get(address, 0) for driver, address in addresses.items()}
         self.errors = {driver: errors(vm) for driver, vm in old.items()}
         if is_fenced:
-            self._reboot_and_undo(host, old, undo)
+            self._reboot_and_undo(host, old)
         self.lost = self._lost_blocks()
 
-    def _reboot_and_undo(self, host, old, undo):
+    def _reboot_and_undo(self, host, old):
+        """The manual's range alone fences the host, too."""
         for vm in old.values():
             vm.daemon.kill()
         check_equal(self._drivers_that_work(host), [])
-        self._ceph.cli(*undo)
+        ((*bridge, _, network, seconds),) = commands_of_the_manual("osd blocklist range")
+        self._ceph.cli(*bridge, "add", network, seconds)
+        try:
+            self._ceph.cli(*commands_of_the_manual("osd blocklist rm")[0])
+            wait_for_osds(self._ceph)
+            check_equal(self._drivers_that_work(host), [])
+        finally:
+            self._ceph.cli(*bridge, "rm", network)
         wait_for_osds(self._ceph)
         check_equal(self._drivers_that_work(host), list(old))
 
@@ -187,12 +212,14 @@ class Outage:
         """The drivers with which a new process of the host opens an image, and writes to it."""
         working = []
         for driver, cell in self._cells.items():
-            with contextlib.suppress(QmpError):
+            try:
                 with Served(self._t, driver, cell=cell.behind(*host.prefix), user="vm") as vm:
                     # Between the blocks of the scenario.
                     vm.write(BLOCK, FIRST)
                     vm.flush()
                 working.append(driver)
+            except QmpError as error:
+                check(f"`{str(error).rpartition(': ')[2]}`" in section_of_the_manual(), error)
         return working
 
     def _start_vms(self, data, prefix, **settings):
@@ -224,6 +251,18 @@ class Outage:
             driver: sum(image[offset : offset + BLOCK] != FLUSHED for offset in OFFSETS)
             for driver, image in images.items()
         }
+
+
+@test(alone=True)
+def check_of_the_fence_passes_only_for_a_bare_address(t):
+    ceph = plain(t)
+    with contextlib.ExitStack() as stack:
+        # A slip, another host, and the right address.
+        for *others, bare in ("10.0.1.2/24 110.0.1.2 10.0.1.2".split(), "fd::2/64 fd::21 fd::2".split()):
+            for address in (*others, bare):
+                stack.callback(ceph.cli, "osd", "blocklist", "rm", address)
+                check_equal((address, fence(ceph, address)), (address, "/" not in address))
+                check_equal(passes_the_check(ceph, bare), address == bare)
 
 
 @test(alone=True)
