@@ -34,8 +34,8 @@ from lib.quorum_tool import HEADER  # noqa: E402
 from lib.virtio import Mix, QueueGuest, storm  # noqa: E402
 from run import Scratch, in_own_mount_namespace, run_steps  # noqa: E402
 
-# Version 0.7.2.
-RELEASE = "f2baaa70"
+# Version 0.7.3.
+RELEASE = "314570c4"
 SIZE, UNITS, QUEUES = 4 << 20, 256, 2
 
 
