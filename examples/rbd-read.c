@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Copies a range of an rbd image to standard output, through the C ABI and without QEMU. The tests in
- * tests/abi/rbd make the same calls. In the source directory, on Debian 12 or 13, as root or with sudo:
+ * Copies a range of an rbd image to standard output, through the C ABI and without QEMU. Build it in
+ * the source directory, on Debian 12 or 13, as root or as a user who may use sudo:
  *
  *   $ scripts/build/archive.sh --dev
  *   $ cc -D_GNU_SOURCE -DQBR_HOST_API= -Iinclude -Iadapter -Itests/abi examples/rbd-read.c \
@@ -18,6 +18,9 @@
  *   $ build/rbd-read rbd:rbd/hello 7 6
  *   world
  *   $ scripts/servers/ceph.sh destroy
+ *
+ * A C test makes the same calls. It has TEST(name) instead of main(), and a fake librados instead of Ceph.
+ * Add one to tests/abi/rbd/io.c, and run it with: tests/abi/run.sh --dev -v plain NAME
  */
 
 #include <errno.h>
@@ -92,6 +95,7 @@ int main(int argc, char **argv)
     struct copy copy = { .bs = &bs };
     struct options *options;
     Error *error = NULL;
+    int64_t length;
 
     if (argc != 4 || !parse_bytes(argv[2], &copy.offset) || !parse_bytes(argv[3], &copy.bytes)) {
         fprintf(stderr, "usage: %s rbd:POOL/IMAGE OFFSET BYTES\n", argv[0]);
@@ -111,7 +115,10 @@ int main(int argc, char **argv)
     }
 
     /* In QEMU the block layer checks the range, so the driver doesn't. */
-    if (copy.bytes > qbr_rbd_getlength(&bs) - copy.offset) {
+    length = qbr_rbd_getlength(&bs);
+    if (length < 0) {
+        copy.error = strerror(-length);
+    } else if (copy.bytes > length - copy.offset) {
         copy.error = "the range is past the end of the image";
     } else {
         co_run(copy_range, &copy);

@@ -73,7 +73,8 @@ class RemoteHost:
 
 def section_of_the_manual(address=HOST_IP):
     manual = pathlib.Path(TOP, "docs", "rbd-troubleshooting.md").read_text(encoding="utf-8")
-    return manual.split("## A host was cut off or frozen\n")[1].split("\n## ")[0].replace("HOST-IP", address)
+    section = manual.split("## A host was cut off or frozen\n")[1].split("\n## ")[0]
+    return re.sub(r"HOST-IP|\$ip", address, section)
 
 
 def commands_of_the_manual(start, address=HOST_IP):
