@@ -27,7 +27,7 @@ static void release(void)
 }
 
 /* Sends DEPTH requests while the header's replies are held. Returns how often the header was read. */
-static unsigned reads_for_a_queue(BlockDriverState *bs, enum rbd_op op)
+static unsigned reads_for_a_queue(BlockDriverState *bs, enum rbd_op op, int result)
 {
     QEMUIOVector *block = qiov_bytes(BLOCK, 1);
     struct rbd_request *requests[DEPTH];
@@ -38,7 +38,7 @@ static unsigned reads_for_a_queue(BlockDriverState *bs, enum rbd_op op)
     }
     release();
     for (unsigned i = 0; i < DEPTH; i++) {
-        CHECK_INT(rbd_finish(requests[i]), 0);
+        CHECK_INT(rbd_finish(requests[i]), result);
     }
     qiov_free(block);
     return ceph_log_count("get_snapcontext");
@@ -60,7 +60,7 @@ static void check_snapshot_beside_a_queue(enum rbd_op op, unsigned most)
     ceph_snapshot(IMAGE, "one");
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
     ceph_wait_for_held(2);
-    CHECK(reads_for_a_queue(&bs, op) <= most);
+    CHECK(reads_for_a_queue(&bs, op, 0) <= most);
     CHECK_INT(rbd_finish(write), 0);
     for (unsigned object = 1; object <= DEPTH * BLOCK / OBJECT; object++) {
         const unsigned char *kept = ceph_bytes_at(ceph_data(IMAGE, object), 1, &length);
@@ -107,7 +107,7 @@ static void check_queue_without_a_watch(int flags)
     rbd_set_dirty_age("1000");
     open_without_a_watch(&bs, flags);
     /* The first write, the others, and perhaps a write-back. */
-    CHECK(reads_for_a_queue(&bs, R_WRITE) <= 3);
+    CHECK(reads_for_a_queue(&bs, R_WRITE, 0) <= 3);
     ceph_fail(CEPH_WATCH, 0);
     rbd_close(&bs);
 }
@@ -120,6 +120,66 @@ TEST(rbd_queue_of_writes_without_a_watch_shares_its_reads_of_the_header)
 TEST(rbd_queue_of_cached_writes_without_a_watch_shares_its_reads_of_the_header)
 {
     check_queue_without_a_watch(0);
+}
+
+TEST(rbd_queue_of_writes_without_a_watch_shares_the_refresh_after_a_change)
+{
+    BlockDriverState bs = { 0 };
+
+    open_without_a_watch(&bs, QBR_O_NOCACHE);
+    ceph_snapshot(IMAGE, "two");
+    CHECK(reads_for_a_queue(&bs, R_WRITE, 0) <= 3);
+    CHECK_INT(ceph_log_count("[1:1]"), 0);
+    ceph_fail(CEPH_WATCH, 0);
+    rbd_close(&bs);
+}
+
+/*
+ * With rados_osd_op_timeout, each operation on a header that is unreachable takes that long. Without a watch
+ * the worker reads nothing.
+ */
+static void check_timeouts(enum rbd_op op)
+{
+    BlockDriverState bs = { 0 };
+    unsigned before;
+
+    open_without_a_watch(&bs, QBR_O_NOCACHE);
+    before = ceph_count(CEPH_READ_OP);
+    ceph_fail_object("rbd_header.", CEPH_READ_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
+    reads_for_a_queue(&bs, op, -ETIMEDOUT);
+    CHECK(ceph_count(CEPH_READ_OP) - before <= 3);
+    ceph_pass_objects();
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);
+    ceph_fail(CEPH_WATCH, 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_queue_of_writes_times_out_together)
+{
+    check_timeouts(R_WRITE);
+}
+
+TEST(rbd_queue_of_discards_times_out_together)
+{
+    check_timeouts(R_DISCARD);
+}
+
+TEST(rbd_queue_of_writes_that_needs_the_lock_times_out_together)
+{
+    BlockDriverState bs = { 0 };
+    unsigned before;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    before = ceph_count(CEPH_WRITE_OP);
+    ceph_hold_object(ceph_header(IMAGE));
+    ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
+    reads_for_a_queue(&bs, R_WRITE, -ETIMEDOUT);
+    /* Two attempts; the worker tries to release a lock that they may have got. */
+    CHECK(ceph_count(CEPH_WRITE_OP) - before < DEPTH / 4);
+    ceph_pass_objects();
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);
+    rbd_close(&bs);
 }
 
 static void check_snapshot_during_a_comparison(enum rbd_op op)
@@ -171,7 +231,7 @@ TEST(rbd_unchanged_header_after_a_changed_one_holds_up_no_discard_in_a_full_pool
     ceph_resize(IMAGE, 2 * OBJECTS * OBJECT);
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
     ceph_wait_for_held(2);
-    reads_for_a_queue(&bs, R_WRITE);
+    reads_for_a_queue(&bs, R_WRITE, 0);
     CHECK_INT(rbd_finish(write), 0);
     CHECK_INT(rbd.getlength(&bs), 2 * OBJECTS * OBJECT);
 

@@ -66,6 +66,8 @@ pub(super) struct ExclusiveLock {
     reported: Mutex<Option<String>>,
     /// Locked while block status tries to acquire the lock.
     status_attempt: RwLock<()>,
+    /// When the last attempt to prepare a write began that has timed out.
+    timed_out: Mutex<Option<Instant>>,
 }
 
 impl ExclusiveLock {
@@ -76,7 +78,16 @@ impl ExclusiveLock {
         refresh: Arc<Refresh>,
     ) -> Self {
         let (ownership, reported, status_attempt) = (AtomicU64::new(0), Mutex::new(None), RwLock::new(()));
-        Self { state, objects, cache, refresh, ownership, reported, status_attempt }
+        Self {
+            state,
+            objects,
+            cache,
+            refresh,
+            ownership,
+            reported,
+            status_attempt,
+            timed_out: Mutex::new(None),
+        }
     }
 
     fn owner(&self) -> &Arc<Owner> {
@@ -143,7 +154,7 @@ impl ExclusiveLock {
         purpose: Purpose,
         is_needed: impl Fn() -> bool,
     ) -> Result<Option<SharedGuard<'_>>, Error> {
-        let readiness = &self.state.header().readiness;
+        let (readiness, came) = (&self.state.header().readiness, Instant::now());
         // Without a watch no notification arrives, so every write has to refresh once.
         let mut has_refreshed = false;
         let _waiting = rq.wait_for(Wait::Lock);
@@ -161,18 +172,40 @@ impl ExclusiveLock {
             drop(guard);
             let guard = match purpose {
                 // A discard has compared the header already.
-                Purpose::Discard | Purpose::Replay => Some(self.state.context().block_writes(rq).await?),
+                Purpose::Discard | Purpose::Replay => Some(self.refresh.block_for_refresh(rq).await?),
                 _ => self.refresh.block_unless_unchanged(rq).await?,
             };
             if let Some(mut guard) = guard {
                 if !is_needed() {
                     break;
                 }
-                self.make_ready(rq, &mut guard, purpose).await?;
+                // An earlier request in the queue may have done the work.
+                if !readiness.is_ready_but_for(Reason::WatchLost) {
+                    self.make_ready_unless_timed_out(rq, &mut guard, purpose, came).await?;
+                }
             }
             has_refreshed = true;
         }
         Ok(None)
+    }
+
+    /// As [`ExclusiveLock::make_ready`], for a request that `came` at that time. It shares the timeout of an
+    /// attempt that began later, so that queued requests don't time out one after the other.
+    async fn make_ready_unless_timed_out(
+        &self,
+        rq: &Request,
+        context: &mut WriteContext,
+        purpose: Purpose,
+        came: Instant,
+    ) -> Result<(), Error> {
+        if self.timed_out.lock().is_some_and(|begun| begun > came) {
+            return Err(Errno::ETIMEDOUT.into());
+        }
+        let (begun, result) = (Instant::now(), self.make_ready(rq, context, purpose).await);
+        if result.as_ref().is_err_and(|error| error.errno() == Errno::ETIMEDOUT) {
+            *self.timed_out.lock() = Some(begun);
+        }
+        result
     }
 
     /// Takes the exclusive guard to change the header. Then this client owns the lock, the header is current,

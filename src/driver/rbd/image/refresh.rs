@@ -167,7 +167,19 @@ impl Refresh {
                 return Ok(None);
             }
         }
-        context.block_writes(rq).await.map(Some)
+        self.block_for_refresh(rq).await.map(Some)
+    }
+
+    /// Takes the exclusive guard. Without a watch this first requires a refresh, so that one refresh serves
+    /// all callers that wait.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(super) async fn block_for_refresh(&self, rq: &Request) -> Result<ExclusiveGuard<'_>, Errno> {
+        if self.state.header().readiness.has(Reason::WatchLost) {
+            self.state.require_refresh();
+        }
+        self.state.context().block_writes(rq).await
     }
 
     /// Whether a write may go out once the header is found unchanged.
