@@ -24,8 +24,7 @@
 #   try_packages PACKAGE...                the same, but fail then, with the reason in $harm
 #   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or
 #                                          QBR_SECURITY_MIRROR, else apt's; or nothing
-#   apt_transport_settings                 print the part of apt's configuration that says how to reach a
-#                                          mirror
+#   apt_transport_settings                 print apt's settings for reaching a mirror
 #   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there
 #                                          are none
 #   rust_lint_package fmt|clippy           print the Debian package with that command of cargo; nothing for a
@@ -318,38 +317,49 @@ price() {
         END { print count ", " download " to download, " disk " on disk" }'
 }
 
+# is_harmless REASON: whether none of $changed matches $protected. Otherwise $harm has REASON and their names.
+is_harmless() {
+    ((${#changed[@]})) && ! is_private_tree || return 0
+    harm=$(dpkg-query -W -f '${Package} ${source:Package}\n' "${changed[@]}" |
+        awk -v protected="$protected" '$2 ~ protected && ++n <= 3 { printf " %s", $1 }
+            END { if (n > 3) printf " and %d more", n - 3 }') || die "dpkg-query has failed"
+    [[ -z $harm ]] || { harm=$1$harm; return 1; }
+}
+
 # install_once RUNNER...: one attempt of try_packages. It asks apt first, as new lists change the answer.
 install_once() {
-    local plan planned changed package protected='ceph|gluster|qemu|libvirt' unfinished='/^.[UFH]/ && NF == 3'
+    local plan planned changed half protected='ceph|gluster|qemu|libvirt' unfinished='/^.[UFH]/ && NF == 3'
     local simulate=("${apt[@]}" --simulate --ignore-hold --allow-change-held-packages install "${missing[@]}")
-    plan=$("${simulate[@]}" 2>&1) || { "$@" "${simulate[@]}"; return 1; }
     # Under a running systemd any upgrade, configuration or trigger may restart services, as libc6's do.
     [[ ! -d /run/systemd/system ]] || protected=. unfinished='/^.[UFHWt]/'
-    # A new package has no old version in brackets. apt also finishes the work of an interrupted dpkg.
-    mapfile -t changed < <(awk '$1 ~ /^(Inst|Remv|Purg)$/ && $3 ~ /^\[/ { print $2 }' <<< "$plan"
-        dpkg-query -W -f '${db:Status-Abbrev} ${binary:Package} ${Config-Version}\n' |
-            awk "$unfinished"' { print $2 }')
-    if ((${#changed[@]})) && ! is_private_tree; then
-        harm=$(dpkg-query -W -f '${Package} ${source:Package}\n' "${changed[@]}" |
-            awk -v protected="$protected" '$2 ~ protected && ++n <= 3 { printf " %s", $1 }
-                END { if (n > 3) printf " and %d more", n - 3 }') || die "dpkg-query has failed"
-        harm=${harm:+installing what is missing $where would configure, upgrade or remove$harm}
-        [[ -z $harm ]] || return 1
-    fi
+    mapfile -t changed < <(dpkg-query -W -f '${db:Status-Abbrev} ${binary:Package} ${Config-Version}\n' |
+        awk "$unfinished"' { print $2 }')
+    half=$(dpkg -l | awk '/^.H/ { printf " %s", $2 }') # dpkg can't finish a half-unpacked package.
+    is_harmless "dpkg has unfinished work $where, for" ||
+        { remedy="sudo dpkg --configure -a; sudo apt-get --fix-broken --reinstall install$half"; return 1; }
+    plan=$("${simulate[@]}" 2>&1) || { "$@" "${simulate[@]}"; return 1; }
+    # A new package has no old version in brackets.
+    mapfile -t changed < <(awk '$1 ~ /^(Inst|Remv|Purg)$/ && $3 ~ /^\[/ { print $2 }' <<< "$plan")
+    is_harmless "installing what is missing $where would configure, upgrade or remove" || return 1
     step "installing $where: ${missing[*]} ($(price "${missing[@]}"))"
     ((${#changed[@]} == 0)) || say "this upgrades ${changed[*]}"
     # apt may wait for its lock while another apt fetches newer lists, so it gets the versions of the plan.
     mapfile -t planned < <(sed -n 's/^Inst \([^ ]*\) (\([^ ]*\) .*/\1=\2/p' <<< "$plan")
-    "$@" "${apt[@]}" --no-remove install "${planned[@]}" "${missing[@]}" || return
+    if ! "$@" "${apt[@]}" --no-remove install "${planned[@]}" "${missing[@]}"; then
+        # Once dpkg has unpacked a new package, another attempt would only hide the error.
+        [[ ${planned[*]} && $(dpkg-query -W -f '${db:Status-Abbrev}\n' "${planned[@]%=*}" 2> /dev/null |
+            cut -c 2) == *[iUFHWt]* ]] || return 1
+        show_logs <(grep -m 1 -B 5 -A 14 '^dpkg: error' "$log" || cat "$log")
+        die "these packages could not be installed: ${missing[*]} (see $log)"
+    fi
     for package in "${missing[@]}"; do
-        package_installed "$package" ||
-            die "apt-get says it is done, but $package is not installed (see $QBR_LOG/apt.log)"
+        package_installed "$package" || die "apt-get has succeeded, but $package is not installed (see $log)"
     done
 }
 
 try_packages() {
-    local package apt where='on this host'
-    missing=() harm=''
+    local package apt where='on this host' log=$QBR_LOG/apt.log
+    missing=() harm='' remedy=''
     [[ -z ${QBR_NO_INSTALL:-} ]] || return 0
     command -v dpkg-query > /dev/null ||
         die "this is not a Debian system: please install what these packages have, and set" \
@@ -378,8 +388,8 @@ try_packages() {
         apt=(sudo "${apt[@]}")
     fi
     # Lists that are missing or out of date make the first try fail at once; only then are they read anew.
-    mkdir -p "$QBR_LOG"
-    ! install_once with_progress "$QBR_LOG/apt.log" || return 0
+    mkdir -p "$QBR_LOG" && : > "$log"
+    ! install_once with_progress "$log" || return 0
     [[ -z $harm ]] || return 1
     step "reading the package lists"
     # The list of one source may be expired or gone, while the others have all that is needed.
@@ -387,15 +397,15 @@ try_packages() {
         say "not all package lists could be read; continuing with the others"
     ! install_once run_logged apt || return 0
     # For example, the host's Ceph is pinned, or newer than Debian's.
-    [[ -n $harm ]] || is_private_tree || ! grep -q 'unmet dependencies' "$QBR_LOG/apt.log" ||
+    [[ -n $harm ]] || is_private_tree || ! grep -q 'unmet dependencies' "$log" ||
         harm="what is missing does not fit the versions that are installed $where"
     [[ -n $harm ]] || die "these packages could not be installed: ${missing[*]}"
     return 1
 }
 
 need_packages() {
-    try_packages "$@" || cannot "$harm. Nothing was installed. When the host may be upgraded, type this," \
-        "and run the command again: sudo apt-get install --no-install-recommends ${missing[*]}"
+    try_packages "$@" || cannot "$harm. Nothing was installed. When services may be restarted, type this," \
+        "and run the command again: ${remedy:-sudo apt-get install --no-install-recommends ${missing[*]}}"
 }
 
 # Other vendors name their suites like Debian's, so the origin decides. $2: what a URL from apt has to match.

@@ -168,8 +168,18 @@ def pinned_server_leaves_the_way_to_the_tree():
     assert "tree, as what is missing does not fit" in said and "changes: 0" in said, said
 
 
+def check_advice(said, packages):
+    assert f"unfinished work on this host, for {packages}. Nothing was installed" in said, said
+    assert "again: sudo dpkg --configure -a" in said and "status 77" in said, said
+
+
 def interrupted_upgrade_of_a_server_is_not_finished():
-    check_refusal("old_server ceph; dpkg --unpack /repo/{library,server}_*; : > /var/log/dpkg.log")
+    said = host(
+        """old_server ceph; dpkg --unpack /repo/{library,server}_*; : > /var/log/dpkg.log
+        lib 'need_packages librados-dev'; changes"""
+    )
+    check_advice(said, "library server")
+    assert "changes: 0" in said, said
 
 
 def interrupted_first_installation_is_finished():
@@ -187,7 +197,8 @@ def check_unfinished_work(interruption):
         echo 'interest-noawait event' > /tmp/p/DEBIAN/triggers; dpkg-deb -b /tmp/p /tmp/old.deb
         {interruption}; : > /tmp/runs; {SYSTEMD}; lib 'need_packages new'; echo "runs: $(< /tmp/runs)." """
     )
-    assert "or remove old. Nothing was installed" in said and "runs: ." in said, said
+    check_advice(said, "old")
+    assert "runs: ." in said, said
 
 
 def pending_trigger_is_not_run_under_systemd():
@@ -196,6 +207,55 @@ def pending_trigger_is_not_run_under_systemd():
 
 def interrupted_first_installation_is_not_finished_under_systemd():
     check_unfinished_work("dpkg --unpack /tmp/old.deb")
+
+
+def advice_after_a_killed_dpkg_works():
+    """dpkg is killed while it unpacks a package, or while it configures one."""
+    for script in ("preinst", "postinst"):
+        said = host(
+            f"""package new 1 new; package old 1 other
+            stub /tmp/p/DEBIAN/{script} '[ -e /again ] || {{ touch /again; kill -KILL $PPID; }}'
+            dpkg-deb -b /tmp/p /repo; publish; apt-get -qq update; apt-get -qq install old || true
+            {SYSTEMD}; lib 'need_packages new' 2>&1 | tee /tmp/said; stub tools/sudo 'exec "$@"'
+            yes | bash -c "$(sed -n 's/.* again: //p' /tmp/said)"; lib 'need_packages new; echo installed'"""
+        )
+        check_advice(said, "old")
+        assert said.endswith("\ninstalled\n"), said
+
+
+def demo_without_debootstrap_names_the_unfinished_work():
+    said = host(
+        f"""package debootstrap 1 other; package debian-archive-keyring 1 other; package old 1 other; publish
+        apt-get -qq update; dpkg --unpack /repo/old_*; rm -f /usr/sbin/debootstrap; {SYSTEMD}
+        lib scripts/demo.sh"""
+    )
+    check_advice(said, "old")
+
+
+def check_failed_installation(prepare, error):
+    """`prepare` makes the package "new", whose installation fails. apt's lists are current, or missing."""
+    for update in ("apt-get -qq update", "true"):
+        said = host(f"{prepare}; publish; {update}; {SYSTEMD}; lib 'need_packages new'")
+        assert error in said and "/qbr/build/log/apt.log" in said and said.endswith("\nstatus 1\n"), said
+        assert "Nothing was installed" not in said, said
+
+
+def error_of_a_packages_script_is_shown():
+    """dpkg configures many other packages after the error."""
+    check_failed_installation(
+        """package a 1 other '' 'echo the script fails; exit 1'
+        for name in p{1..45}; do package $name 1 other; done
+        package new 1 new "Depends: $(printf '%s, ' p{1..45})a" """,
+        "the script fails",
+    )
+
+
+def full_disk_during_the_installation_is_shown():
+    check_failed_installation(
+        """package a 1 other; package new 1 new 'Depends: a'; mount --mkdir -t tmpfs -o size=4k small /small
+        mkdir /tmp/p/small; head -c 1M /dev/zero > /tmp/p/small/file; dpkg-deb -b /tmp/p /repo""",
+        "No space left on device",
+    )
 
 
 def other_upgrades_are_named():
@@ -393,6 +453,10 @@ TESTS = [
     interrupted_first_installation_is_finished,
     pending_trigger_is_not_run_under_systemd,
     interrupted_first_installation_is_not_finished_under_systemd,
+    advice_after_a_killed_dpkg_works,
+    demo_without_debootstrap_names_the_unfinished_work,
+    error_of_a_packages_script_is_shown,
+    full_disk_during_the_installation_is_shown,
     other_upgrades_are_named,
     asking_for_the_price_installs_nothing,
     demo_and_check_continue_in_the_tree,
