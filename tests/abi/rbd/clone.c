@@ -415,9 +415,16 @@ TEST(rbd_discards_of_a_missing_object_copy_it_once_and_then_run_side_by_side)
     rbd_become_writer(&bs);
     ceph_log_clear();
     ceph_hold_object(ceph_data(IMAGE, 1));
+    /* A discard that starts after the update of the map would go straight to the object. */
+    ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
     for (unsigned i = 0; i < COUNT; i++) {
         discards[i] = start_discard(&bs, OBJECT + i * BLOCK, BLOCK);
+        co_wait_parked(discards[i]->co, 1);
     }
+    /* The read of the parent, and then the copy. */
+    CHECK_INT(ceph_wait_for_held(1), 1);
+    ceph_mode(CEPH_READ, CEPH_ON_THREAD);
+    CHECK(ceph_release(0));
     CHECK_INT(ceph_wait_for_held(1), 1);
     CHECK(ceph_release(0));
     CHECK_INT(ceph_wait_for_held(COUNT - 1), COUNT - 1);
