@@ -238,9 +238,11 @@ TEST(threads_that_wait_for_connections_to_end_are_not_behind_others)
     fake_wait_for(FAKE_FINI, AT_ONCE);
     fake_open_gate(FAKE_FINI);
     fake_wait_for(FAKE_FINI, OPENED - LINGERING);
-    /* The one that waits for those that linger. */
-    WAIT_UNTIL(end_threads(&behind) == 1);
-    CHECK_INT(behind, 0);
+    /*
+     * The one that waits for those that linger. While threads come and go, the list may lack it, and have one
+     * that has run glfs_fini instead.
+     */
+    WAIT_UNTIL(end_threads(&behind) == 1 && !behind);
 }
 
 TEST(of_many_idle_connections_the_oldest_ones_end_at_once)
