@@ -39,7 +39,7 @@ pub fn open(
         result => Ok((result?, access)),
     };
     let (_connection, (file, access)) = through_connection(&options, access.writable, open)?;
-    node(file, options, access, stats)
+    Ok(node(file, options, access, stats))
 }
 
 /// Opens the file of `old` again with another access mode, and returns the node that replaces `old`.
@@ -51,7 +51,7 @@ pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     old.check_usable()?;
     let file = open_file(old.file.connection(), &old.options, access)?;
     let length = file.length()?;
-    let new = node(file, old.options.clone(), access, &old.stats)?;
+    let new = node(file, old.options.clone(), access, &old.stats);
     check_sectors(old.alignment, new.alignment, length, access.writable)?;
     Ok(new)
 }
@@ -115,9 +115,12 @@ pub(super) fn through_connection<T>(
     }
 }
 
-/// Opens the file.
+/// Opens the file, and asks for its length. That also caches the size on disk, for `File::allocated`.
 fn open_file(connection: &Connection, options: &Options, access: Access) -> Result<Arc<File>, Error> {
-    File::open(connection, &options.path, access.flags()).map_err(|source| Error::Open {
+    let file = File::open(connection, &options.path, access.flags());
+    // DIVERGES: an open includes the first call on the file. The translator open-behind delays the open's
+    // error until then, so the C driver ignores `auto-read-only`, and fails each request.
+    file.and_then(|file| file.length().map(|_| file)).map_err(|source| Error::Open {
         volume: options.volume.to_string_lossy().into_owned(),
         path: options.path.to_string_lossy().into_owned(),
         source,
@@ -125,13 +128,11 @@ fn open_file(connection: &Connection, options: &Options, access: Access) -> Resu
 }
 
 /// Makes the node for an open file, and probes the alignment for `cache.direct=on`.
-fn node(file: Arc<File>, options: Options, access: Access, stats: &Stats) -> Result<Gluster, Error> {
-    // This call also caches the size on disk, for `File::allocated`.
-    file.length()?;
+fn node(file: Arc<File>, options: Options, access: Access, stats: &Stats) -> Gluster {
     // Smaller requests would let a format driver leave a file that ends within a sector. The C driver can't
     // read that sector.
     let alignment = if access.direct { direct_alignment(&file) } else { SECTOR };
-    Ok(Gluster::new(file, options, alignment, access, stats.clone()))
+    Gluster::new(file, options, alignment, access, stats.clone())
 }
 
 /// Probes the request alignment, in bytes, that the bricks need when they bypass their page cache.

@@ -7,6 +7,7 @@ import os
 import socket
 
 from lib.harness import cases, check, read_only, test
+from lib.nbd import Client
 from lib.qmp import Daemon, QmpError
 
 INET = "server.0.type=inet,server.0.host={host},server.0.port={port}"
@@ -213,23 +214,45 @@ def nodes_of_the_same_volume_share_one_connection(t):
         )
 
 
-@test(alone=True)
-def auto_read_only_opens_what_can_not_be_written(t):
-    t.gluster.volume("readonly", "plain")
-    # Else a client opens files when it first uses them, and learns of an error then.
-    t.gluster.volume_set("readonly", "performance.open-behind", "off")
-    url = t.url(volume="readonly")
-    t.img("create", "-q", "-f", "raw", url, "1M")
-    with read_only(t, "readonly", url), Daemon(t.cell, t.work) as daemon:
-        daemon.add(t.node(volume="readonly", node="auto", **{"auto-read-only": True}))
-        (node,) = daemon.command("query-named-block-nodes")
-        check(node["ro"], node)
+def check_auto_read_only(t, cell, volume, reason):
+    """The image can't be written for this `reason`. It has the byte 5 at 64 KiB."""
+    with Daemon(cell, t.work) as daemon:
         try:
-            daemon.add(t.node(volume="readonly", node="strict"))
+            daemon.add(t.node(volume=volume, node="strict"))
         except QmpError as error:
-            check("Read-only" in str(error), error)
+            check(f"'{t.image()}' on gluster volume '{volume}': {reason}" in str(error), error)
         else:
             check(False, "a read-only image was opened for writing")
+    with Daemon(cell, t.work) as daemon:
+        daemon.add(t.node(volume=volume, **{"auto-read-only": True}))
+        (node,) = daemon.command("query-named-block-nodes")
+        check(node["ro"], node)
+        with Client(t.work, daemon.export(writable=False)) as client:
+            check(client.read(64 << 10, 4096) == b"\5" * 4096, "the data")
+
+
+def template(t, volume):
+    url = t.url(volume=volume)
+    t.img("create", "-q", "-f", "raw", url, "1M")
+    t.io(url, "write -P 5 64k 4k")
+    return url
+
+
+@test(alone=True)
+def auto_read_only_opens_an_image_on_a_read_only_volume(t):
+    t.gluster.volume("readonly", "plain")
+    with read_only(t, "readonly", template(t, "readonly")):
+        check_auto_read_only(t, t.cell, "readonly", "Read-only file system")
+
+
+@test(core=True)
+def auto_read_only_opens_an_image_of_another_user(t):
+    template(t, "plain")
+    os.chmod(t.brick(), 0o644)
+    # The capability gives access to the test's local files. The bricks see only the user's id.
+    capability = "--inh-caps=+dac_override", "--ambient-caps=+dac_override"
+    user = t.cell.behind("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", *capability)
+    check_auto_read_only(t, user, "plain", "Permission denied")
 
 
 @test(core=True)

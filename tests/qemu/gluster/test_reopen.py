@@ -64,8 +64,6 @@ def qemu_io_reopens_read_only_and_writable(t):
 def on_lockable_volume(t):
     """An image on a volume that refuses to open files for writing when it is read-only."""
     t.gluster.volume("reopen", "plain")
-    # Else a client opens files when it first uses them, and learns of an error then.
-    t.gluster.volume_set("reopen", "performance.open-behind", "off")
     url = t.url(volume="reopen")
     t.img("create", "-q", "-f", "raw", url, "1M")
     t.io(url, "write -P 5 0 1M")
