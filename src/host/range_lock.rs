@@ -52,7 +52,7 @@ pub struct RangeGuard<'a> {
 
 impl RangeLock {
     /// A lock in which a request stays behind earlier waiters only for `patience`, and then waits only for
-    /// the holders that it overlaps. Without a [`Ticker`](super::Ticker) it has no patience at all.
+    /// the holders that it overlaps. If no timer thread runs, a request overtakes at once.
     #[must_use]
     pub fn with_patience(patience: Duration) -> Self {
         Self { queue: Mutex::default(), patience: Some(patience) }
@@ -184,8 +184,15 @@ impl Drop for RangeGuard<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::time::Instant;
+
     use super::*;
     use crate::host::{block_on, Ticker};
+
+    /// No test waits this long, unless it fails.
+    const LONG: Duration = Duration::from_secs(60);
+    const SHORT: Duration = Duration::from_millis(20);
 
     /// What happens to the request with this number.
     enum Event {
@@ -253,40 +260,48 @@ mod tests {
         assert_eq!(found, [&[0][..], &[0, 2], &[0, 2], &[0, 3], &[3], &[1]]);
     }
 
-    /// A request holds `0..1` until `is_due` says so of the waiters' count and of the requests that have
-    /// ended. Meanwhile a thread asks for `0..9`, and then another one for `8..9`. Returns the starts of
-    /// their ranges, in the order in which the threads have got them.
-    fn order_of_waiters(lock: &RangeLock, is_due: impl Fn(usize, &[u64]) -> bool) -> Vec<u64> {
-        let (holder, order) = (lock.try_lock(0..1), Mutex::new(Vec::new()));
-        let waiters = || lock.queue.lock().entries.iter().filter(|entry| entry.waiting.is_some()).count();
-        let wait_until = |condition: &dyn Fn() -> bool| {
-            while !condition() {
-                std::thread::yield_now();
-            }
-        };
+    #[test]
+    fn waiters_wake_in_the_order_of_their_arrival() {
+        let (lock, order, begin) = (RangeLock::default(), Mutex::new(Vec::new()), Instant::now());
         let take =
             |start| block_on(async |rq| lock.lock(rq, start..9).await.map(|_guard| order.lock().push(start)));
         std::thread::scope(|scope| {
-            scope.spawn(|| take(0));
-            wait_until(&|| waiters() == 1);
-            scope.spawn(|| take(8));
-            wait_until(&|| is_due(waiters(), &order.lock().clone()));
-            drop(holder);
+            let _holder = lock.try_lock(0..1);
+            for (start, requests) in [(0, 2), (8, 3)] {
+                scope.spawn(move || take(start));
+                while lock.queue.lock().entries.len() < requests {
+                    assert!(begin.elapsed() < LONG, "the request for {start}..9 does not wait");
+                    std::thread::yield_now();
+                }
+            }
         });
-        let order = order.lock().clone();
-        order
+        assert_eq!(*order.lock(), [0, 8]);
     }
 
-    #[test]
-    fn waiters_wake_in_the_order_of_their_arrival() {
-        assert_eq!(order_of_waiters(&RangeLock::default(), |waiters, _| waiters == 2), [0, 8]);
+    /// One request holds `0..1`, and one waits for `0..9`. Whether a third one gets `8..9` within `time`.
+    fn overtakes_within(lock: &RangeLock, time: Duration) -> bool {
+        let _ticker = Ticker::start(|_| LONG).unwrap();
+        let run = async |rq: &Request| {
+            let (_holder, _waiter) = (lock.try_lock(0..1), lock.enqueue(rq, vec![0..4, 4..9]).unwrap());
+            rq.timeout(time, pin!(lock.lock(rq, 8..9))).await.unwrap().transpose().unwrap().is_some()
+        };
+        block_on(run).unwrap()
     }
 
     #[test]
     fn waiter_overtakes_when_its_patience_has_ended() {
-        let _ticker = Ticker::start(|_| Duration::from_secs(60)).unwrap();
-        let lock = RangeLock::with_patience(Duration::from_millis(5));
-        assert_eq!(order_of_waiters(&lock, |_, ended| !ended.is_empty()), [8, 0]);
+        assert!(overtakes_within(&RangeLock::with_patience(SHORT), LONG));
+    }
+
+    #[test]
+    fn waiter_does_not_overtake_before_its_patience_has_ended() {
+        assert!(!overtakes_within(&RangeLock::with_patience(LONG), SHORT));
+    }
+
+    #[test]
+    fn waiter_never_overtakes_by_default() {
+        let lock = RangeLock::default();
+        assert_eq!((lock.patience, overtakes_within(&lock, SHORT)), (None, false));
     }
 
     #[test]
