@@ -146,6 +146,16 @@ impl ExclusiveLock {
     /// As [`ExclusiveLock::shared`], for work that another request may do meanwhile. `None` as soon as
     /// `is_needed` is false, so that the lock is not requested for nothing.
     ///
+    /// A write must know each snapshot that was complete when the write came. With a watch, a notification
+    /// has announced the snapshot. Without a watch, a read of the header that began after the write came has
+    /// the snapshot, so one such read allows the write. Each way through the loop includes that read:
+    ///
+    /// - [`Refresh::block_unless_unchanged`] and [`Refresh::can_be_skipped`] compare the header. Requests
+    ///   share a comparison only if it began after they came.
+    /// - [`Refresh::block_for_refresh`] sets [`Reason::NeedsRefresh`] before the request queues for the
+    ///   exclusive guard. Only a read that begins later clears the reason, and a failed read sets it again.
+    ///   So if the reason is gone, an earlier request in the queue has read the header for this one.
+    ///
     /// # Errors
     /// Why nothing can be written.
     pub(super) async fn shared_if(
@@ -155,7 +165,6 @@ impl ExclusiveLock {
         is_needed: impl Fn() -> bool,
     ) -> Result<Option<SharedGuard<'_>>, Error> {
         let (readiness, came) = (&self.state.header().readiness, Instant::now());
-        // Without a watch no notification arrives, so every write has to refresh once.
         let mut has_refreshed = false;
         let _waiting = rq.wait_for(Wait::Lock);
         while is_needed() {
