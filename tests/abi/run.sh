@@ -168,6 +168,8 @@ for variant in "${variants[@]}"; do
     plain)
         [[ $("$plain" --child panic 2> /dev/null) == "not ok"* ]] && status=0 || status=1
         outcome "$status" "plain: the message of a panic fails a test"
+        "$plain" no_such_name > /dev/null && status=1 || status=0
+        outcome "$status" "plain: a name that matches no test is an error"
         run plain "$plain" "${selection[@]}" "$@"
         ;;
     asan)

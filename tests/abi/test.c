@@ -384,6 +384,23 @@ static bool is_of_driver(const struct test *test, const char *driver)
     return !below[length] || (length == strlen(driver) && !strncmp(below, driver, length));
 }
 
+/* Whether each pattern is part of a test's name. Reports the first one that is not. */
+static bool all_match(char **patterns, const char *driver)
+{
+    for (; *patterns; patterns++) {
+        bool is_found = false;
+
+        for (unsigned i = 0; i < count; i++) {
+            is_found |= strstr(tests[i].name, *patterns) && (!driver || is_of_driver(&tests[i], driver));
+        }
+        if (!is_found) {
+            printf("not ok - no test has '%s' in its name\n", *patterns);
+            return false;
+        }
+    }
+    return true;
+}
+
 /* Usage: abi-test [-j JOBS] [-d DRIVER] [--except] [PART-OF-NAME...], or as chaos.h says */
 int main(int argc, char **argv)
 {
@@ -413,6 +430,9 @@ int main(int argc, char **argv)
     setvbuf(stdout, NULL, _IOLBF, 0);
     if (argc > 1 && !strcmp(argv[0], "--chaos")) {
         return chaos_main(argc - 2, argv + 1);
+    }
+    if (!is_except && !all_match(argv, driver)) {
+        return 1;
     }
     for (i = 0; i < count; i++) {
         if ((*argv && wanted(tests[i].name, argv) == is_except) ||
