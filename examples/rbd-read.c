@@ -20,7 +20,8 @@
  *   $ scripts/servers/ceph.sh destroy
  *
  * A C test makes the same calls. It has TEST(name) instead of main(), and a fake librados instead of Ceph.
- * Add one to tests/abi/rbd/io.c, and run it with: tests/abi/run.sh --dev -v plain NAME
+ * The helper rbd_node() creates the test's image, and opens it. Add a test to tests/abi/rbd/io.c, and run it
+ * with: tests/abi/run.sh --dev -v plain NAME
  */
 
 #include <errno.h>
