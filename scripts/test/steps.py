@@ -253,6 +253,8 @@ def others(driver, host):
     )
     yield abi("abi-asan", EXTRA, "-v asan", driver, "archive")
     yield abi("abi", ALL, "-v plain", driver, "archive")
+    repeat = f'tests/abi/repeat.sh 20 "$QBR_BUILD/log/check-all/abi-dev.log" {driver or ""}'
+    yield Step("abi-repeat", ALL, 1.3, repeat, ("abi-dev",))
     yield Step("chaos", ALL, 2, f"{ABI} --chaos 60 {driver or ''}", ("archive",))
     yield Step("prometheus", ALL, 0.5, "scripts/test/prometheus.sh", drivers=())
     yield Step("local-users", EXTRA, 1, "tests/scripts/local-users.py", ("tree-trixie",), drivers=())
