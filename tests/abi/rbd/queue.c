@@ -8,6 +8,12 @@
 
 enum { BLOCK = 4096, DEPTH = 64 };
 
+/* A count of 0 means that the test counts the wrong operations. */
+static bool is_from_one_to(unsigned most, unsigned count)
+{
+    return count >= 1 && count <= most;
+}
+
 /* Returns when the request waits. */
 static struct rbd_request *start(BlockDriverState *bs, enum rbd_op op, int64_t offset, QEMUIOVector *block)
 {
@@ -60,7 +66,7 @@ static void check_snapshot_beside_a_queue(enum rbd_op op, unsigned most)
     ceph_snapshot(IMAGE, "one");
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
     ceph_wait_for_held(2);
-    CHECK(reads_for_a_queue(&bs, op, 0) <= most);
+    CHECK(is_from_one_to(most, reads_for_a_queue(&bs, op, 0)));
     CHECK_INT(rbd_finish(write), 0);
     for (unsigned object = 1; object <= DEPTH * BLOCK / OBJECT; object++) {
         const unsigned char *kept = ceph_bytes_at(ceph_data(IMAGE, object), 1, &length);
@@ -107,7 +113,7 @@ static void check_queue_without_a_watch(int flags)
     rbd_set_dirty_age("1000");
     open_without_a_watch(&bs, flags);
     /* The first write, the others, and perhaps a write-back. */
-    CHECK(reads_for_a_queue(&bs, R_WRITE, 0) <= 3);
+    CHECK(is_from_one_to(3, reads_for_a_queue(&bs, R_WRITE, 0)));
     ceph_fail(CEPH_WATCH, 0);
     rbd_close(&bs);
 }
@@ -128,7 +134,7 @@ TEST(rbd_queue_of_writes_without_a_watch_shares_the_refresh_after_a_change)
 
     open_without_a_watch(&bs, QBR_O_NOCACHE);
     ceph_snapshot(IMAGE, "two");
-    CHECK(reads_for_a_queue(&bs, R_WRITE, 0) <= 3);
+    CHECK(is_from_one_to(3, reads_for_a_queue(&bs, R_WRITE, 0)));
     CHECK_INT(ceph_log_count("[1:1]"), 0);
     ceph_fail(CEPH_WATCH, 0);
     rbd_close(&bs);
@@ -147,7 +153,7 @@ static void check_timeouts(enum rbd_op op)
     before = ceph_count(CEPH_READ_OP);
     ceph_fail_object("rbd_header.", CEPH_READ_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
     reads_for_a_queue(&bs, op, -ETIMEDOUT);
-    CHECK(ceph_count(CEPH_READ_OP) - before <= 3);
+    CHECK(is_from_one_to(3, ceph_count(CEPH_READ_OP) - before));
     ceph_pass_objects();
     CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);
     ceph_fail(CEPH_WATCH, 0);
@@ -176,7 +182,7 @@ TEST(rbd_queue_of_writes_that_needs_the_lock_times_out_together)
     ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
     reads_for_a_queue(&bs, R_WRITE, -ETIMEDOUT);
     /* Two attempts; the worker tries to release a lock that they may have got. */
-    CHECK(ceph_count(CEPH_WRITE_OP) - before < DEPTH / 4);
+    CHECK(is_from_one_to(DEPTH / 4 - 1, ceph_count(CEPH_WRITE_OP) - before));
     ceph_pass_objects();
     CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);
     rbd_close(&bs);
