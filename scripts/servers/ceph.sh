@@ -39,7 +39,7 @@
 # Variables: QBR_CEPH (name of the instance, default "default"; any number can run side by side, each in
 # build/servers/ceph/NAME), QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18, trixie-forky: 20; default: this
 # machine's release; read when an instance is first started), QBR_CEPH_OLD_KEYS=1 (for Ceph 20: keys and
-# tickets that clients of Ceph 18 can read).
+# tickets that clients of Ceph 18 can read), QBR_CEPH_ADDRESS (another local address, for tests of IPv6).
 #
 # Users, all with their keys in the keyring that ceph.conf names: client.admin; client.vm, with what Ceph's
 # documentation gives to a virtual machine (profile rbd); client.nobl, which may do everything but put other
@@ -54,7 +54,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/instance.sh"
 
 # The monitor has the first two ports of the instance's block, the other daemons find theirs in the rest.
 select_instance ceph 10000 19999
-conf=$dir/ceph.conf
+conf=$dir/ceph.conf HOST=${QBR_CEPH_ADDRESS:-$HOST} ipv4=true ipv6=false
+[[ $HOST != *:* ]] || HOST=[$HOST] ipv4=false ipv6=true
 MEMSTORE_BYTES=$((16 << 30))
 # Options of ceph-authtool and monmaptool.
 key_type=${QBR_CEPH_OLD_KEYS:+--key-type aes}
@@ -103,7 +104,8 @@ osd pool default pgp num = 8
 osd pool default pg autoscale mode = off
 osd crush chooseleaf type = 0
 osd heartbeat grace = $grace
-ms bind ipv6 = false
+ms bind ipv4 = $ipv4
+ms bind ipv6 = $ipv6
 ms bind port min = $((port + 2))
 ms bind port max = $((port + PORT_BLOCK - 1))
 log to stderr = false

@@ -101,11 +101,12 @@ def quick_keys():
 
 
 class Ceph:
-    """One instance of ceph.sh. Failure tests want osds=3 and store="bluestore"; quotas want mgr=True."""
+    """One instance of ceph.sh. Failure tests want osds=3 and store="bluestore"; quotas want mgr=True.
+    `address`: where the daemons listen instead of 127.0.0.1."""
 
-    def __init__(self, name, suite, osds=1, store="memstore", mgr=False):
+    def __init__(self, name, suite, osds=1, store="memstore", mgr=False, address=""):
         self.name, self.suite, self.osds, self.store, self.mgr = name, suite, osds, store, mgr
-        self._env = {**os.environ, "QBR_CEPH": name, "QBR_CEPH_SUITE": suite}
+        self._env = {**os.environ, "QBR_CEPH": name, "QBR_CEPH_SUITE": suite, "QBR_CEPH_ADDRESS": address}
 
     def _call(self, *args, timeout=TIMEOUT):
         """What the script prints, as bytes. It starts and stops daemons and creates pools, so no driver makes
