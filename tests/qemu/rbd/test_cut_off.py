@@ -6,19 +6,16 @@ driver. An entry of one second stands for the default of an hour.
 """
 
 import contextlib
-import datetime
-import pathlib
 import re
-import shlex
 import subprocess
 
-from lib.cell import TOP
 from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
 from lib.hosts import Namespace
 from lib.nbd import WRITE
 from lib.qmp import QmpError
 from lib.rbd import Served, c_cell, exported, make, plain, spec
 from lib.rbd_lock import BLOCK, DEFAULT, ESHUTDOWN
+from .test_fence import FENCE, UNDO, blocklist, paste, section_of_the_manual
 from .test_quota import wait_for_osds
 
 OBJECT, WRITES = 64 << 10, 16
@@ -71,50 +68,15 @@ class RemoteHost:
         wait_for(lambda: self.unsent_bytes() < BLOCK, 60, "the timeout of the connections")
 
 
-def section_of_the_manual(address=HOST_IP):
-    manual = pathlib.Path(TOP, "docs", "rbd-troubleshooting.md").read_text(encoding="utf-8")
-    section = manual.split("## A host was cut off or frozen\n")[1].split("\n## ")[0]
-    return re.sub(r"HOST-IP|\$ip", address, section)
-
-
-def commands_of_the_manual(start, address=HOST_IP):
-    """The arguments of each `ceph` command in the manual's section that begins with `start`."""
-    lines = re.findall(rf"^ *ceph ({start} .*)$", section_of_the_manual(address), re.MULTILINE)
-    return [shlex.split(line) for line in lines]
-
-
-def passes_the_check(ceph, address):
-    """Runs the manual's pipe that looks for the entry of an address."""
-    (words,) = commands_of_the_manual("osd blocklist ls", address)
-    pipe = words.index("|")
-    entries = ceph.cli(*words[:pipe])
-    return not subprocess.run(words[pipe + 1 :], input=entries, text=True, capture_output=True).returncode
-
-
-def fence(ceph, address):
-    """Step 1 of the manual. Returns whether its check passes."""
-    ceph.cli(*commands_of_the_manual("osd blocklist add", address)[0])
-    return passes_the_check(ceph, address)
-
-
 def advice_of_the_manual():
     """The seconds in the manual's setting."""
-    return int(commands_of_the_manual(f"config set mon {EXPIRE}")[0][-1])
+    return int(re.search(rf"^ceph config set mon {EXPIRE} (\d+)$", section_of_the_manual(), re.MULTILINE)[1])
 
 
 def configure(stack, ceph, who, name, value):
     """Changes a setting of the daemons until `stack` ends."""
     stack.callback(ceph.command, "config rm", who=who, name=name)
     ceph.command("config set", who=who, name=name, value=str(value))
-
-
-def blocklist(ceph):
-    """Address -> the seconds until its entry expires."""
-    now = datetime.datetime.now(datetime.timezone.utc)
-    return {
-        address: (datetime.datetime.strptime(end, "%Y-%m-%dT%H:%M:%S.%f%z") - now).total_seconds()
-        for address, end in ceph.command("osd dump")["blocklist"].items()
-    }
 
 
 def outlast_short_entries(ceph):
@@ -180,7 +142,7 @@ class Outage:
             wait_for(lambda: not self._rbd(driver, "status")["watchers"], 60, "the watch's end", LONG_PAUSE)
 
         if is_fenced:
-            check(fence(self._ceph, HOST_IP), "the manual's check fails")
+            check_equal(paste(self._ceph, FENCE, HOST_IP).status, 0)
         self._start_vms(FLUSHED, (), **settings)
         outlast_short_entries(self._ceph)
         entries = blocklist(self._ceph)
@@ -194,18 +156,10 @@ class Outage:
         self.lost = self._lost_blocks()
 
     def _reboot_and_undo(self, host, old):
-        """The manual's range alone fences the host, too."""
         for vm in old.values():
             vm.daemon.kill()
         check_equal(self._drivers_that_work(host), [])
-        ((*bridge, _, network, seconds),) = commands_of_the_manual("osd blocklist range")
-        self._ceph.cli(*bridge, "add", network, seconds)
-        try:
-            self._ceph.cli(*commands_of_the_manual("osd blocklist rm")[0])
-            wait_for_osds(self._ceph)
-            check_equal(self._drivers_that_work(host), [])
-        finally:
-            self._ceph.cli(*bridge, "rm", network)
+        check_equal(paste(self._ceph, UNDO, HOST_IP).status, 0)
         wait_for_osds(self._ceph)
         check_equal(self._drivers_that_work(host), list(old))
 
@@ -252,18 +206,6 @@ class Outage:
             driver: sum(image[offset : offset + BLOCK] != FLUSHED for offset in OFFSETS)
             for driver, image in images.items()
         }
-
-
-@test(alone=True)
-def check_of_the_fence_passes_only_for_a_bare_address(t):
-    ceph = plain(t)
-    with contextlib.ExitStack() as stack:
-        # A slip, another host, and the right address.
-        for *others, bare in ("10.0.1.2/24 110.0.1.2 10.0.1.2".split(), "fd::2/64 fd::21 fd::2".split()):
-            for address in (*others, bare):
-                stack.callback(ceph.cli, "osd", "blocklist", "rm", address)
-                check_equal((address, fence(ceph, address)), (address, "/" not in address))
-                check_equal(passes_the_check(ceph, bare), address == bare)
 
 
 @test(alone=True)
