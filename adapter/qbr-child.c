@@ -181,7 +181,7 @@ void qbr_host_children_options(QDict *target, BdrvChild *const *children, size_t
  * DIVERGES: a child that is shorter than a change fails.
  * Whether a change up to @end can be passed on. QEMU aborts if the child ends before that and may not grow;
  * that is how a child looks that has missed a write with which the others have grown. One that has lost its
- * image says so itself.
+ * image says so itself. Test: `changes_beyond_the_end_of_a_short_child_succeed_on_the_others`.
  */
 static bool qbr_child_reaches(BdrvChild *child, int64_t end)
 {
@@ -372,7 +372,10 @@ bool GRAPH_RDLOCK qbr_filter_is_inserted(BlockDriverState *bs)
     return true;
 }
 
-/* DIVERGES: a quorum is there although a child has lost its image. */
+/*
+ * DIVERGES: a quorum is there although a child has lost its image. With the C driver every request fails with
+ * ENOMEDIUM then, whatever the threshold. Test: `quorum_goes_on_when_a_child_has_lost_its_image`.
+ */
 bool GRAPH_RDLOCK qbr_quorum_is_inserted(BlockDriverState *bs)
 {
     return !qbr_host_bs_is_inactive(bs) || qbr_is_complete(bs);

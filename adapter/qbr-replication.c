@@ -146,7 +146,8 @@ static BlockReopenQueue *qbr_reopen_queue(BlockReopenQueue *queue, BlockDriverSt
 /*
  * DIVERGES: a disk that has lost its image isn't reopened.
  * Adds a disk to a reopen. One that has lost its image, or stands on one that has, is left as it is if it
- * shall become read-only.
+ * shall become read-only. With the C driver a stop, a failover or a close crashes then.
+ * Test: `stop_of_a_secondary_whose_hidden_disk_has_lost_its_image_works`.
  */
 static int qbr_reopen_disk(BlockReopenQueue **queue, BlockDriverState *bs, bool writable, Error **errp)
 {

@@ -131,7 +131,7 @@ impl std::fmt::Debug for Errno {
     }
 }
 
-/// Maps an error to its errno, variant by variant (`docs/error-map.md`).
+/// Maps an error to its errno, variant by variant, without a catch-all.
 pub trait ToErrno {
     /// The number that goes to QEMU.
     fn errno(&self) -> Errno;

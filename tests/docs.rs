@@ -13,8 +13,6 @@ mod tests {
 
     use super::common::{files, is_source, read, root};
 
-    /// The page that has a row for each `DIVERGES:` mark.
-    const INDEX: &str = "docs/divergence-index.md";
     const DIRECTORIES: [&str; 10] =
         ["adapter", "benches", "docs", "fuzz", "include", "packaging", "scripts", "src", "tests", "tools"];
 
@@ -36,137 +34,53 @@ mod tests {
         rows
     }
 
-    /// All `DIVERGES:` marks as (file, the words behind it).
-    fn marks() -> Vec<(String, String)> {
-        let mut marks = Vec::new();
+    /// All `DIVERGES:` comments as (file and line, the text up to the end of the paragraph).
+    fn divergences() -> Vec<(String, String)> {
+        fn comment(line: &str) -> Option<&str> {
+            let rest = ["//", "/*", "* "].iter().find_map(|start| line.trim_start().strip_prefix(start))?;
+            Some(rest.trim_start_matches(['/', '!']).trim()).filter(|words| !words.is_empty())
+        }
+        let mut found = Vec::new();
         for (path, text) in files("src").into_iter().chain(files("adapter")) {
-            for line in text.lines() {
-                let line = line.trim_start().trim_start_matches(['/', '*', ' ']);
-                if let Some(words) = line.strip_prefix("DIVERGES:") {
-                    marks.push((path.clone(), words.trim().to_owned()));
+            let lines: Vec<Option<&str>> = text.lines().map(comment).collect();
+            for (number, line) in (1..).zip(&lines) {
+                if let Some(first) = line.and_then(|words| words.strip_prefix("DIVERGES:")) {
+                    let rest = lines.iter().skip(number).map_while(|line| *line);
+                    let rest = rest.take_while(|words| !words.starts_with("DIVERGES:"));
+                    let paragraph: Vec<&str> = [first].into_iter().chain(rest).collect();
+                    found.push((format!("{path}:{number}"), paragraph.join(" ")));
                 }
             }
         }
-        marks
+        found
+    }
+
+    /// Whether a source has a test of that name: a function, a `TEST` in C or a macro for several, or a
+    /// Python case with a title.
+    fn has_test(source: &str, name: &str) -> bool {
+        let forms = [("fn ", "()"), ("TEST(", ")"), ("TEST(", "##"), ("def ", "("), ("\"", "\",")];
+        source.contains(name)
+            && forms.iter().any(|(before, after)| source.contains(&format!("{before}{name}{after}")))
     }
 
     #[test]
-    fn every_divergence_has_its_row() {
-        let document = read(INDEX);
-        let mut rows: Vec<(&str, &str)> = Vec::new();
-        for row in rows_of(&document, 4) {
-            let (path, words) = row[0].split_once(": ").unwrap_or_else(|| panic!("no words in {:?}", row[0]));
-            rows.push((path.trim_matches('`'), words));
-        }
-        for (path, words) in marks() {
-            let index = rows.iter().position(|(at, key)| *at == path && words.starts_with(key));
-            let Some(index) = index else { panic!("{INDEX} has no row for {path}: {words}") };
-            rows.remove(index);
-        }
-        assert!(rows.is_empty(), "rows of {INDEX} without a DIVERGES: mark that begins so: {rows:#?}");
-    }
-
-    /// The rows of a document whose tables all have that many columns.
-    fn rows_of(document: &str, columns: usize) -> Vec<Vec<&str>> {
-        let rows = rows(document);
-        for row in &rows {
-            assert_eq!(row.len(), columns, "{row:?}");
-        }
-        rows
-    }
-
-    #[test]
-    fn every_test_that_a_document_names_exists() {
-        let mut sources: Vec<(String, String)> = files("src");
-        sources.extend(files("tests").into_iter().filter(|(path, _)| path != "tests/docs.rs"));
-        for name in [INDEX, "docs/error-map.md"] {
-            let document = read(name);
-            let rows = rows(&document);
-            for row in rows.iter().filter(|row| row.len() >= 4) {
-                for test in ticked(row.last().unwrap()) {
-                    assert!(
-                        sources.iter().any(|(_, text)| text.contains(test)),
-                        "{name} names the test {test:?}, which is nowhere"
-                    );
+    fn every_divergence_names_a_test_that_exists() {
+        let sources: Vec<(String, String)> = ["src", "tests"].into_iter().flat_map(files).collect();
+        let divergences = divergences();
+        assert!(divergences.len() > 100, "the comments were not found: {}", divergences.len());
+        let mut faults = Vec::new();
+        for (place, text) in divergences {
+            let names = text.split_once("Test: ").map(|(_, rest)| ticked(rest)).unwrap_or_default();
+            if names.is_empty() {
+                faults.push(format!("{place}: the comment doesn't end with \"Test: `name`.\""));
+            }
+            for name in names {
+                if !sources.iter().any(|(_, source)| has_test(source, name)) {
+                    faults.push(format!("{place}: there is no test {name}"));
                 }
             }
         }
-    }
-
-    /// The enums of a file whose names end in `Error`, with their variants: `OptionsError::Missing`.
-    fn error_variants(text: &str) -> Vec<String> {
-        let mut variants = Vec::new();
-        let mut current: Option<&str> = None;
-        for line in text.lines() {
-            if let Some(rest) = line.split_once("enum ").map(|(_, rest)| rest) {
-                let name = rest.trim_end_matches([' ', '{']);
-                if !line.starts_with([' ', '/']) && name.ends_with("Error") {
-                    current = Some(name);
-                }
-            } else if line == "}" {
-                current = None;
-            } else if let (Some(name), Some(variant)) = (current, line.strip_prefix("    ")) {
-                if variant.starts_with(|first: char| first.is_ascii_uppercase()) {
-                    let end = variant.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(variant.len());
-                    variants.push(format!("{name}::{}", &variant[..end]));
-                }
-            }
-        }
-        variants
-    }
-
-    /// A section of `docs/error-map.md`.
-    struct Section<'a> {
-        /// What its heading names: files, or folders that stand for all that is in them.
-        paths: Vec<&'a str>,
-        /// The variants that have a row in it.
-        listed: BTreeSet<&'a str>,
-        /// The variants of those files.
-        there: BTreeSet<String>,
-    }
-
-    impl<'a> Section<'a> {
-        fn new(text: &'a str) -> Self {
-            let (heading, rest) = text.split_once('\n').unwrap_or((text, ""));
-            let names = rows(rest).into_iter().flat_map(|row| ticked(row[0]));
-            let listed = names.filter(|name| name.contains("::")).collect();
-            Self { paths: ticked(heading), listed, there: BTreeSet::new() }
-        }
-
-        fn is_about(&self, path: &str) -> bool {
-            let is_it = |named: &&str| {
-                path.strip_prefix(named).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-            };
-            self.paths.iter().any(is_it)
-        }
-    }
-
-    #[test]
-    fn every_error_variant_has_its_row() {
-        let document = read("docs/error-map.md");
-        let mut sections: Vec<Section<'_>> = document.split("\n## ").skip(1).map(Section::new).collect();
-        for (path, text) in files("src/driver").into_iter().chain(files("src/backend")) {
-            for variant in error_variants(&text) {
-                let section = sections.iter_mut().find(|section| section.is_about(&path));
-                let section =
-                    section.unwrap_or_else(|| panic!("docs/error-map.md has no section for {path}"));
-                assert!(
-                    section.listed.contains(variant.as_str()),
-                    "docs/error-map.md has no row for {variant} in the section of {path}"
-                );
-                section.there.insert(variant);
-            }
-        }
-        let count: usize = sections.iter().map(|section| section.there.len()).sum();
-        assert!(count > 100, "the enums were not found: {count}");
-        for Section { paths, listed, there } in sections {
-            for name in listed {
-                assert!(
-                    there.contains(name),
-                    "docs/error-map.md has a row for {name}, which is not in {paths:?}"
-                );
-            }
-        }
+        assert!(faults.is_empty(), "{}", faults.join("\n"));
     }
 
     #[test]

@@ -114,6 +114,7 @@ pub unsafe extern "C" fn qbr_replication_co_truncate(
 ) -> c_int {
     // DIVERGES: a resize is refused; the C driver has no such callback, and QEMU aborts as it lacks the
     // permission to resize the child.
+    // Test: `replication_resize_is_refused_in_each_stage_and_reaches_no_disk`.
     let body = async |_: &_, _: &Replication| Err(ReplicationError::Resize);
     // SAFETY: the block layer passes a valid node, and its errp.
     unsafe { guard::request_errp(c"qbr_replication_co_truncate", bs, errp, body) }

@@ -44,6 +44,7 @@ impl Connection {
     /// is not there.
     // DIVERGES: other servers are asked before a connection is shared. The C driver goes by the name of the
     // volume alone, so it confuses volumes of two clusters that have the same name.
+    // Test: `volumes_of_two_clusters_with_the_same_name_are_kept_apart`.
     pub fn acquire(spec: &VolumeSpec, to_change: Option<&CStr>) -> Result<Self, Error> {
         let names_one_of = |servers: &[Server]| spec.servers.iter().any(|server| servers.contains(server));
         if let Some(same) = Self::in_use(spec, |entry| names_one_of(&entry.spec.servers)) {

@@ -129,7 +129,7 @@ impl Durability {
 
     /// Records that an fsync or a close of the same image has failed, through any descriptor of the client.
     // DIVERGES: a failed fsync ends a node only if acknowledged changes were not durable yet. The C driver
-    // ends the node in any case.
+    // ends the node in any case. Test: `a_node_without_unflushed_changes_survives_a_failed_flush`.
     pub(super) fn fail(&self, errno: Errno) {
         let mut counts = self.counts.lock();
         if counts.is_at_risk() {

@@ -223,9 +223,11 @@ impl File {
     /// that a rebalance has moved; `ENOTSUP` for a file from [`File::create`]; else the server's.
     // DIVERGES: on a descriptor of its own. The C driver seeks on the descriptor that it reads and writes
     // with, so a request that completes meanwhile replaces the result with its own end offset.
+    // Test: `block_status_of_a_hole_ends_where_data_begins_whatever_ends_meanwhile`.
     pub fn seek(&self, offset: i64, target: Target) -> Result<i64, Error> {
         // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the
-        // client forget which bricks are good, and a concurrent write is lost.
+        // client forget which bricks are good, and a concurrent write is lost. The C driver searches there
+        // when it opens an image. Test: `block_status_behind_the_end_is_zero_and_searches_nothing`.
         if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.stat()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
@@ -247,6 +249,7 @@ impl File {
         let mut first = self.search(offset, Target::Data);
         // DIVERGES: a hole with a recent write is searched again after an fstat. A search misses writes that
         // the client has acknowledged but still holds back, and the C driver reports them as a hole.
+        // Test: `block_status_of_a_write_that_is_held_back_is_data`.
         if held_back.is_some_and(|at| is_hole(&first) || first.as_ref().is_ok_and(|data| at < *data)) {
             self.stat()?;
             first = self.search(offset, Target::Data);
@@ -270,6 +273,7 @@ impl File {
     /// the first to reach the new copy.
     // DIVERGES: data is looked for again once the file is known to have a byte at the offset. The C driver
     // searches the emptied copy, and so reports data as a hole.
+    // Test: `block_status_of_a_file_that_has_moved_finds_its_data`.
     fn search_again(&self, offset: i64) -> Result<i64, Error> {
         if self.search(offset, Target::Hole).is_err() {
             // The fstat reveals the move to the client.
@@ -368,6 +372,7 @@ impl File {
     /// A lost connection. Other errors concern the path, which may have changed since the open.
     // DIVERGES: an activation looks the file up. Only a lookup tells the client that a brick has missed
     // another client's writes, and the C driver continues to read from that brick.
+    // Test: `activated_node_does_not_read_from_a_brick_that_the_source_could_not_reach`.
     pub fn invalidate(&self) -> Result<(), Error> {
         *self.last_hole.lock() = None;
         let _call = begin_call(&self.state);
@@ -515,7 +520,9 @@ impl File {
         let covered = self.state.durability.completed();
         // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the
         // earlier fsync is syncing, even if they were written since it began. When the second call begins,
-        // every fsync in flight began after the changes in `covered`.
+        // every fsync in flight began after the changes in `covered`. The C driver calls fsync once, so its
+        // flush can succeed without such a shard.
+        // Test: `a_flush_that_overlaps_an_earlier_one_syncs_again_after_it`.
         let overlaps = self.state.is_sync_in_flight();
         let mut synced = self.sync_once(request).await;
         if overlaps && synced.is_ok() && self.lost().is_none() {

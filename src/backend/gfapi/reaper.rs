@@ -17,7 +17,7 @@ use crate::host::{run_at_idle_priority, spawn_thread};
 
 /// How long an idle connection waits for its next user.
 // DIVERGES: the C driver ends the connection when its last node closes, so every command waits 5 to 10
-// seconds for `glfs_fini`.
+// seconds for `glfs_fini`. Test: `close_does_not_wait_for_the_end_of_the_connection`.
 const LINGER: Duration = Duration::from_secs(10);
 /// The delay before a client that could not connect is ended. A command that failed to connect exits earlier,
 /// and so doesn't wait for `glfs_fini`.

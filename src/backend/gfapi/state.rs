@@ -194,6 +194,7 @@ impl State {
     /// power, and the next fsync would succeed all the same.
     // DIVERGES: a lost connection fails the changes in flight, and is logged if acknowledged changes are not
     // durable. The C driver continues silently.
+    // Test: `a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed_writes`.
     pub(super) fn noticed<T, E: ToErrno>(&self, result: Result<T, E>) -> Result<T, E> {
         result.inspect_err(|error| {
             let errno = error.errno();

@@ -149,15 +149,17 @@ impl Volume {
         let ret = unsafe { glfs_set_logging(fs, spec.logfile.as_ptr(), spec.debug) };
         Error::check("glfs_set_logging", ret.into())?;
         // DIVERGES: `debug` holds. Without this option the translator that has the name of the volume would
-        // log its messages of success, and a level that is set for the volume would override `debug`.
+        // log its messages of success, and a level that is set for the volume would override `debug`. The C
+        // driver has both effects. Test: `a_successful_open_prints_nothing`.
         self.set_option(&spec.volume, c"log-level", level_name(spec.debug))?;
         // DIVERGES: requests skip the client's io-threads, which would hand each request to another thread of
         // the library. A submission never waits, and the hand-over costs more processor time than the work
-        // that it would spread.
+        // that it would spread. The C driver uses the io-threads if the volume has them on.
+        // Test: `requests_take_no_hop_to_another_thread_of_the_client`.
         self.set_option(c"*-io-threads", c"pass-through", c"true")?;
         // DIVERGES: the client caches nothing that it has read. No call empties these caches, so with the C
         // driver a node that is activated or opened may get the length or the data from before another host's
-        // writes.
+        // writes. Test: `growing_qcow2_image_is_migrated_to_a_polled_target`.
         for (xlator, key, value) in NO_CACHES {
             self.set_option(xlator, key, value)?;
         }

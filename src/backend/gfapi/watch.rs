@@ -46,7 +46,7 @@ fn start_watching() {
 
 /// The body of the watchdog thread.
 // DIVERGES: a call without an answer is helped by an extra call. With the C driver the call hangs for ever,
-// and so does QEMU's monitor.
+// and so does QEMU's monitor. Test: `a_request_without_an_answer_makes_the_client_look_at_its_queue`.
 fn watch() {
     let mut idle_ticks: u32 = 0;
     loop {

@@ -31,6 +31,7 @@ pub struct Create {
 /// The first invalid or missing option.
 // DIVERGES: vsock and fd servers are refused with a message; the C driver aborts the process. debug and
 // logfile have the documented defaults here too.
+// Test: `blockdev create with a vsock server is an error and no abort`.
 pub fn parse_create_options(mut map: OptionMap) -> Result<Create, Error> {
     let length = map.take("size").and_then(|text| String::from_utf8(text).ok()?.parse::<u64>().ok());
     let length = checked_length(length.ok_or(Errno::EINVAL)?)?;
@@ -84,7 +85,8 @@ fn create_now(create: &Create) -> Result<(), Error> {
         .and_then(|length| resize(&file, length, create.length, create.preallocation));
     file.record_version();
     let result = result.and(file.close().map_err(|source| failed(create, source)));
-    // DIVERGES: what could not be made as requested is removed, so a failed create leaves no empty file.
+    // DIVERGES: what could not be made as requested is removed, so a failed create leaves no empty file. The
+    // C driver leaves the file. Test: `a_failed_create_leaves_no_new_file_behind`.
     if result.is_err() && is_new {
         // The caller gets the first error, even if the removal fails too.
         drop(connection.unlink(&create.options.path));

@@ -24,6 +24,7 @@ impl Gluster {
         let mut rest = range;
         // DIVERGES: a short read goes on, and the end of the file is zero-padded. The C driver fails the last
         // partial sector and takes a read of nothing for a success that leaves old data in the buffer.
+        // Test: `odd_size_is_read_to_the_last_byte_and_padded_with_zeroes`.
         while !rest.is_empty() {
             let skip = range.len().saturating_sub(rest.len());
             let done = checked(self.file.preadv(rq, iov, skip, rest.offset()).await?, rest)?;
@@ -57,6 +58,7 @@ impl Gluster {
         let change = self.file.begin_change();
         let mut rest = range;
         // DIVERGES: a short write goes on, so the next call returns the real error; the C driver returns EIO.
+        // Test: `short_writes_go_on_where_they_stopped`.
         while !rest.is_empty() {
             let skip = range.len().saturating_sub(rest.len());
             match checked(self.file.pwritev(rq, iov, skip, rest).await?, rest)? {
@@ -83,7 +85,9 @@ impl Gluster {
         };
         // DIVERGES: one zerofill or search at a time. If a brick's file system can't zero a range, the brick
         // seeks on its descriptor and then writes. A concurrent zerofill or search would move the position in
-        // between. Adjacent requests that wait share a zerofill, and its error.
+        // between. Adjacent requests that wait share a zerofill, and its error. The C driver sends them
+        // concurrently, so zeroes can land on top of data.
+        // Test: `write_zeroes_waits_for_a_zerofill_and_opens_no_descriptor`.
         let change = self.zeroes.write(rq, &self.data_after_hole, range, zerofill).await?;
         self.end_change(rq, &change, self.record_fua(fua)).await
     }
@@ -113,7 +117,8 @@ impl Gluster {
 
     /// Ends a change whose calls have succeeded. With `is_durable`, waits for an fsync first.
     // DIVERGES: the driver implements FUA. QEMU emulates FUA with a write and a flush. If that flush fails, a
-    // driver can't tell that the failure concerns only a write that the guest will repeat.
+    // driver can't tell that the failure concerns only a write that the guest will repeat. With the C driver
+    // the node ends then. Test: `a_node_that_writes_with_fua_survives_a_failed_fsync`.
     pub(super) async fn end_change(
         &self,
         rq: &Request,
@@ -138,7 +143,7 @@ impl Gluster {
     pub async fn flush(&self, rq: &Request, name: impl FnOnce() -> String) -> Result<(), Error> {
         // DIVERGES: the C driver takes the node away after a failed fsync, so later flushes succeed, and it
         // closes the file under requests in flight. Here the file stays open until the node is closed, when
-        // nothing is in flight any more.
+        // nothing is in flight any more. Test: `flush_after_a_failed_fsync_never_succeeds`.
         self.file.fsync(rq).await.map_err(|errno| {
             if self.file.lost().is_some() {
                 self.report_loss(name, "fsync of", errno);
@@ -152,7 +157,8 @@ impl Gluster {
     /// # Errors
     /// The error that caused the loss.
     // DIVERGES: QEMU leaves out the flushes of a node with cache.no-flush, and flushes with no write since
-    // the previous flush. QEMU calls this function first, so even those flushes fail after a loss.
+    // the previous flush. QEMU calls this function first, so even those flushes fail after a loss. With the C
+    // driver they succeed. Test: `after_a_reopen_that_has_lost_writes_the_question_before_a_flush_fails_too`.
     pub fn check_writes(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
         let Some(errno) = self.file.lost() else { return Ok(()) };
         self.report_loss(name, "writing back", errno);

@@ -3,8 +3,13 @@
 
 //! Images on Gluster volumes, through libgfapi.
 //!
-//! The counterpart of `block/gluster.c`; what differs on purpose is marked `DIVERGES:` and listed in
-//! `docs/divergence-index.md`.
+//! The counterpart of `block/gluster.c`; what differs on purpose is marked `DIVERGES:`.
+//!
+//! These are as in the C driver on purpose: the order in which missing options are reported, ignored members
+//! of a server (`keep-alive`), port 0 as "not given", the clamping of `debug`, the ignored user and fragment
+//! of a URI, a `max_transfer` of 512 MiB, no `has_zero_init`, a create that empties an existing image, and
+//! block status by `SEEK_DATA`. QEMU's warning that gluster is deprecated is about its own driver, and is
+//! left out.
 
 pub mod options;
 pub mod uri;

@@ -47,6 +47,7 @@ pub fn open(
 /// # Errors
 /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
 // DIVERGES: a reopen can't change the path. The C driver would put another file under the running guest.
+// Test: `reopen_ignores_other_servers_and_refuses_another_path`.
 pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     old.check_usable()?;
     let file = open_file(old.file.connection(), &old.options, access)?;
@@ -62,7 +63,8 @@ pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
 /// write of the last sector would then reach beyond the end of the image.
 fn check_sectors(old: u32, new: u32, length: i64, writable: bool) -> Result<(), Error> {
     // DIVERGES: with an end that is no multiple of the new alignment the reopen fails. Otherwise a write of
-    // the last sector would end the process.
+    // the last sector would end the process. The C driver always takes 512 bytes as the alignment.
+    // Test: `reopen_for_direct_access_to_larger_sectors_needs_a_length_that_fits`.
     if writable && new > old && !is_whole(length, new) {
         return Err(Error::Sectors { length, alignment: new });
     }
@@ -120,6 +122,7 @@ fn open_file(connection: &Connection, options: &Options, access: Access) -> Resu
     let file = File::open(connection, &options.path, access.flags());
     // DIVERGES: an open includes the first call on the file. The translator open-behind delays the open's
     // error until then, so the C driver ignores `auto-read-only`, and fails each request.
+    // Test: `auto_read_only_opens_an_image_of_another_user`.
     file.and_then(|file| file.length().map(|_| file)).map_err(|source| Error::Open {
         volume: options.volume.to_string_lossy().into_owned(),
         path: options.path.to_string_lossy().into_owned(),
@@ -139,6 +142,7 @@ fn node(file: Arc<File>, options: Options, access: Access, stats: &Stats) -> Glu
 ///
 /// Returns 512 if the file's first block is a hole or preallocated: a read of any size succeeds there.
 // DIVERGES: the C driver takes 512 for granted, and can't read from disks with larger sectors.
+// Test: `limits_of_direct_access_follow_the_sectors_of_the_bricks`.
 fn direct_alignment(file: &File) -> u32 {
     /// The sector sizes that disks have.
     const SECTORS: [u32; 2] = [512, 4096];

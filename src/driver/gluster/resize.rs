@@ -61,7 +61,7 @@ impl Gluster {
     pub async fn truncate(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         self.check_usable()?;
         // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that
-        // waits for a server while the node is open.
+        // waits for a server while the node is open. Test: `truncate_does_not_block_the_event_loop`.
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
         // Full preallocation uses zerofills, which need the lock: see `write_zeroes`.
         let _guard = match truncate.preallocation {
@@ -103,7 +103,7 @@ fn fitting(old: i64, length: i64, alignment: u32, exact: bool) -> Result<i64, Er
         return Ok(length);
     }
     // DIVERGES: an end within a sector of the bricks is refused or rounded up; the C driver sets it, and
-    // can't write the last sector.
+    // can't write the last sector. Test: `truncate_to_an_end_within_a_large_sector_is_refused`.
     if exact {
         return Err(Error::Sectors { length, alignment });
     }
@@ -137,6 +137,7 @@ pub(super) fn resize(file: &File, old: i64, length: i64, mode: Preallocation) ->
     if grown.is_err() {
         // DIVERGES: an image that can't grow keeps its length; the C driver leaves it at the new one.
         // No caller has seen the new length yet. If this truncate fails too, the caller gets the first error.
+        // Test: `truncate_whose_fallocate_fails_restores_the_length`.
         drop(file.truncate(old));
     }
     grown

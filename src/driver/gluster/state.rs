@@ -123,6 +123,7 @@ impl Gluster {
         let lost = file.lost();
         // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held
         // back have failed. The C driver ignores the error.
+        // Test: `a_reopen_that_loses_writes_with_the_old_file_is_a_failed_flush`.
         let closed = if file.is_at_risk() { file.close() } else { Ok(()) };
         let errno = lost.or_else(|| Some(closed.err()?.errno()))?;
         if !is_loss_reported.into_inner() {

@@ -44,7 +44,7 @@ impl Gluster {
 
     /// Bytes that the file occupies on its bricks; the last known value if the bricks don't answer in time.
     // DIVERGES: the C driver waits for the server without a time limit, which blocks query-block and the
-    // monitor.
+    // monitor. Test: `allocated_size_of_a_silent_server_is_the_last_known_one_and_soon`.
     #[must_use]
     pub fn allocated(&self) -> i64 {
         self.file.allocated()

@@ -88,6 +88,7 @@ impl Uri {
         let (volume, path) = volume_and_path(&decode(path)?)?;
         let server = if unix {
             // DIVERGES: an empty host is no host, as documented; QEMU 10 refuses gluster+unix:///volume/path.
+            // Test: `unix in the documented form`.
             if !authority.is_empty() {
                 return Err(UriError::UnixHost);
             }
@@ -199,7 +200,7 @@ fn host_and_port(authority: &[u8]) -> Result<(Vec<u8>, u16), UriError> {
         },
     };
     // DIVERGES: gluster:///volume/path asks the local host, as with QEMU 7.2; QEMU 10 looks for a host with
-    // no name.
+    // no name. Test: `empty host asks the local host`.
     let host = if host.is_empty() { DEFAULT_HOST.to_vec() } else { decode(host)? };
     Ok((host, port))
 }

@@ -56,7 +56,7 @@ impl Colo {
 
     /// Checks that a checkpoint may be made.
     // DIVERGES: a quorum refuses checkpoints while a secondary lacks a write; the C driver knows nothing of
-    // checkpoints.
+    // checkpoints. Test: `quorum_refuses_checkpoints_after_the_secondary_has_missed_a_write`.
     pub(super) fn check(&self, mirror: &Mirror) -> Result<(), Error> {
         if !self.is_replicating.load(Ordering::Relaxed) {
             return Ok(());

@@ -23,7 +23,7 @@ pub(super) struct Commands {
 impl Commands {
     /// Checks that `node` may become a child, and returns the name for the child.
     // DIVERGES: a shorter child is not added; the C driver adds it, and QEMU aborts when a request goes
-    // beyond its end.
+    // beyond its end. Test: `add_child_that_is_shorter_is_refused`.
     pub(super) fn check_addition(&self, mirror: &Mirror, node: Bs) -> Result<String, Error> {
         if mirror.options().blkverify {
             return Err(Error::AddToBlkverify);
@@ -97,7 +97,7 @@ impl Commands {
 
 /// Checks that the node can do without `child`.
 // DIVERGES: the only child that has a write is not removed; the C driver removes it, and reads give the old
-// data.
+// data. Test: `only_source_of_a_child_that_is_being_filled_is_not_removed`.
 pub(super) fn check_removal(metadata: &Metadata, child: Child) -> Result<(), Error> {
     let mirror = metadata.mirror();
     let replica = mirror.replica(child).ok_or(Error::NoSuchChild)?;

@@ -22,8 +22,12 @@
 //! | `superblock` | the format of superblocks; decides their content, and which children may be opened; no I/O |
 //! | `ledger` | decides which child has the newest data; no I/O |
 //!
-//! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:` and listed in
-//! `docs/divergence-index.md`.
+//! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:`.
+//!
+//! These are as in the C driver on purpose: the last version wins a tie, and so does the last error; a lost
+//! vote is `EIO` without a report on single children; `blkverify` exits the process; in `fifo` mode
+//! `blkverify` and `rewrite-corrupted` are allowed and do nothing; the messages that QEMU's own tests look
+//! for; gaps in the numbers of the children; ignored discards; no reopen and no create.
 
 pub mod options;
 pub mod superblock;

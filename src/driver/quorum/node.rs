@@ -77,7 +77,7 @@ impl Quorum {
     /// That of the first plain child that could not be opened. If plain children differ in their length. If
     /// the superblocks don't allow an open, or can't be written.
     // DIVERGES: a set is opened without the members that it can do without; the C driver fails if a child
-    // can't be opened.
+    // can't be opened. Test: `two_of_three_start_without_any_one_member_which_rejoins_later`.
     pub fn open(&self, action: Option<Action>, unopened: Vec<(String, HostError)>) -> Result<(), Error> {
         let (mirror, node) = (self.mirror(), self.mirror().node());
         // A node that is opened for its properties only may be unable to read its children.

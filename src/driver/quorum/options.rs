@@ -149,7 +149,7 @@ impl Options {
             return Err(OptionsError::ThresholdTooLow);
         }
         // DIVERGES: a threshold that does not fit is refused; the C driver cuts it to 32 bits and so takes
-        // 4294967297 for 1.
+        // 4294967297 for 1. Test: `parse_of_a_threshold_that_fits_no_int_is_refused_and_not_cut`.
         let threshold = usize::try_from(threshold)
             .ok()
             .filter(|threshold| *threshold <= children)

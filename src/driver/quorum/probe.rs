@@ -34,6 +34,7 @@ pub(super) struct Probes {
 impl Probes {
     /// Probes the members. Only a probe that `is_periodic` sends heartbeats.
     // DIVERGES: members are probed once a second; the C driver notices a failure only in a guest's request.
+    // Test: `state_of_a_member_follows_its_server_while_the_guest_is_idle`.
     pub(super) async fn run(&self, rq: &Request, metadata: &Metadata, is_periodic: bool) {
         let mirror = metadata.mirror();
         if !mirror.has_superblocks() || !mirror.is_ready() {

@@ -165,6 +165,7 @@ fn is_in_sync(metadata: &Metadata, replica: &Replica) -> bool {
 /// Warns of each plain child that lacks data when the node is closed or handed over, as the next open won't
 /// know that.
 // DIVERGES: a warning names the children that are stale at a close; the C driver doesn't know of them.
+// Test: `close_warns_of_a_stale_child_and_the_next_open_claims_nothing`.
 pub(super) fn warn_of_stale_children(mirror: &Mirror) {
     let (name, whole) = (mirror.bs().name(), mirror.whole());
     mirror.apply(Event::HandedOver);
@@ -216,7 +217,7 @@ impl Report {
     /// a removed child is neither back nor replaced. While the resync `is_searching` for bad sectors, no
     /// child counts as back.
     // DIVERGES: a quorum says when it becomes degraded and when it is whole again; the C driver only sends an
-    // event for each failed request.
+    // event for each failed request. Test: `quorum_says_when_it_is_degraded_and_when_it_is_whole_again`.
     pub(super) fn announce_changes(&self, metadata: &Metadata, is_searching: bool) {
         let (mirror, missing) = (metadata.mirror(), metadata.missing());
         let (name, whole) = (mirror.bs().name(), mirror.whole());

@@ -126,7 +126,7 @@ async fn create_in(
     let order =
         options.order.or_else(|| defaults.number(c"rbd_default_order", value::uint)).unwrap_or(DEFAULT_ORDER);
     // DIVERGES: format 1 is made if it is configured; the C driver wants RBD_FORCE_ALLOW_V1 in the
-    // environment, too.
+    // environment, too. Test: `rbd_create_of_format1_as_configured`.
     if defaults.number(c"rbd_default_format", value::uint) == Some(1) {
         // As with `rbd create`: format 1 has neither namespaces nor encryption.
         if !options.location.namespace.is_empty() {

@@ -49,7 +49,7 @@ impl<'a> Defaults<'a> {
     /// The pool's value of a setting, unless the image's options set it.
     fn of_pool(&self, key: &CStr) -> Option<CString> {
         // DIVERGES: options of the image win over what is configured for its pool; in the C driver it is the
-        // other way round.
+        // other way round. Test: `rbd_create_follows_what_is_configured_for_the_pool`.
         if key == FORMAT || self.options.pairs.iter().any(|(own, _)| own.as_c_str() == key) {
             return None;
         }

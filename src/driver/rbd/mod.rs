@@ -4,7 +4,15 @@
 //! Images on Ceph, as a client of the RBD format on librados.
 //!
 //! The counterpart of `block/rbd.c` in its options and messages only: the format is written from its
-//! description. What differs on purpose is marked `DIVERGES:` and listed in `docs/divergence-index.md`.
+//! description. What differs on purpose is marked `DIVERGES:`.
+//!
+//! With a journal librbd splits a long write within a sector, which a crash can leave half written; this
+//! driver splits at whole sectors. In a migration's target librbd reads an object whose copy is only half
+//! done; this driver reads the source.
+//!
+//! These are as in the C driver on purpose: where the parts of a file name end, even if an `@` in a setting
+//! is taken for the snapshot's separator; keys and values go to Ceph in order, unvalidated; a file name
+//! within structured options overrides the other options.
 
 pub mod create_options;
 pub mod filename;

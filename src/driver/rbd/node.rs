@@ -85,7 +85,8 @@ impl Rbd {
     /// # Errors
     /// As [`Image::change_access`].
     pub(super) fn reopen(&self, mode: Mode) -> Result<Self, Error> {
-        // DIVERGES: a reopen changes whether writes are cached.
+        // DIVERGES: a reopen changes whether writes are cached. The C driver follows `cache.direct` only at
+        // the open. Test: `rbd_reopen_changes_whether_writes_are_cached`.
         self.image.change_access(mode.access)?;
         self.image.set_cached(mode.is_cached);
         let (image, origin) = (Arc::clone(&self.image), Arc::clone(&self.origin));
@@ -298,6 +299,7 @@ impl Rbd {
     /// # Errors
     /// `EINVAL` without a name; `ERANGE` for a name that is too long; `EEXIST`; as [`Rbd::write`].
     // DIVERGES: the id of another disk's snapshot is ignored; the C driver refuses one that is not the name.
+    // Test: `savevm_beside_a_qcow2_disk_works`.
     pub async fn snapshot_create(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
         match name.len() {
             0 => return Err(snapshot_error("create", name, Errno::EINVAL.into())),
@@ -364,7 +366,9 @@ impl Rbd {
 
     /// Records that the node was opened inactive, as on the target of a migration. Its reads leave the
     /// exclusive lock to the source.
-    // DIVERGES: an inactive node takes no lock, also if the image has a journal.
+    // DIVERGES: an inactive node takes no lock, also if the image has a journal. With librbd the target of a
+    // migration takes the source's lock at its first read.
+    // Test: `rbd_journal_is_not_replayed_before_a_node_that_was_opened_inactive_becomes_active`.
     pub fn begin_inactive(&self) {
         self.image.begin_inactive();
     }

@@ -66,7 +66,8 @@ pub fn open(
     let encryption = Keys::Passphrases(passphrases(&options, secret)?);
     let node = match connect_and_open(&options, key.clone(), &encryption, mode, stats) {
         Err(error @ Error::Encryption { .. }) => Err(error),
-        // DIVERGES: an image that may only be read is opened read-only, where its user allows that.
+        // DIVERGES: an image that may only be read is opened read-only, where its user allows that. The C
+        // driver fails with EPERM. Test: `rbd_client_without_the_right_to_write_opens_read_only_if_it_may`.
         Err(error) if mode.access == Access::Write && is_read_only(error.errno()) => {
             // The first error is the one to report if the user wants no read-only node.
             let Ok(()) = allow_read_only("the image can only be read") else { return Err(error) };

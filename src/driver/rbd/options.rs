@@ -184,7 +184,7 @@ impl Options {
         };
         if let Some(text) = &legacy {
             // DIVERGES: a file name that can't be parsed is an error; the C driver goes on without options
-            // and crashes.
+            // and crashes. Test: `legacy_file_name_that_is_none_is_an_error_that_names_it`.
             let found = FileName::parse(text).map_err(|source| OptionsError::file_name(text, source))?;
             // What the file name says wins.
             let found = found.into_options();
@@ -253,7 +253,7 @@ impl FileName {
             map.insert(key.to_owned(), value);
         }
         // DIVERGES: settings stay in generated names, but for a secret one; the C driver drops all of them
-        // there.
+        // there. Test: `file_name_that_info_tells_opens_the_image_again`.
         let (secret, open): (Vec<_>, Vec<_>) = self.pairs.iter().partition(|(key, _)| key == SECRET);
         for (option, pairs) in [(PAIRS, open), (SECRET_PAIRS, secret)] {
             let list: Vec<String> =

@@ -34,6 +34,7 @@ impl Replication {
         }
         // DIVERGES: requests reach the disks as they are; the C driver widens them to whole sectors, which
         // needs a read that a primary refuses.
+        // Test: `replication_changes_of_a_primary_reach_its_disk_only_while_it_runs`.
         self.file.read(to, range)
     }
 
@@ -54,6 +55,7 @@ impl Replication {
     /// # Errors
     /// As for [`Replication::write`]; `ENOTSUP` if fast zeroes were requested and the disk has none.
     // DIVERGES: zeroes are passed on as zeroes; the C driver writes them as data.
+    // Test: `replication_changes_of_a_primary_reach_its_disk_only_while_it_runs`.
     pub fn write_zeroes(&self, range: ByteRange, flags: u32) -> Result<(), Errno> {
         self.change(range, Fallback::Yes, move |child, piece, _| child.write_zeroes(piece, flags))
     }
@@ -64,7 +66,7 @@ impl Replication {
     /// The error of a disk. A primary also records the error, as writes that the secondary has acknowledged
     /// may be lost.
     // DIVERGES: a failed flush of a primary is remembered; the C driver only passes the error on, which the
-    // quorum ignores.
+    // quorum ignores. Test: `replication_flush_of_a_primary_that_fails_is_told_and_remembered`.
     pub fn flush(&self, bs: Bs) -> Result<(), Errno> {
         bs.flush_filter().inspect_err(|errno| self.lost_change(*errno))
     }
@@ -93,6 +95,7 @@ impl Replication {
         };
         // DIVERGES: a change that a primary can't pass on fails; the C driver reports success. A quorum
         // counts that as a vote, so the guest may see success although no disk has the change.
+        // Test: `replication_change_of_a_primary_that_fails_is_told_and_remembered`.
         result.inspect_err(|errno| {
             if (*errno, fallback) != (Errno::ENOTSUP, Fallback::Yes) {
                 self.lost_change(*errno);
@@ -119,6 +122,7 @@ impl Replication {
     /// Changes are serialised. A change of the active disk may copy the surrounding data into that disk,
     /// which would hide a concurrent write to the secondary disk.
     // DIVERGES: in the C driver such changes run beside one another, and an acknowledged write can be lost.
+    // Test: `writes_beside_one_another_after_a_failed_failover_are_all_kept`.
     #[cold]
     fn change_pieces(
         &self,

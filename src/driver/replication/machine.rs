@@ -171,13 +171,14 @@ impl Status {
                 Err(StageError::Mode { needs: mode.number(), got: wanted.number() })
             }
             // DIVERGES: a replication that was stopped can be started again; in the C driver that does
-            // nothing.
+            // nothing. Test: `replication_starts_again_after_a_stop_on_both_sides`.
             (_, Stage::None | Stage::Done(End::Stopped)) if is_own => Ok(Action::Perform),
             // DIVERGES: a primary whose secondary has missed writes can't be started; after a start it would
-            // report no error.
+            // report no error. The C driver ignores a second start.
+            // Test: `replication_primary_that_was_changed_while_it_was_stopped_does_not_start`.
             (Mode::Primary, Stage::Done(End::Missed)) if is_own => Err(StageError::Missed),
             // DIVERGES: a secondary that has failed over says why it can't start; in the C driver that does
-            // nothing.
+            // nothing. Test: `replication_start_in_each_stage`.
             (Mode::Secondary, Stage::Failover) if is_own => Err(StageError::FailingOver),
             (Mode::Secondary, Stage::Done(End::FailedOver)) if is_own => Err(StageError::FailedOver),
             // After a failover the secondary's process may become a primary, whose start also reaches this
@@ -194,6 +195,7 @@ impl Status {
         match (self.mode, self.stage) {
             // DIVERGES: a primary whose secondary has missed writes refuses checkpoints; with the C driver
             // the secondary continues on a disk that lacks the writes, and a failover loses them.
+            // Test: `replication_checkpoint_of_a_primary_whose_secondary_has_missed_a_change_is_refused`.
             (Mode::Primary, Stage::Running) => {
                 self.error.map_or(Ok(Action::Ignore), |e| Err(StageError::LostChange(e)))
             }
@@ -211,7 +213,7 @@ impl Status {
     /// The recorded error, or that the replication was not started.
     pub fn get_error(self) -> Result<(), StageError> {
         // DIVERGES: the status says what went wrong, and keeps the first of several errors; the C driver only
-        // reports that an error occurred.
+        // reports that an error occurred. Test: `replication_tells_the_first_of_several_failed_changes`.
         match (self.stage, self.error) {
             (Stage::None, _) => Err(StageError::NotRunning),
             (Stage::FailoverFailed, error) => Err(StageError::Failover(error.unwrap_or(Errno::EIO))),
@@ -230,7 +232,7 @@ impl Status {
             Stage::Failover | Stage::Done(_) => Ok(Action::Ignore),
             // DIVERGES: a failover passes over a node that was never started, or whose failover has failed.
             // QEMU's replication core stops at the first error, so an error here would keep the other nodes
-            // of the process from failing over.
+            // of the process from failing over. The C driver returns an error. Test: `stop_in_each_stage`.
             Stage::None | Stage::FailoverFailed if failover => Ok(Action::Ignore),
             Stage::None | Stage::FailoverFailed => Err(StageError::NotRunning),
         }
@@ -260,6 +262,7 @@ impl Status {
             _ => End::Stopped,
         };
         // DIVERGES: a plain stop of a secondary clears the error; the C driver sets it permanently.
+        // Test: `replication_stop_of_a_secondary_keeps_its_guests_writes_and_clears_the_error`.
         Self { stage: Stage::Done(end), error: None, ..self }
     }
 
@@ -268,6 +271,7 @@ impl Status {
     pub fn failing_over(self) -> Self {
         // DIVERGES: no error is told while the failover runs, unless one was recorded before; the C driver
         // reports an error until the failover ends.
+        // Test: `replication_failover_tells_no_error_while_it_runs`.
         Self { stage: Stage::Failover, ..self }
     }
 
@@ -296,6 +300,7 @@ impl Status {
             (Stage::Running, Ok(())) => Self { error: None, ..self },
             // DIVERGES: a checkpoint that fails half-way is recorded until another succeeds; the C driver's
             // status doesn't show the failure.
+            // Test: `replication_checkpoint_that_fails_half_way_is_remembered_until_one_succeeds`.
             (_, Err(errno)) => self.failed(errno),
             _ => self,
         }

@@ -29,6 +29,7 @@ impl Replication {
         }
         // DIVERGES: a start that fails leaves nothing behind and can be repeated; in the C driver children,
         // blocker and writable disks stay, and the next start aborts.
+        // Test: `replication_start_that_fails_at_any_step_leaves_nothing_behind_and_can_be_repeated`.
         let started = self.do_start(bs, wanted);
         if started.is_err() {
             self.release(bs);
@@ -83,6 +84,7 @@ impl Replication {
 
     /// Returns the hidden disk, if it is still the backing file of the active disk.
     // DIVERGES: with another disk in between a checkpoint is refused; the C driver empties the wrong disks.
+    // Test: `replication_with_another_disk_behind_the_active_one_empties_none`.
     fn check_chain(&self, bs: Bs) -> Result<Child, Error> {
         let hidden = self.held().hidden.ok_or(Errno::ENOMEDIUM)?;
         if bs.is_hidden_disk(hidden) {
@@ -96,6 +98,7 @@ impl Replication {
     /// Empties the active and the hidden disk. The secondary's guest sees what the primary has written then.
     // DIVERGES: without a request in between: the disks are drained. In the C driver the backup job may copy
     // data for the primary's next write to the hidden disk just before that disk is emptied.
+    // Test: `replication_start_of_a_secondary_makes_writable_what_was_not_and_begins_with_a_checkpoint`.
     fn do_checkpoint(&self, hidden: Child) -> Result<(), Error> {
         hidden.drained(|| {
             self.backup()?.checkpoint().map_err(Error::Host)?;
@@ -141,7 +144,7 @@ impl Replication {
             return Ok(());
         }
         // DIVERGES: a plain stop of a secondary succeeds; the C driver's stops too, but always reports an
-        // error.
+        // error. Test: `replication_stop_of_a_secondary_keeps_its_guests_writes_and_clears_the_error`.
         self.release(bs);
         self.status.step(Status::stopped);
         Ok(())
@@ -165,7 +168,7 @@ impl Replication {
         self.end_backup(bs);
         self.status.step(Status::failing_over);
         // DIVERGES: a failover that can't begin has failed; in the C driver it seems to run for ever, and
-        // close crashes.
+        // close crashes. Test: `replication_failover_that_cannot_begin_has_failed_and_close_works`.
         let job = bs.start_commit(self.file, secondary).map_err(|error| {
             self.failover_failed(Errno::EIO);
             Error::Host(error)
@@ -270,7 +273,7 @@ fn empty(which: &'static str, disk: Child) -> Result<(), Error> {
 
 /// Checks that a secondary may change its disks: the node must be active and open for writing.
 // DIVERGES: a secondary that can't be written to is refused, and keeps its stage; the C driver aborts when it
-// empties the active disk.
+// empties the active disk. Test: `replication_start_of_a_read_only_secondary_is_refused`.
 fn check_writable(bs: Bs) -> Result<(), Error> {
     if bs.is_writable() {
         return Ok(());

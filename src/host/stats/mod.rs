@@ -284,7 +284,8 @@ impl Stats {
 
     /// As [`Stats::error`], for data that is lost or may be lost. The process then does not end with status
     /// 0: a close can't fail, and `qemu-img` ignores the result of its last flush.
-    // DIVERGES: a loss of data changes the exit status.
+    // DIVERGES: a loss of data changes the exit status. With the C drivers the status is 0.
+    // Test: `rbd_close_after_a_refused_write_fails_the_exit_status`.
     pub fn loss(&self, message: &str) {
         self.error(message);
         qemu::fail_exit_status();

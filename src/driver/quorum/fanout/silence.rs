@@ -43,6 +43,7 @@ impl<'a> Silence<'a> {
     /// Counts one tick. Returns whether to abandon the operations in flight, as all of them have timed out.
     // DIVERGES: a member that is silent while enough others have answered counts as failed after a timeout;
     // the C driver waits for it without a limit.
+    // Test: `each_kind_of_request_goes_on_without_a_silent_child_after_15_seconds`.
     #[cold]
     pub(super) fn tick(
         &mut self,

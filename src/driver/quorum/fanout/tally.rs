@@ -40,6 +40,7 @@ impl Tally {
     /// `EIO` if the sections exceed the buffers.
     // DIVERGES: each sector is voted on, so children that are wrong in different sectors don't fail the read;
     // the C driver votes on the whole range, on which no two children may agree.
+    // Test: `children_that_are_wrong_in_different_sectors_spoil_no_read`.
     pub(crate) fn count(
         operations: &mut ChildOperations,
         answered: &[(usize, &Replica)],

@@ -225,7 +225,7 @@ impl Ledger {
     /// Records a write that all children but the `failed` ones have done. Returns whether the write has
     /// succeeded.
     // DIVERGES: what a child has where it has missed a change does not win a vote; the C driver counts such a
-    // child like any other.
+    // child like any other. Test: `child_that_has_missed_a_write_does_not_bring_the_old_data_back`.
     #[cold]
     pub(crate) fn end_write(&mut self, range: ByteRange, began: Stamp, failed: &[ChildId]) -> bool {
         self.absent.iter_mut().for_each(|absent| absent.note_write(range));
@@ -270,7 +270,7 @@ impl Ledger {
 
     /// Begins a flush of all children of a node with the range `whole`.
     // DIVERGES: a flush needs children that have what was written; the C driver also counts children that
-    // have missed the writes.
+    // have missed the writes. Test: `flush_fails_if_only_a_child_that_has_missed_a_write_is_flushed`.
     #[inline]
     pub(crate) fn begin_flush(&mut self, whole: ByteRange) -> Flush {
         let mut flush = self.begin_child_flush();
@@ -427,6 +427,7 @@ impl Ledger {
 
     // DIVERGES: a child that may have lost its cache counts as having missed all writes since its last good
     // flush, if another child has them; the C driver goes on reading from it.
+    // Test: `child_whose_flush_has_failed_is_not_read_where_it_may_have_lost_data`.
     fn fail(&mut self, child: ChildId, errno: Option<Errno>, has_lost_cache: bool) {
         if self.works(child)
             || self.accounts.iter().filter(|account| account.works()).count() < self.rules.threshold
@@ -506,6 +507,7 @@ impl Ledger {
 
     /// Makes `child` the only source of those unsettled `ranges` that it may settle. Returns these ranges.
     // DIVERGES: a write that has failed is evened out; with the C driver the children differ for good.
+    // Test: `failed_write_leaves_the_old_or_the_new_data_on_all_children`.
     fn settle(&mut self, child: ChildId, ranges: Ranges) -> Ranges {
         let settled = self.account(child).map(|account| self.may_settle(account, ranges)).unwrap_or_default();
         for range in settled.iter() {
@@ -540,7 +542,7 @@ impl Ledger {
     }
 
     // DIVERGES: a child that is removed and added again lacks what it has missed; the C driver takes it for
-    // up to date.
+    // up to date. Test: `child_that_is_added_again_gets_what_it_has_missed_before_and_meanwhile`.
     fn add(&mut self, child: ChildId, origin: Origin, whole: ByteRange) {
         let mut account = Account::new(child, origin == Origin::Open, self.caches != Caches::Kept);
         let returning = self.absent.iter().position(|absent| origin == Origin::Returned(absent.id));

@@ -72,6 +72,7 @@ impl Section {
     /// breaks a tie, by confirming the version of a source.
     // DIVERGES: a read succeeds if the children that differ are known to be outdated; in the C driver they
     // keep it from the threshold.
+    // Test: `read_of_two_of_three_succeeds_with_one_source_and_a_child_that_is_catching_up`.
     pub(crate) fn elect(&self, answers: &[(ChildId, &[u8])]) -> Option<Winner> {
         let mut of_sources: Vec<_> =
             answers.iter().enumerate().filter(|(_, (child, _))| self.sources.contains(child)).collect();

@@ -28,7 +28,8 @@ pub(super) struct Plain {
 impl Plain {
     /// What each child of a node that is being opened is; `None` if a child has a superblock.
     // DIVERGES: blank children get no request while another child can't be read; the C driver knows no
-    // superblocks.
+    // superblocks. The unreadable child may be a member, and the blank ones new disks.
+    // Test: `blank_disk_beside_an_unreadable_member_is_neither_read_nor_written`.
     pub(super) async fn open<'a>(
         &self,
         rq: &Request,

@@ -146,7 +146,7 @@ impl Metadata {
 
     /// Waits until the superblocks mark the chunks of a write to members.
     // DIVERGES: children may have a superblock with a write-intent bitmap; the C driver takes all children
-    // for equal at each open.
+    // for equal at each open. Test: `member_that_had_dropped_out_is_stale_after_a_crash`.
     #[inline]
     pub(crate) async fn mark(&self, rq: &Request, range: ByteRange) -> Result<Intent<'_>, Errno> {
         let is_marked = self.with_set(|set| {

@@ -123,6 +123,7 @@ impl Replica {
     /// the ledger's mutex.
     // DIVERGES: a secondary that has failed once gets no further request; the C driver goes on writing when
     // the connection is back, although the secondary may have failed over meanwhile.
+    // Test: `secondary_that_has_failed_gets_no_request_also_after_the_stop`.
     pub(super) fn publish(&self, ledger: &Ledger, roster: &Roster) {
         let (health, role) = (ledger.link(self.id), roster.role(self.id));
         let refusal = match health {

@@ -103,6 +103,7 @@ impl Requests {
                 Err(Miss::Children(errno)) => {
                     // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not
                     // send one in fifo mode.
+                    // Test: `fifo_read_that_no_child_answers_gives_the_last_error_and_a_failure_event`.
                     event.failure(mirror.bs());
                     return Err(errno.into());
                 }
@@ -225,6 +226,7 @@ impl Requests {
     /// Reads all children again, with no write of the range in flight.
     // DIVERGES: children that differ are read again, without a write beside it; in the C driver a write that
     // has reached only some children makes the read fail, or healthy children seem bad.
+    // Test: `read_beside_a_write_that_has_reached_some_children_waits_for_it`.
     async fn ask_again<'a>(
         &'a self,
         rq: &Request,
@@ -267,6 +269,7 @@ impl Requests {
     /// read.
     // DIVERGES: a repair writes what has won, from private memory, and is skipped if the guest has written
     // the range meanwhile; the C driver writes the guest's buffer, which the guest may have changed by then.
+    // Test: `hostile_guest_changes_no_repair`.
     async fn repair(&self, rq: &Request, answers: &mut Answers<'_>, tally: &Tally, read: &Read<'_>) {
         let Read { range, began, .. } = *read;
         let losers =

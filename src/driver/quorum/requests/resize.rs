@@ -19,6 +19,7 @@ impl Requests {
     /// # Errors
     /// The error of the first child that failed, with the child's name.
     // DIVERGES: a quorum can be resized; the C driver can't.
+    // Test: `truncate_resizes_all_children_as_it_was_asked`.
     pub(crate) async fn truncate(&self, rq: &Request, length: NewLength) -> Result<(), Error> {
         // Use the node's length: a failed write may have grown some children.
         let (mirror, old) = (self.mirror(), self.mirror().bs().known_length());

@@ -32,6 +32,7 @@ impl Requests {
     /// The most frequent error of the children, if fewer than the threshold report a length.
     // DIVERGES: a child that gets another length, or loses its length, is ignored; in the C driver the
     // activation of the node fails then, and if the length may change, every request fails.
+    // Test: `quorum_length_is_the_longest_that_as_many_children_as_the_threshold_reach`.
     pub(crate) fn length(&self) -> Result<i64, Error> {
         if self.mirror().has_superblocks() {
             return Ok(self.mirror().whole().end());
@@ -98,6 +99,7 @@ impl Requests {
     /// `ENOMEM`.
     // DIVERGES: a child that can't tell is left out if it can't win a vote; the C driver reports data then,
     // so a copy of the image is fully allocated.
+    // Test: `block_status_leaves_a_child_that_fails_out_if_it_cannot_win_a_vote`.
     pub(crate) async fn block_status(
         &self,
         rq: &Request,

@@ -66,6 +66,7 @@ impl Requests {
     /// caller then writes the zeroes itself.
     // DIVERGES: a child that has no quick zeroes writes slow ones if another child has succeeded; in the C
     // driver that child counts as failed, and keeps its old data if enough others succeed.
+    // Test: `write_zeroes_that_one_child_cannot_do_quickly_is_done_slowly_there`.
     pub(crate) async fn write_zeroes(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
         if flags & QBR_REQ_NO_FALLBACK == 0 {
             return self.change(rq, Op::WriteZeroes(flags), range, None).await;
@@ -108,6 +109,7 @@ impl Requests {
     /// # Errors
     /// As for [`Requests::write`].
     // DIVERGES: children are flushed at the same time; the C driver flushes one after the other.
+    // Test: `changes_are_started_on_all_children_before_the_first_one_ends`.
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
         self.flush_unless(rq, || false).await
     }
@@ -139,6 +141,7 @@ impl Requests {
             };
             if !self.metadata.has_stand_in(rq, began, &mut retries).await {
                 // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
+                // Test: `changes_that_miss_the_threshold_give_the_error_that_most_have_and_a_failure_event`.
                 return Err(self.fail(errno, event));
             }
         }
@@ -161,7 +164,7 @@ impl Requests {
     /// of the guest's memory: the guest may change its memory meanwhile, and members that count as equal have
     /// to be equal.
     // DIVERGES: the node keeps the writes to members until a flush, and flushes by itself; the C driver
-    // forgets a write when it has ended.
+    // forgets a write when it has ended. Test: `write_that_all_members_have_lost_is_read_without_a_command`.
     #[inline]
     async fn begin_change(
         &self,
@@ -214,7 +217,7 @@ impl Requests {
             let Some((iov, _)) = bounced else { return Ok(()) };
             operations.fill(0, iov)?;
             // DIVERGES: a write that would make plain children look like members fails; the C driver knows no
-            // superblocks.
+            // superblocks. Test: `guest_can_not_write_a_label_to_plain_children`.
             if operations.bytes(0, 0, range.len())?.starts_with(LABEL_MAGIC) {
                 return Err(Errno::EPERM);
             }

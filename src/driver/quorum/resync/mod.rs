@@ -157,6 +157,7 @@ impl Resync {
 
     /// The rest of a round. Schedules the next one. In a coroutine of the node's event loop.
     // DIVERGES: a child that has missed writes gets them in the background; with the C driver it stays stale.
+    // Test: `resync_copies_only_what_the_child_has_missed`.
     pub(super) async fn run(&self, rq: &Request, metadata: &Metadata) {
         let (began, node) = (Instant::now(), metadata.mirror().node());
         self.probe(rq, metadata).await;

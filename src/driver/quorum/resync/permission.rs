@@ -25,6 +25,7 @@ impl Permission {
     /// The permissions that the node takes on a child, given the permissions of the node's parents.
     // DIVERGES: a node that is inactive does not ask for the write permission for repairs; the C driver does,
     // so its children can't become inactive, and a migration fails.
+    // Test: `permissions_of_an_inactive_node_are_without_writing_for_repairs`.
     pub(super) fn on_child(
         &self,
         mirror: &Mirror,
@@ -34,6 +35,7 @@ impl Permission {
         if mirror.bs().is_inactive() {
             // DIVERGES: an inactive node lets others write to its children; with the C driver the locks on
             // files stay, and the target of a migration can't take them.
+            // Test: `vm_migrates_with_a_member_missing_which_rejoins_on_the_target`.
             let own = permissions(false, parents);
             return Permissions { shared: own.shared | QBR_PERM_WRITE | QBR_PERM_RESIZE, ..own };
         }

@@ -162,6 +162,7 @@ impl Turn<'_> {
     /// Finds the blocks that a member can't read, among the ranges of its failed reads, and rewrites them
     /// from the other sources.
     // DIVERGES: a sector that one member can't read is rewritten; with the C driver it stays unreadable.
+    // Test: `sector_that_one_member_cannot_read_is_rewritten`.
     async fn rewrite_unreadable(&mut self, rq: &Request) {
         let (began, target, all) = (Instant::now(), self.target, self.target.writable_range());
         let failed = target.replica.take_unreadable();

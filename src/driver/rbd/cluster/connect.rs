@@ -90,6 +90,7 @@ pub(super) fn configure(options: &Options, key: Option<&CString>) -> Result<Clus
 /// The name that this librados has for a setting. Ceph 20 has dropped `auth_supported`, which management
 /// programs still put into file names.
 // DIVERGES: `auth_supported` works with Ceph 20; the C driver refuses the file name there.
+// Test: `rbd_open_takes_auth_supported_also_if_librados_has_dropped_it`.
 fn current_name<'a>(cluster: &Cluster, name: &'a CStr) -> &'a CStr {
     if name == c"auth_supported" && cluster.get(name).is_none() {
         return c"auth_client_required";
@@ -110,7 +111,8 @@ const TUNED: [(&CStr, &CStr); 4] = [
     (c"ms_tcp_prefetch_max_size", c"16384"),
     // librbd's default cache sends each write at once, so a process that is killed loses little that the
     // guest has not flushed.
-    // DIVERGES: cached writes wait this many seconds to be merged.
+    // DIVERGES: cached writes wait this many seconds to be merged. The C driver sends a write at once, or
+    // when the object's previous write has ended. Test: `rbd_open_makes_the_settings_in_their_order`.
     (c"rbd_cache_max_dirty_age", c"0.02"),
 ];
 

@@ -160,7 +160,7 @@ impl Settings {
 impl Sources {
     /// Takes the result of a read of the pool's overrides.
     // DIVERGES: a client that may not read the pool's settings goes on with a warning; librbd fails to open
-    // the image.
+    // the image. Test: `rbd_settings_of_the_pool_that_may_not_be_read_give_a_warning`.
     fn set_pool(&mut self, read: Result<Pairs, Error>) -> Result<(), Error> {
         self.is_pool_denied = read.as_ref().is_err_and(|error| error.errno().is_denied());
         if !self.is_pool_denied {

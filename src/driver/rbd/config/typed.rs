@@ -190,6 +190,7 @@ impl Config {
                 .unwrap_or(u32::MAX),
             is_exclusive: is_exclusive(resolver, circumstances.writes_without_lock),
             // DIVERGES: the map option `abort_on_full` makes writes to a full pool fail; librbd ignores it.
+            // Test: `rbd_write_at_a_quota_fails_with_enospc_and_says_so_once`.
             aborts_on_full: map_option(resolver, "abort_on_full").is_some(),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),
             quiesce_notification_attempts: resolver.get_at_most(
@@ -261,7 +262,7 @@ impl CacheConfig {
 /// Whether `rbd_cache` allows a cache. The node's `cache.direct` takes the place of the client's value, as in
 /// the C driver.
 // DIVERGES: `rbd_cache=true` of a pool or an image does not cache the writes of a node with
-// `cache.direct=on`.
+// `cache.direct=on`. With librbd that setting wins. Test: `rbd_settings_do_not_cache_a_direct_node`.
 fn is_cache_allowed(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> bool {
     let Some(found) = resolver.find(c"rbd_cache", boolean) else { return true };
     let is_override = found.level != Level::Client;
@@ -286,6 +287,7 @@ fn map_option(resolver: &mut Resolver<'_>, word: &str) -> Option<Found<bool>> {
 }
 
 // DIVERGES: the map option `exclusive` keeps a second writer out; librbd ignores it.
+// Test: `second_qemu_does_not_start_and_names_the_owner_that_has_not_written_yet`.
 fn is_exclusive(resolver: &mut Resolver<'_>, writes_without_lock: bool) -> bool {
     let found = map_option(resolver, "exclusive");
     if let Some(found) = found.as_ref().filter(|_| writes_without_lock) {
@@ -299,7 +301,7 @@ fn is_exclusive(resolver: &mut Resolver<'_>, writes_without_lock: bool) -> bool 
 
 /// The socket of the parent cache.
 // DIVERGES: `rbd_parent_cache_enabled` alone switches the cache on; librbd also needs
-// `rbd_plugins=parent_cache`.
+// `rbd_plugins=parent_cache`. Test: `rbd_copyup_reads_from_the_parent_cache`.
 fn parent_cache(resolver: &mut Resolver<'_>) -> Option<Arc<Path>> {
     let is_known =
         |text: &str| Some(text.split([',', ';', ' ']).all(|name| ["", "parent_cache"].contains(&name)));

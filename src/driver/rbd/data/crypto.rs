@@ -69,7 +69,8 @@ impl Crypto {
     ///
     /// # Errors
     /// As [`Crypto::encrypt`].
-    // DIVERGES: librbd decrypts such sectors, too, and reads garbage.
+    // DIVERGES: librbd decrypts such sectors, too, and reads garbage. This driver reads zeroes.
+    // Test: `sectors_that_were_never_written_are_zeroes`.
     pub(super) fn decrypt(
         &self,
         layout: Layout,

@@ -32,7 +32,8 @@ impl Allowance {
     ///
     /// # Errors
     /// If the list exceeds a limit with them.
-    // DIVERGES: lists in the cluster have limits.
+    // DIVERGES: lists in the cluster have limits. librbd reads any number of snapshots, settings or clients
+    // of a journal. Test: `rbd_endless_lists_are_refused_with_their_size`.
     pub fn take(&mut self, entries: usize, bytes: usize) -> Result<(), FormatError> {
         self.entries = self.entries.saturating_add(entries);
         self.bytes = self.bytes.saturating_add(bytes);

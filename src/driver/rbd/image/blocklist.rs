@@ -37,7 +37,9 @@ impl Recovery {
     /// # Errors
     /// [`Error::Blocklisted`] if the entry is still there, or the node stays down for this request; the
     /// librados error.
-    // DIVERGES: a client continues when its blocklisting has ended, if the lock is still its own.
+    // DIVERGES: a client continues when its blocklisting has ended, if the lock is still its own. With
+    // `exclusive-lock` librbd stays down.
+    // Test: `rbd_owner_continues_with_its_cached_writes_when_its_blocklisting_ends`.
     pub(super) async fn run(
         &self,
         rq: &Request,

@@ -196,7 +196,8 @@ impl Image {
 
     /// Has the worker acquire a free lock, if the read-ahead could have served a read with it. Does not wait.
     // DIVERGES: quick small reads of a writable disk acquire a free lock. A boot makes most of its reads
-    // before its first write.
+    // before its first write. With librbd only a write acquires the lock.
+    // Test: `rbd_guest_that_has_not_written_acquires_a_free_lock_and_reads_ahead`.
     fn lock_for_read_ahead(&self, range: ByteRange, config: &Config, reading: &Reading<'_>) {
         let owner = self.state.owner();
         let would_help =
@@ -258,7 +259,8 @@ impl Image {
     ) -> Result<(), Error> {
         // DIVERGES: zeroes on an image with mirror snapshots are data, unless the request may unmap. Between
         // two snapshots rbd-mirror misses that an object was truncated or removed, and its copy keeps the old
-        // data.
+        // data. With the C driver zeroes always free space.
+        // Test: `rbd_zeroes_on_an_image_with_a_mirror_snapshot_deallocate_only_if_they_may_unmap`.
         let check_may_deallocate =
             || if may_unmap || !self.state.has_mirror_snapshot() { Ok(()) } else { Err(Errno::ENOTSUP) };
         // Before the throttle, which will count the writes that the block layer sends instead.
@@ -308,7 +310,8 @@ impl Image {
 
     async fn grow(&self, rq: &Request, size: i64) -> Result<(), Error> {
         // DIVERGES: only a node's first write can't grow the image beside another owner, and never that of
-        // a running guest.
+        // a running guest. With the C driver a write past the end fails whenever another client owns the
+        // lock. Test: `rbd_first_write_does_not_grow_the_image_of_another_writer`.
         let is_vm_running = qemu::is_vm_running();
         let is_tool = self.state.owner().policy().is_tool(is_vm_running);
         // Another client may have grown the image already.
@@ -320,7 +323,8 @@ impl Image {
             return Ok(());
         }
         // DIVERGES: a smaller image stays so. QEMU takes this range for a part of the image, so another
-        // client has cut it off.
+        // client has cut it off. The C driver returns librbd's error, or grows the image again.
+        // Test: `rbd_write_that_finds_out_that_the_image_is_smaller_is_refused`.
         if size <= reported_size {
             return Err(Errno::EINVAL.into());
         }
@@ -329,13 +333,16 @@ impl Image {
     }
 
     /// See [`Rbd::flush`](crate::driver::rbd::Rbd::flush).
-    // DIVERGES: no flush succeeds as long as acknowledged bytes are missing.
+    // DIVERGES: no flush succeeds as long as acknowledged bytes are missing. With librbd's cache one flush
+    // reports a failed write, and the next ones succeed without its data.
+    // Test: `rbd_flush_fails_until_what_was_acknowledged_is_durable`.
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
         let _tracked = self.state.requests().track(Io::FLUSH);
         self.cache.saw_flush();
         let owner = self.state.owner();
         // DIVERGES: a flush acquires only a free lock. A request for it would take the lock from a VM after
-        // `qemu-img resize`.
+        // `qemu-img resize`. librbd requests the lock, and waits for it.
+        // Test: `rbd_flush_of_a_guest_takes_a_free_lock_back`.
         if owner.header.readiness.has(Reason::NotLocked) && owner.policy().want_for_flush() {
             owner.jobs.add(Job::AcquireOptional);
         }
@@ -402,6 +409,7 @@ impl Image {
 
     /// See [`Rbd::block_status`](crate::driver::rbd::Rbd::block_status).
     // DIVERGES: a range beyond the end is answered; the C driver aborts.
+    // Test: `rbd_range_that_another_client_has_cut_off_is_not_zero`.
     pub(crate) async fn block_status(
         &self,
         rq: &Request,

@@ -38,7 +38,8 @@ use crate::invariant::OrBroken;
 /// How long the main loop waits for another client to release the lock. The time that the cluster takes to
 /// answer does not count. A request in a coroutine waits as long as the owner lives.
 // DIVERGES: the main loop gives up on an owner that keeps the lock. It may be a node of this process, which
-// needs the main loop.
+// needs the main loop. The C driver blocks the monitor until the owner releases the lock.
+// Test: `rbd_snapshot_gives_up_on_a_node_of_this_process_that_keeps_the_lock`.
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an acquisition waits for a watch before it checks why there is none.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);

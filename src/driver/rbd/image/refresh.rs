@@ -464,7 +464,8 @@ impl Refresh {
     /// # Errors
     /// `ENOENT` if it was removed; the librados error.
     // DIVERGES: reads of a snapshot check the header. Only the header tells that the data is still the
-    // snapshot's.
+    // snapshot's. librbd reads without the header, and can get the image's newest data for a removed
+    // snapshot. Test: `rbd_snapshot_is_read_while_its_header_is_away`.
     pub(super) async fn validate_snapshot(&self, rq: &Request) -> Result<(), Error> {
         if self.state.data().snapshot.is_none() {
             return Ok(());

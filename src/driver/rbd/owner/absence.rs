@@ -32,7 +32,8 @@ impl Owner {
     ///
     /// # Errors
     /// `ENOSPC` in a full pool, unless the caller `waits_for_space`; the librados error.
-    // DIVERGES: a lock is broken only after its owner has had 3 s to renew its watch.
+    // DIVERGES: a lock is broken only after its owner has had 3 s to renew its watch. librbd breaks the lock
+    // of an owner without a watch at once. Test: `live_owner_keeps_its_lock`.
     pub(super) async fn doubt_watchers(
         &self,
         rq: &Request,

@@ -36,7 +36,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before an owner that hasn't answered is asked again.
 const RETRY: Duration = Duration::from_secs(1);
 /// How long the request is repeated after an owner's first refusal to release the lock (`EROFS`).
-// DIVERGES: a short refusal fails no write. A mistaken `rbd rm` refuses while it looks for watchers.
+// DIVERGES: a short refusal fails no write. A mistaken `rbd rm` refuses while it looks for watchers. With
+// librbd the write fails with EROFS. Test: `rbd_owner_that_refuses_for_a_moment_makes_no_write_fail`.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The next step after an attempt to acquire the lock.
@@ -264,7 +265,8 @@ impl Owner {
         refused.get_or_insert_with(|| (owner, Instant::now())).1.elapsed()
     }
 
-    // DIVERGES: a lock that goes back and forth gives a warning.
+    // DIVERGES: a lock that goes back and forth gives a warning. librbd says nothing.
+    // Test: `rbd_lock_that_goes_back_and_forth_gives_each_writer_one_warning`.
     fn warn_of_second_writer(&self, other: &Locker) {
         self.header.stats.warning(&format!(
             "rbd image '{}' passes its exclusive lock back and forth with {}. If that is a second VM, stop \

@@ -26,7 +26,9 @@ const MAX_RESULTS: usize = 1024;
 /// The most requests at a time. Each has a thread.
 const MAX_THREADS: usize = 64;
 /// The result of an interrupted operation that needs the image's key. Unlike `ERESTART` it is final.
-// DIVERGES: librbd leaves such an operation to the requester, which destroys data if it has no key.
+// DIVERGES: librbd leaves such an operation to the requester, which destroys data if it has no key. Here the
+// requester gets ECANCELED before the lock is released.
+// Test: `rbd_flatten_with_a_key_gets_a_final_result_before_the_lock_is_released`.
 const CANCELED: Errno = Errno::ECANCELED;
 
 /// The table of requests of one image.

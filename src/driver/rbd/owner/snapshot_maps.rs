@@ -173,7 +173,7 @@ pub(crate) async fn of_head(
 /// first. Once an update has failed on a map that a diff could use, the older maps are only flagged as
 /// invalid.
 // DIVERGES: the maps of snapshots are updated in order; librbd updates ten at a time, and a diff in between
-// reports zeroes.
+// reports zeroes. Test: `rbd_diffs_stay_right_when_the_map_of_one_snapshot_cannot_be_updated`.
 pub(crate) async fn before_copyup(
     header: &Header,
     rq: &Request,

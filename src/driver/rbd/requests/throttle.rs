@@ -30,7 +30,8 @@ impl Throttle {
     ///
     /// # Errors
     /// `ENOMEM`.
-    // DIVERGES: a drain does not wait for a limit.
+    // DIVERGES: a drain does not wait for a limit. With librbd `stop` and a migration wait until the limit
+    // has let all requests pass. Test: `rbd_limit_does_not_hold_up_a_drain_and_counts_afterwards`.
     pub(super) async fn wait(
         &self,
         rq: &Request,

@@ -160,7 +160,7 @@ impl Layout {
     /// # Errors
     /// If the objects or the units are too small.
     // DIVERGES: layouts with tiny pieces are refused. One request would take an operation for every few
-    // bytes.
+    // bytes. librbd opens such an image. Test: `rbd_layout_with_tiny_pieces_is_refused`.
     pub fn for_open(self) -> Result<Self, LayoutError> {
         const MAX_UNITS: u64 = (1 << MAX_ORDER) / MIN_NEW_STRIPE_UNIT;
         const MAX_OBJECTS_OF_SECTOR: u64 = 1 << (MAX_ORDER - DEFAULT_ORDER);

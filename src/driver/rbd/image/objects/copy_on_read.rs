@@ -76,7 +76,9 @@ impl CopyOnRead {
     }
 
     /// Copies some objects, and queues the job for the next ones. One call at a time.
-    // DIVERGES: copy-on-read waits until this client owns the exclusive lock.
+    // DIVERGES: copy-on-read waits until this client owns the exclusive lock. With librbd a read acquires the
+    // lock, also on the target of a migration.
+    // Test: `rbd_copy_on_read_waits_until_a_write_has_acquired_the_lock`.
     pub(crate) async fn run(&self, rq: &Request) {
         let jobs = &self.objects.state().owner().jobs;
         if !self.is_enabled() {

@@ -296,7 +296,7 @@ impl DeepCopy {
     /// Whether the target will show less of the source's parent than the source does. `snapshots` are those
     /// of [`DeepCopy::snapshots`].
     // DIVERGES: snapshots that `rbd migration prepare` has detached from their parent get its data; with
-    // librbd they lose it.
+    // librbd they lose it. Test: `source_is_a_clone`.
     fn lacks_parent(&self, record: &Source, snapshots: &[Arc<Parents>]) -> bool {
         let own = self.state.snapshots();
         let detached: BTreeSet<u64> =

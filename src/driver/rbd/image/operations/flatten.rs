@@ -25,6 +25,7 @@ pub(super) async fn run(task: Task<'_>) -> Result<Option<ParentSpec>, Error> {
         return Err(Errno::EINVAL.into());
     }
     // DIVERGES: a clone with a key of its own is not flattened without that key; librbd destroys it.
+    // Test: `rbd_clone_with_a_key_of_its_own_is_not_flattened_without_the_key`.
     if state.data().crypto.is_none() && own_luks_header(task).await?.is_some() {
         return Err(Error::FlattenWithoutKey);
     }

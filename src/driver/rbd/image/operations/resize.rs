@@ -183,7 +183,8 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
     if new > old && context.is_migrating {
         // DIVERGES: what a shrink has cut off a migration's target reads as zeroes when the image grows
         // again.
-        // The shrink has cut the objects that have bytes below the old end.
+        // The shrink has cut the objects that have bytes below the old end. With librbd the source's data is
+        // back. Test: `rbd_migration_is_right_at_every_point_of_`.
         let shown = || objects_between(state.layout(), old.unsigned_abs(), size.min(source_size));
         task.discard(context).create_empty(shown).await?;
     }

@@ -22,7 +22,8 @@ use crate::errno::Errno;
 use crate::host::{run_parallel, Mutex};
 
 /// Gives the image the size and the objects of the snapshot with that name.
-// DIVERGES: the target of a migration is not rolled back before the migration is executed.
+// DIVERGES: the target of a migration is not rolled back before the migration is executed. librbd rolls it
+// back, and leaves wrong data. Test: `rollback_is_refused_until_the_migration_is_executed`.
 pub(super) async fn run(
     task: Task<'_>,
     context: &mut WriteContext,

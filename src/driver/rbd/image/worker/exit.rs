@@ -63,8 +63,11 @@ pub(super) fn has_begun() -> bool {
     RUNNING.lock().is_none()
 }
 
-// DIVERGES: the exit waits a minute at most for a cluster that does not answer.
-// DIVERGES: an exit without a close releases the lock.
+// DIVERGES: the exit waits a minute at most for a cluster that does not answer. The C driver's close waits
+// until the cluster answers.
+// Test: `rbd_close_of_a_cluster_that_does_not_answer_takes_three_seconds_and_warns`.
+// DIVERGES: an exit without a close releases the lock. The C driver leaves its lock and its watch.
+// Test: `rbd_exit_without_a_close_leaves_no_lock_and_no_watch`.
 fn stop_all() {
     let begun = Instant::now();
     let images = mem::take(&mut *RUNNING.lock()).unwrap_or_default();

@@ -254,6 +254,7 @@ impl Worker {
     /// Acknowledges Quiesce when no write is cached or in flight, and blocks writes until the snapshot is
     /// made.
     // DIVERGES: Quiesce blocks writes; librbd acknowledges it at once.
+    // Test: `rbd_write_after_quiesce_waits_for_unquiesce_and_keeps_the_snapshot`.
     async fn quiesce(&self, rq: &Request, mut acks: Vec<Ack>) {
         let Image { state, lock, objects, .. } = &*self.image;
         let block = async {

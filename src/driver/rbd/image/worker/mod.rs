@@ -158,7 +158,7 @@ impl Image {
     /// `EIO` if acknowledged bytes can't be written. `ETIMEDOUT` if an OSD may still execute a write that has
     /// timed out, and the image has no lock for which the next process would have to wait.
     // DIVERGES: a write that has timed out must not be done after the next owner's. The C driver knows of
-    // none.
+    // none. Test: `rbd_node_without_a_lock_stays_active_while_a_write_may_still_be_done`.
     pub(crate) fn inactivate(&self, node: Bs) -> Result<(), Error> {
         // QEMU has not flushed the node with `cache.no-flush`, nor for `blockdev-set-active`.
         if !self.cache.is_clean() {
@@ -221,7 +221,9 @@ impl Image {
     ///
     /// # Errors
     /// Why the header can't be read. The node stays inactive until another attempt succeeds.
-    // DIVERGES: after an activation writes wait for the header. The previous process may have changed it.
+    // DIVERGES: after an activation writes wait for the header. The previous process may have changed it. The
+    // C driver doesn't read the header at an activation.
+    // Test: `rbd_node_becomes_active_without_its_header_if_no_change_was_announced`.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
         self.state.stats().event("the node is activated");
         self.activate();

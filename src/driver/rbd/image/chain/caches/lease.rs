@@ -44,7 +44,8 @@ impl Lease {
     /// Whether the cluster has lately confirmed the lock, during this tenure. Starts the next check if it is
     /// due, and the `pace` of the reads pays for it. Does not wait.
     // DIVERGES: a client that is cut off reads its blocks until the deadline. Only a round trip for each read
-    // would prevent that.
+    // would prevent that. librbd reads nothing while it is cut off.
+    // Test: `guest_that_is_cut_off_soon_gets_nothing_that_was_read_ahead`.
     pub(super) fn is_valid(&self, owner: &Owner, tenure: u64, pace: &Pace) -> bool {
         let mut state = self.0.lock();
         let (now, last) = (Instant::now(), state.last.filter(|last| last.tenure == tenure));
