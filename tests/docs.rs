@@ -156,6 +156,52 @@ mod tests {
         }
     }
 
+    /// The lines of a Markdown document outside of its blocks of code.
+    fn prose(document: &str) -> impl Iterator<Item = &str> {
+        document.split("```").step_by(2).flat_map(str::lines)
+    }
+
+    /// The anchors that GitHub gives to the headings of a document. A repeated heading gets a number.
+    fn anchors(document: &str) -> BTreeSet<String> {
+        let mut anchors = BTreeSet::new();
+        for line in prose(document).filter(|line| line.starts_with('#')) {
+            let Some(title) = line.trim_start_matches('#').strip_prefix(' ') else { continue };
+            let mut anchor = title.trim().to_lowercase().replace(' ', "-");
+            anchor.retain(|c| c.is_alphanumeric() || "-_".contains(c));
+            let numbered = (1..=anchors.len()).map(|number| format!("{anchor}-{number}"));
+            let free = [anchor.clone()].into_iter().chain(numbered).find(|name| !anchors.contains(name));
+            anchors.extend(free);
+        }
+        anchors
+    }
+
+    #[test]
+    fn anchors_are_those_of_github() {
+        let document = "# QEMU 11.1\n## A `b_c`, d's\n```sh\n# comment\n```\n#1 is text\n### QEMU 11.1\n";
+        assert_eq!(Vec::from_iter(anchors(document)), ["a-b_c-ds", "qemu-111", "qemu-111-1"]);
+    }
+
+    #[test]
+    fn every_anchor_of_a_link_is_a_heading() {
+        let (mut links, mut dead) = (Vec::new(), Vec::new());
+        for (path, text) in documents() {
+            for rest in text.split("](").skip(1) {
+                let link = rest.split(')').next().unwrap_or_default();
+                let Some((file, anchor)) = link.split_once('#').filter(|_| !link.contains("://")) else {
+                    continue;
+                };
+                let page = Path::new(&path);
+                let page = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
+                if !anchors(&read(page)).contains(anchor) {
+                    dead.push(format!("{path}: {link}"));
+                }
+                links.push(link.to_owned());
+            }
+        }
+        assert!(links.len() > 20, "the links were not found: {links:?}");
+        assert!(dead.is_empty(), "links to headings that don't exist: {dead:#?}");
+    }
+
     /// The sections that a source cites: "sections 3.1 to 3.3 and 5." gives 3.1, 3.3 and 5.
     fn cited_sections(text: &str) -> Vec<String> {
         // A citation may go on in the next line of a comment.
