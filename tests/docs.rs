@@ -202,6 +202,29 @@ mod tests {
         assert!(dead.is_empty(), "links to headings that don't exist: {dead:#?}");
     }
 
+    /// The names between `before` and `after` in the files, with repetitions. Placeholders don't count.
+    fn names_between(files: &[(String, String)], before: &str, after: &str) -> Vec<String> {
+        let rests = files.iter().flat_map(|(_, text)| text.split(before).skip(1));
+        let names = rests.filter_map(|rest| Some(rest.split_once(after)?.0));
+        names.filter(|name| *name != "NAME").map(str::to_owned).collect()
+    }
+
+    /// Most of the tests that run these blocks need servers, so they would find a lost marker late.
+    #[test]
+    fn every_tested_block_has_one_marker_and_every_marker_a_test() {
+        let mut manual = files("docs");
+        manual.push(("README.md".to_owned(), read("README.md")));
+        let mut markers = BTreeSet::new();
+        for name in names_between(&manual, "<!--test:", "-->") {
+            assert!(markers.insert(name.clone()), "the manual has the marker {name} twice");
+        }
+        let used = BTreeSet::from_iter(names_between(&files("tests"), "manual.block(\"", "\""));
+        assert!(used.len() > 20, "the tests were not found: {used:?}");
+        let (lost, idle) = (&used - &markers, &markers - &used);
+        assert!(lost.is_empty(), "tests run blocks that have no marker in the manual: {lost:?}");
+        assert!(idle.is_empty(), "no test runs these blocks of the manual: {idle:?}");
+    }
+
     /// The sections that a source cites: "sections 3.1 to 3.3 and 5." gives 3.1, 3.3 and 5.
     fn cited_sections(text: &str) -> Vec<String> {
         // A citation may go on in the next line of a comment.

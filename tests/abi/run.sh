@@ -30,7 +30,7 @@ while [[ ${1:-} == -* ]]; do
 done
 failed=0
 
-need_packages gcc libc6-dev binutils pkg-config libglusterfs-dev librados-dev libxxhash-dev make
+need_packages gcc libc6-dev binutils pkg-config libglusterfs-dev librados-dev libxxhash-dev make python3
 [[ ${variants[*]} != valgrind ]] || need_packages valgrind
 # Outside of a tree of its own this builds what is not up to date; with QBR_ABI_NO_ARCHIVE=1 the archive is
 # taken as it is.
@@ -85,7 +85,9 @@ check_example() {
     outcome "$status" "example: rbd-name.c links $1 without ignoring a symbol, and prints what it says"
     sed 's/^/# /' "$out/example.diff"
 }
-check_example "by the README's lines" build/rbd-name "$(sed -n '/^cc /,/ -o /p' "$QBR_TOP/README.md")"
+documented=$(cd "$QBR_TOP/tests/qemu" &&
+    python3 -Bc 'from lib import manual; print(manual.block("c-example"))')
+check_example "by the README's lines" build/rbd-name "$(sed -n '/^cc /,/ -o /p' <<< "$documented")"
 # Only the release archive is ever installed.
 [[ $profile == dev ]] ||
     check_example "by pkg-config" ./rbd-name "$(sed -n 's/^.*\$ cc /cc /p' "$QBR_TOP/examples/rbd-name.c")"

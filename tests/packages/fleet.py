@@ -30,6 +30,7 @@ sys.dont_write_bytecode = True
 
 from follow import DEADLINE, LIBVIRTD, OURS, QEMU, QUORUM, Booted  # noqa: E402
 from follow import add_backports, built_packages, create_bare_tree  # noqa: E402
+from lib import manual  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, TOP, Tree, kill_all  # noqa: E402
 from lib.harness import check, check_equal  # noqa: E402
@@ -42,10 +43,8 @@ KEY, KEY_FILE = "packages@example.org", "qemu-block-rs.asc"
 DOMAINS = ("web", "canary", "plain", "exempt")
 
 
-def manual(heading, pattern=r"```\w+\n(.*?)```"):
-    """The first match below a heading of docs/installing.md; by default its first example."""
-    with open(os.path.join(TOP, "docs", "installing.md"), encoding="utf-8") as file:
-        return re.search(rf"# {re.escape(heading)}\n.*?{pattern}", file.read(), re.DOTALL)[1]
+def qemu_env(text):
+    return re.search(r"<qemu:env .*?>", text)[0]
 
 
 def use_own_packages(cleanup):
@@ -82,7 +81,8 @@ class Repository:
         subprocess.run(["gpgconf", "--kill", "all"], env=self.environment, check=False)
 
     def create_key(self, key=KEY, passphrase=""):
-        command = manual("Build a repository", r"\ngpg ([^#]*)").replace(KEY, key).split()
+        command = re.search(r"(?m)^gpg ([^#]*)", manual.block("repository-build"))[1]
+        command = command.replace(KEY, key).split()
         subprocess.run(
             ["gpg", "--batch", "--pinentry-mode", "loopback", "--passphrase", passphrase, *command],
             env=self.environment,
@@ -175,7 +175,7 @@ class Host(Booted):
         check_equal(said.strip(), "")
 
     def migrate(self, name, destination):
-        command = manual("4. Migrate the other VMs").replace(" web ", f" {name} ")
+        command = manual.block("fleet-migrate").replace(" web ", f" {name} ")
         command = command.replace(
             "qemu+ssh://host2/system", f"qemu+unix:///system?socket={destination.socket}"
         )
@@ -220,15 +220,14 @@ class RollOut:
             image,
         )
 
-    def follow_manual(self, host, heading):
-        done = self.repository.run_in(host, manual(heading))
+    def follow_manual(self, host, commands):
+        done = self.repository.run_in(host, commands)
         check(done.status == 0, done)
 
     def build_image(self):
         """As in a container, the commands see no other process."""
-        return self.repository.run_in(
-            self.image, manual("Containers", r"\nRUN (.*?)```"), "unshare", "--pid", "--fork", "--mount-proc"
-        )
+        command = manual.block("container").split("\nRUN ", 1)[1]
+        return self.repository.run_in(self.image, command, "unshare", "--pid", "--fork", "--mount-proc")
 
     def suite_without_packages_is_refused(self):
         done = self.repository.publish(suite="trixie-backports")
@@ -292,7 +291,7 @@ class RollOut:
         self.first.start_domain("web")
         self.first.write_disk("web", 1)
         for host in (self.first, self.second):
-            self.follow_manual(host, "Install on each host")
+            self.follow_manual(host, manual.block("fleet-install"))
         self.first.start_domain("plain")
         self.first.expect(0, web=STOCK, plain=STOCK)
 
@@ -303,7 +302,7 @@ class RollOut:
         self.first.libvirt.write(
             "/etc/ceph/ceph.client.vm.keyring", f"[client.vm]\nkey = {self.ceph.key('vm')}\n"
         )
-        done = self.repository.run_in(self.first, manual("1. Check").replace("USER POOL", "vm rbd"))
+        done = self.repository.run_in(self.first, manual.block("fleet-check").replace("USER POOL", "vm rbd"))
         shutil.rmtree(self.first.path("/etc/ceph"))
         check(
             done.status == 0 and "OK: 2 images checked" in done.out and "OK: 4 images checked" in done.out,
@@ -315,7 +314,7 @@ class RollOut:
         check(done.status == 3 and "give --conf" in done.out, done)
 
     def canary_gets_our_driver_on_a_host_with_that_of_qemu(self):
-        self.first.start_domain("canary", manual("2. Start a canary", r"(<qemu:env .*?>)"))
+        self.first.start_domain("canary", qemu_env(manual.block("fleet-canary")))
         self.first.write_disk("canary", 1)
         self.first.expect(0, web=STOCK, plain=STOCK, canary=US)
 
@@ -325,7 +324,7 @@ class RollOut:
         self.second.migrate("canary", self.first)
 
     def vm_gets_our_driver_by_a_live_migration_to_a_switched_host(self):
-        self.follow_manual(self.second, "3. Switch the hosts")
+        self.follow_manual(self.second, manual.block("fleet-switch"))
         self.first.migrate("web", self.second)
         self.second.write_disk("web", 2)
         self.second.expect(0, web=US)
@@ -338,13 +337,13 @@ class RollOut:
         self.first.libvirt.virsh("undefine", "web")
 
     def switched_host_warns_until_its_vms_are_restarted(self):
-        self.follow_manual(self.first, "3. Switch the hosts")
+        self.follow_manual(self.first, manual.block("fleet-switch"))
         self.first.expect(1, plain=STOCK, canary=US)
         self.first.restart_domain("plain")
         self.first.expect(0, plain=US, canary=US)
 
     def one_vm_gets_the_driver_of_qemu_on_a_switched_host(self):
-        self.first.start_domain("exempt", manual("Going back", r"(<qemu:env .*?>)"))
+        self.first.start_domain("exempt", qemu_env(manual.block("fleet-go-back")))
         self.first.expect(0, plain=US, canary=US, exempt=STOCK)
 
     def repository_gets_the_modules_for_a_new_qemu_once(self):
@@ -362,7 +361,7 @@ class RollOut:
 
     def modules_for_the_new_qemu_are_installed_before_it(self):
         before = self.first.module_packages()
-        self.follow_manual(self.first, "With a repository")
+        self.follow_manual(self.first, manual.block("fleet-update"))
         self.first.apt("autoremove")
         check(before < self.first.module_packages(), self.first.module_packages())
         self.first.restart_domain("plain")

@@ -24,6 +24,7 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
 sys.dont_write_bytecode = True
 
+from lib import manual  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, TOP, Tree, kill_all, spawn  # noqa: E402
 from lib.harness import Failure, Skip, check, check_equal, check_server, wait_for  # noqa: E402
@@ -601,12 +602,7 @@ class Updates:
         self.write("/etc/ceph/ceph.conf", f"[global]\nmon_host = {host}:{port}\n")
         self.write("/etc/ceph/ceph.client.admin.keyring", f"[client.admin]\nkey = {self.ceph.key('admin')}\n")
         self.write("/etc/apt/apt.conf.d/yes", 'APT::Get::Assume-Yes "true";\n')
-        with open(os.path.join(TOP, "docs", "rbd.md"), encoding="utf-8") as manual:
-            self.tree.shell(
-                "bash",
-                "-ec",
-                re.search(r"### One cache for the host.*?```sh\n(.*?)```", manual.read(), re.DOTALL)[1],
-            )
+        self.tree.shell("bash", "-ec", manual.block("rbd-host-cache"))
 
     def domains_get_our_drivers_after_an_update_and_a_reboot_at_once(self):
         self.write(

@@ -21,8 +21,9 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
 sys.dont_write_bytecode = True
 
-from fleet import US, Host, manual  # noqa: E402
+from fleet import US, Host  # noqa: E402
 from follow import DEADLINE, PACKAGES, QEMU, create_bare_tree  # noqa: E402
+from lib import manual  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, TOP, Tree, kill_all  # noqa: E402
 from lib.harness import check, check_equal  # noqa: E402
@@ -44,10 +45,6 @@ KEPT = {
 }
 
 
-def examples(text):
-    return re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
-
-
 def commands(example):
     return [line.partition(" #")[0].strip() for line in example.splitlines()]
 
@@ -57,9 +54,8 @@ class Installation:
 
     def __init__(self, host):
         self.host = host
-        with open(os.path.join(TOP, "README.md"), encoding="utf-8") as file:
-            self.readme = re.search(r"\n## Install on one .*?\n## ", file.read(), re.DOTALL)[0]
-        (self.build, *self.install), self.switch = map(commands, examples(self.readme))
+        self.build, *self.install = commands(manual.block("readme-install"))
+        self.switch = commands(manual.block("readme-switch"))
 
     def paste(self, *lines, status=0):
         """The user runs these lines in the source directory. All that they print."""
@@ -101,11 +97,12 @@ class Installation:
         return self
 
     def manual_has_the_commands_of_the_readme(self):
-        found = examples(manual("One host", r"(.*?)\n## "))
+        found = manual.block("host-install"), manual.block("host-switch")
         check_equal(list(map(commands, found)), [[self.build, *self.install], self.switch])
 
     def build_installs_only_what_the_readme_names(self):
-        named = re.findall(r"`(.*?)`", re.search(r"installs only\s(.*?)\.\n", self.readme, re.DOTALL)[1])
+        promise = re.search(r"installs only\s(.*?)\.\n", manual.block("readme-host-packages"), re.DOTALL)[1]
+        named = re.findall(r"`(.*?)`", promise)
         plan = self.host.shell("apt-get", "--simulate", "--no-install-recommends", "install", *named)
         before = self.packages()
         said = self.paste(self.build)
@@ -133,14 +130,14 @@ class Installation:
     def advice_of_status_brings_the_modules_for_a_newer_qemu(self):
         self.host.apt("install", "--no-install-recommends", "-t", "trixie-backports", *QEMU)
         advice = self.host.advice()
-        check_equal([advice], commands(manual("On one host")))
+        check_equal([advice], commands(manual.block("host-update")))
         said = self.paste(advice)
         check("==> source package" not in said, said)
         self.host.libvirt.virsh("start", "web")
         self.host.expect(0, web=US)
 
     def readme_has_the_way_back(self):
-        self.paste(re.search(r"To go back, run `(.*?)`", self.readme)[1])
+        self.paste(re.search(r"To go back, run `(.*?)`", manual.block("readme-go-back"))[1])
         self.host.restart_domain("web")
         check_equal(self.host.shell("dpkg", "--verify", "qemu-block-extra"), "")
 

@@ -3,10 +3,10 @@
 
 import contextlib
 import json
-import os
 import random
 import time
 
+from lib import manual
 from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.nbd import WRITE, Client
 from lib.nbd_server import Server
@@ -171,10 +171,8 @@ def close_with_a_stale_server_warns(t):
 # --- the manual's checks ------------------------------------------------------------------------------------
 
 
-def documented(title):
-    """The commands of the first block of JSON behind a line of the manual."""
-    with open(os.path.join(os.path.dirname(__file__), "../../../docs/quorum.md"), encoding="utf-8") as page:
-        text = page.read().split(title, 1)[1].split("```json\n", 1)[1].split("```", 1)[0]
+def documented(text):
+    """The commands of a block of JSON."""
     commands = []
     while text.strip():
         command, end = json.JSONDecoder().raw_decode(text.strip())
@@ -196,7 +194,7 @@ def image(t, name):
 
 def documented_scrub(daemon, client):
     """The counts of a scrub beside writes: differing, repaired, undecided and unchecked bytes."""
-    start, query = documented("### Scrub")
+    start, query = documented(manual.block("quorum-scrub"))
     daemon.raw(*start)
 
     def has_finished():
@@ -232,7 +230,7 @@ def documented_scrub_and_resync_of_two_children_work_beside_a_guest(t):
         damage(t, 1)
         with client_of(t, daemon) as client:
             check_equal(documented_scrub(daemon, client), [512, 0, 512, 0])
-            for name, arguments in documented("### Overwrite one child"):
+            for name, arguments in documented(manual.block("quorum-overwrite")):
                 daemon.raw(name, arguments)
             wait_until_whole(daemon)
         check(image(t, "child0") == image(t, "child1") == NEW + bytes(MIB - 4096), "the children")

@@ -8,7 +8,7 @@ import socket
 import subprocess
 from xml.etree import ElementTree
 
-from lib.cell import TOP
+from lib import manual
 from lib.harness import check, check_equal, test, wait_for
 from lib.qmp import Machine
 from lib.quorum_tool import HEADER, content, tool
@@ -24,14 +24,14 @@ class Reader:
 
     def __init__(self, t):
         self.t, self.port, self.servers, self.vm = t, free_port(), {}, None
-        with open(os.path.join(TOP, "docs", "quorum.md"), encoding="utf-8") as page:
-            self.text = (
-                page.read()
-                .replace("10.0.0.", "127.0.0.")
-                .replace("/vm1 ", f":{self.port}/vm1 ")
-                .replace("/vm1\n", f":{self.port}/vm1\n")
-            )
-        self.text = self.text.replace("10809", str(self.port)).replace("/var/lib/libvirt/images/", "")
+        # What the reader types instead of the manual's words, in this order.
+        self.replacements = {
+            "10.0.0.": "127.0.0.",
+            "/vm1 ": f":{self.port}/vm1 ",
+            "/vm1\n": f":{self.port}/vm1\n",
+            "10809": str(self.port),
+            "/var/lib/libvirt/images/": "",
+        }
 
     def __enter__(self):
         return self
@@ -48,16 +48,17 @@ class Reader:
         with open(self.t.path("old"), "wb") as file:
             file.write(OLD)
         self.t.img("convert", "-f", "raw", "-O", "qcow2", "old", "vm1.qcow2")
-        self.run_tool("**2. On the VM's host**")
+        self.run_tool(manual.block("quorum-create"))
 
-    def block(self, title, language):
-        """The first block of that language behind the title."""
-        return self.text.split(title, 1)[1].split(f"```{language}\n", 1)[1].split("```", 1)[0]
+    def adapted(self, block):
+        for old, new in self.replacements.items():
+            block = block.replace(old, new)
+        return block
 
     def start_server(self, number):
         with open(self.t.path(f"member{number}"), "ab") as file:
             file.truncate(HEADER + 2 * SIZE)
-        line = self.block("**1. On each server**", "sh").split("ExecStart=")[1].split("\n")[0]
+        line = self.adapted(manual.block("quorum-server")).split("ExecStart=")[1].split("\n")[0]
         words = (
             line.replace("127.0.0.1", f"127.0.0.{number}")
             .replace("/srv/vm1.member", f"member{number}")
@@ -75,14 +76,12 @@ class Reader:
         self.servers[number].kill()
         self.servers.pop(number).wait()
 
-    def run_tool(self, title, *more):
-        tool(self.t, *shlex.split(self.block(title, "sh"))[2:], *more)
+    def run_tool(self, block, *more):
+        tool(self.t, *shlex.split(self.adapted(block))[2:], *more)
 
     def start_vm(self):
-        words = [
-            word.get("value")
-            for word in ElementTree.fromstring(self.block("**3. Define the VM**", "xml")).findall(".//{*}arg")
-        ]
+        domain = ElementTree.fromstring(self.adapted(manual.block("quorum-domain")))
+        words = [word.get("value") for word in domain.findall(".//{*}arg")]
         # Only the distribution's emulator is sure to have the machine and its firmware.
         machine = ["-M", "q35", "-S", "-global", "virtio-blk-device.share-rw=on"]
         self.vm = Machine(self.t.cell, self.t.work, *(machine + words if self.t.cell.suite else words[:2]))
@@ -97,19 +96,20 @@ class Reader:
             said = self.vm.io("q", command)
             check("write failed" not in said and "Error" not in said, said)
 
-    def run_commands(self, title):
+    def run_commands(self, block):
         """Sends the commands of a block to the monitor; the last result."""
-        text = self.block(title, "json").strip()
+        text = self.adapted(block).strip()
         while text:
             command, end = json.JSONDecoder().raw_decode(text)
             result, text = self.vm.raw(command["execute"], command["arguments"]), text[end:].strip()
         return result
 
+    def children(self):
+        return self.run_commands(manual.block("quorum-status"))
+
     def wait_for_states(self, **wanted):
         def states():
-            return {
-                child["node-name"]: child["state"] for child in self.run_commands("### Monitor the members")
-            }
+            return {child["node-name"]: child["state"] for child in self.children()}
 
         wait_for(lambda: wanted.items() <= states().items(), 60, f"the states {wanted}")
         return states()
@@ -130,10 +130,10 @@ def vm_survives_the_loss_of_a_disk_its_replacement_and_a_power_cut(t):
         reader.kill_server(2)
         reader.write()
         reader.start_server(4)
-        old = reader.run_commands("### Monitor the members")[1]["member"]
-        reader.text = reader.text.replace("lost:UUID", f"lost:{old}")
-        reader.run_commands("**While the VM runs**")
-        reader.run_commands("Remove the old member:")
+        old = reader.children()[1]["member"]
+        reader.replacements["lost:UUID"] = f"lost:{old}"
+        reader.run_commands(manual.block("quorum-add-member"))
+        reader.run_commands(manual.block("quorum-remove-member"))
         check_equal(reader.wait_for_states(d="in-sync"), dict.fromkeys("acd", "in-sync"))
         wait_for(lambda: "is whole again" in reader.vm.output(), 60, "the line in the log")
         reader.vm.io("q", "write -P 0x6e 0 4k")
@@ -141,13 +141,13 @@ def vm_survives_the_loss_of_a_disk_its_replacement_and_a_power_cut(t):
         for number in (1, 3, 4):
             reader.kill_server(number)
             reader.start_server(number)
-        reader.text = reader.text.replace("127.0.0.2", "127.0.0.4")
+        reader.replacements["127.0.0.2"] = "127.0.0.4"
         reader.start_vm()
         reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
         reader.check_members((1, 3, 4), NEW)
         check(reader.vm.quit() == 0, reader.vm.output())
         os.unlink(t.path("vm1.qcow2"))
-        reader.run_tool("### Back to a plain image")
+        reader.run_tool(manual.block("quorum-export"))
         t.img("convert", "-f", "qcow2", "-O", "raw", "vm1.qcow2", "exported")
         check(content(t, "exported") == NEW, "the export")
 
@@ -160,7 +160,7 @@ def server_that_was_down_at_the_start_is_taken_back(t):
         reader.start_vm()
         reader.write()
         reader.start_server(2)
-        reader.run_commands("**If the server was down when the VM started**")
+        reader.run_commands(manual.block("quorum-take-back"))
         reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
         reader.check_members((1, 2, 3), NEW)
 
@@ -174,11 +174,7 @@ def empty_disk_that_the_vm_has_started_with_becomes_the_member(t):
         reader.start_server(2)
         reader.start_vm()
         reader.wait_for_states(b="foreign")
-        (old,) = [
-            child["member"]
-            for child in reader.run_commands("### Monitor the members")
-            if child["state"] == "missing"
-        ]
+        (old,) = [child["member"] for child in reader.children() if child["state"] == "missing"]
         for value in ("new:b", f"lost:{old}"):
             reader.vm.raw("qom-set", {"path": "/quorum/q", "property": "resync", "value": value})
         check_equal(reader.wait_for_states(b="in-sync"), dict.fromkeys("abc", "in-sync"))
@@ -191,7 +187,7 @@ def member_is_replaced_while_the_vm_is_shut_down(t):
         reader.set_up()
         reader.kill_server(2)
         reader.start_server(4)
-        reader.run_tool("**While the VM is shut down**, name")
+        reader.run_tool(manual.block("quorum-replace-offline"))
         reader.check_members((1, 3, 4), OLD)
 
 
@@ -203,18 +199,18 @@ def member_is_scrubbed_overwritten_resized_and_chosen(t):
             file.seek(HEADER + SIZE - 1)
             file.write(b"x")
         reader.start_vm()
-        reader.run_commands("### Scrub")
+        reader.run_commands(manual.block("quorum-scrub"))
         wait_for(lambda: "512 bytes differ, 512 were repaired" in reader.vm.output(), 60, "the scrub")
-        reader.run_commands("### Overwrite one child")
+        reader.run_commands(manual.block("quorum-overwrite"))
         wait_for(
-            lambda: reader.run_commands("### Monitor the members")[1]["copied-bytes"] >= SIZE,
+            lambda: reader.children()[1]["copied-bytes"] >= SIZE,
             60,
             "the resync",
         )
         reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
         reader.vm.command("block_resize", node_name="q", size=2 * SIZE)
         check(reader.vm.quit() == 0, reader.vm.output())
-        reader.run_tool("### The VM does not start", "--force")
+        reader.run_tool(manual.block("quorum-choose"), "--force")
         reader.start_vm()
         reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
         reader.check_members((1, 2, 3), OLD)

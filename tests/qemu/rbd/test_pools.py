@@ -11,7 +11,7 @@ import signal
 import subprocess
 import time
 
-from lib.cell import TOP
+from lib import manual
 from lib.harness import Failure, Skip, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, ZERO, Client, NbdError, StatusClient
@@ -345,8 +345,7 @@ def lock_is_released_after_the_deletion_of_the_data_pool(t):
 
 @test()
 def advised_copy_is_writable_after_the_deletion_of_the_journals_pool(t):
-    manual = pathlib.Path(TOP, "docs", "rbd-troubleshooting.md").read_text(encoding="utf-8")
-    advice = re.search(r"^rbd cp .*$", manual, re.M)[0]
+    advice = manual.block("rbd-copy-without-journal").strip()
     with Doomed(t, PLACES["the journal's pool"][0], "a") as pool:
         pool.delete()
         with Served(t, cache={"direct": True}) as guest:

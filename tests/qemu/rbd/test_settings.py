@@ -4,11 +4,10 @@ wait."""
 
 import contextlib
 import fnmatch
-import pathlib
 import re
 import time
 
-from lib.cell import TOP
+from lib import manual
 from lib.harness import LONG_PAUSE, cases, check, check_equal, check_latency, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, WRITE, Client
@@ -308,9 +307,7 @@ def only_settings_that_are_not_followed_give_a_warning(t):
 def live_settings_of_the_manual():
     """The names and patterns of the settings that the manual's table lets the monitors change in a running
     VM."""
-    manual = pathlib.Path(TOP, "docs", "rbd.md").read_text(encoding="utf-8")
-    table = manual.split("### Settings of Ceph\n")[1].split("\n#")[0]
-    for row in re.findall(r"^\| `.*", table, re.MULTILINE):
+    for row in re.findall(r"^\| `.*", manual.block("rbd-settings"), re.MULTILINE):
         names, *_, levels, live = map(str.strip, row.split("|")[1:-1])
         if re.search("all|client", levels) and not re.fullmatch("|no|.*not from the monitors", live):
             yield from re.findall("`(.*?)`", names)

@@ -8,26 +8,11 @@ import shlex
 import signal
 import threading
 
+from lib import manual
 from lib.harness import Skip, cases, check, test, wait_for
 from lib.qmp import Machine, halting_firmware
 from lib.replication import children, free_port, image, status
 
-TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))))
-# What the page calls the sets of commands, in its order.
-COMMANDS = (
-    "server",
-    "connect",
-    "primary alone",
-    "secondary alone",
-    "copy",
-    "connect again",
-    "copy back",
-    "become primary",
-    "begin",
-    "take over",
-    "go on alone",
-    "with a replication node",
-)
 PORTS = ("9001", "9003", "9004", "9005", "9998", "9999")
 # What only COLO needs.
 COLO = ("migrate", "migrate-set-capabilities", "migrate-set-parameters")
@@ -35,22 +20,31 @@ COLO = ("migrate", "migrate-set-capabilities", "migrate-set-parameters")
 STALL = 18
 
 
+def arguments(block):
+    """The arguments of the emulator that a block of shell starts."""
+    lines = block.replace("\\\n", "").splitlines()
+    (line,) = [line for line in lines if line.startswith("qemu-system-x86_64 ")]
+    return shlex.split(line)[1:]
+
+
 def documented():
     """The arguments of the primary and of the secondary, and the monitor commands by name."""
-    with open(os.path.join(TOP, "docs", "replication.md"), encoding="utf-8") as file:
-        text = file.read()
-    lines = [
-        line
-        for block in re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
-        for line in block.replace("\\\n", "").splitlines()
-    ]
-    primary, secondary = [shlex.split(line)[1:] for line in lines if line.startswith("qemu-system-x86_64 ")]
-    blocks = [
-        [json.loads(line) for line in block.splitlines()]
-        for block in re.findall(r"```json\n(.*?)```", text, re.DOTALL)
-    ]
-    check(len(blocks) == len(COMMANDS), f"{len(blocks)} sets of commands")
-    return primary, secondary, dict(zip(COMMANDS, blocks))
+    blocks = {
+        "server": manual.block("colo-server"),
+        "connect": manual.block("colo-connect"),
+        "primary alone": manual.block("colo-primary-alone"),
+        "secondary alone": manual.block("colo-secondary-alone"),
+        "copy": manual.block("colo-copy"),
+        "connect again": manual.block("colo-connect-again"),
+        "copy back": manual.block("colo-copy-back"),
+        "become primary": manual.block("colo-become-primary"),
+        "begin": manual.block("colo-begin"),
+        "take over": manual.block("colo-take-over"),
+        "go on alone": manual.block("colo-go-on-alone"),
+        "with a replication node": manual.block("colo-with-a-replication-node"),
+    }
+    commands = {name: [json.loads(line) for line in block.splitlines()] for name, block in blocks.items()}
+    return arguments(manual.block("colo-primary")), arguments(manual.block("colo-secondary")), commands
 
 
 class Pc(Machine):
