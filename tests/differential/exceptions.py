@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The findings that "Where we are worse, and why" in docs/divergences.md admits, by the name of the trade.
+"""The findings that trades.toml admits, by the name of the trade.
 
 Each function gets the Evidence of a cost. Crashes, hangs, wrong data and stale copies never get here.
 """

@@ -8,8 +8,8 @@ import collections
 import contextlib
 import itertools
 import os
-import re
 import sys
+import tomllib
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 sys.dont_write_bytecode = True
@@ -105,14 +105,6 @@ def admitted_after_yank(number):
     for step in (LAST, later):
         ours.commands.extend([f"# {step}", *[YANKED] * (step.number == number)])
     return trades_of(scenario, c, ours, next(costs(c, ours)))
-
-
-def documented_trades():
-    """The names of all trades, and the names that the tables of "Before you switch" refer to."""
-    with open(os.path.join(TOP, "docs", "divergences.md"), encoding="utf-8") as file:
-        text = file.read()
-    references = " ".join(re.findall(r" \((`.*?`)\) \|", text))
-    return re.findall(r"^\| `([\w-]+)` \|", text, re.M), re.findall(r"`(.*?)`", references)
 
 
 def verdicts():
@@ -295,10 +287,11 @@ def exceptions():
 
     yield "a slow exit on an overloaded host is admitted", slow_exit(True), ["slow-exit"]
     yield "a slow exit on an idle host is not", slow_exit(False), []
-    trades, references = documented_trades()
-    yield "every exception is a documented trade", {*COSTS, *OPERATIONS} - set(trades), set()
-    yield "the first tables name documented trades", bool(references) and set(references) - set(trades), set()
-    yield "the names of the trades are unique", len(set(trades)), len(trades)
+    with open(os.path.join(TOP, "tests", "differential", "trades.toml"), "rb") as file:
+        trades = tomllib.load(file)
+    yield "the exceptions are the listed trades", {*COSTS, *OPERATIONS} ^ set(trades), set()
+    unexplained = [name for name, trade in trades.items() if not (trade.get("cost") and trade.get("gain"))]
+    yield "each trade has a cost and a gain", unexplained, []
 
 
 def contents():

@@ -2,7 +2,7 @@
 """The table of costs: what guests, libvirt and qemu-img cost the cluster, with QEMU's C driver as the judge.
 
 A row is a piece of work, and a column is a kind of image. Both drivers do the work of each cell, and ours may
-cost FACTOR times as much, plus SLACK. docs/rbd.md has the reasons of EXCEPTIONS.
+cost FACTOR times as much, plus SLACK. EXCEPTIONS has the cells that may cost more.
 """
 
 import contextlib
@@ -14,7 +14,6 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from lib.cell import TOP
 from lib.costs import COLUMNS, DENSE, EMPTY, FULL, GIB, KIB, OBJECT, SCATTERED, THIN, Content, Cost, Trial
 from lib.harness import NO_CELL, Skip, cases, check, check_equal, wait_for
 from lib.migration import Move
@@ -446,15 +445,23 @@ ROWS = [
 # For each row of the manual's table: the cells that it excuses, and the operations and round trips that they
 # may cost in addition.
 EXCEPTIONS = {
+    # The object maps of the snapshots are updated in order, which keeps diffs correct after a crash. With
+    # three snapshots that takes 2.4 times the round trips. librbd merges concurrent requests into its copyup,
+    # so 16 concurrent discards take 18 operations instead of 3.
     "the first changes of an object in a clone": [
         (r"(writes: first|discards|allocated zeroes) .* (full|scattered) disk \[clone", 4 * 40, 4 * 40),
         (r"(discard|zeroes|resize) of a (full|scattered) disk.* \[clone", 2 * 128, 64),
         (r"16 discards at once in one object \[(plain )?clone", len(CROWD) - SLACK.operations, 0),
     ],
+    # An OSD answers for a removed snapshot with zeroes, or with newer data; librbd does not check. While data
+    # comes from a grandparent, the check takes one operation for each parent, 20 times a second at most. In a
+    # snapshot without an object map it takes two operations for each read of a hole.
     "reads that a removal by another client would falsify": [
         (r"reads: ten a second \[clone", 2 * 40, 0),
         (r"reads: a scattered snapshot \[layering", 2 * 100, 2 * 100),
     ],
+    # The source releases the locks, and the target reads the headers: 3 to 5 round trips with one disk, and 6
+    # to 8 with twelve. The C driver hands each lock over at the first write, which is delayed about as long.
     "the downtime of a live migration": [
         (r"migration with 12 disks, (the downtime|until each disk is written \[layering)", 10 * 12, 5),
         (r"migration with 1 disk, the downtime", 0, 3),
@@ -536,10 +543,7 @@ def judge_administrator(t, column, command):
     check(ours <= 2 * c, "too many reads of metadata")
 
 
-def manual_has_the_exceptions(_):
-    with open(os.path.join(TOP, "docs", "rbd.md"), encoding="utf-8") as file:
-        section = file.read().split("### Load on the cluster\n")[1].split("\n#")[0]
-    check_equal(re.findall(r"^\| (.*?) \|", section, re.M)[2:], list(EXCEPTIONS))
+def exceptions_are_few(_):
     check(len(EXCEPTIONS) <= 3, "there are more than three exceptions")
 
 
@@ -557,7 +561,7 @@ CELLS.append(("an idle minute [all]", None, idle_minute))
 cases(
     "rbd/costs",
     [
-        ("the manual has the exceptions", manual_has_the_exceptions),
+        ("there are at most three exceptions", exceptions_are_few),
         *((cell, judge, slack_of(cell), *rest) for cell, *rest in CELLS),
         *(
             (f"{name} beside {CLIENTS * DEPTH} writes [{column}]", judge_administrator, column, command)
