@@ -91,7 +91,7 @@ class Bench:
     def add_modules(self, folder, version):
         """New files, as dpkg and the rebuild make them; `folder` ends with the stamp."""
         shutil.rmtree(self.path(f"{OURS}/{folder}"), ignore_errors=True)
-        note = f'{{"type":"deb","name":"qemu-block-rs","version":"{version}"}}' if version else ""
+        note = f'{{"type":"deb","name":"qemu-block-rs","version":"{version}"}}'
         for driver in ("gluster", "quorum", "rbd", "replication"):
             self.write(
                 f"{OURS}/{folder}/block-{driver}.so", f"{note} qemu_stamp_{folder[-40:]} qemu-block-rs ABI"
@@ -259,12 +259,10 @@ def selected_module_of_an_earlier_version_is_a_warning(bench):
     bench.update_with_rebuild(result="failed", reason="no network", version="2.0")
     bench.select(f"../qemu-block-rs/rebuilt/{NEW}/block-{{}}.so")
     bench.install_package("2.0")
-    for version in ("1.0", None):
-        bench.add_modules(f"rebuilt/{NEW}", version)
-        for entry in bench.status(1)["drivers"].values():
-            assert (entry["state"], entry["version"]) == ("warning", version) and entry["reason"].endswith(
-                "has failed: no network"
-            ), entry
+    bench.add_modules(f"rebuilt/{NEW}", "1.0")
+    for entry in bench.status(1)["drivers"].values():
+        assert (entry["state"], entry["version"]) == ("warning", "1.0"), entry
+        assert entry["reason"].endswith("has failed: no network"), entry
     bench.add_modules(f"rebuilt/{NEW}", "2.0")
     bench.status(0)
 

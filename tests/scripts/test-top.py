@@ -187,11 +187,6 @@ def each_field_has_its_own_key(_):
     assert [total[name] for name in names] == list(range(1070, 1078)), total
 
 
-def statistics_of_version_1_are_read(folder):
-    with publishing(folder, page(version=1, image="old", **waiting(5))[:96560]) as pid:
-        assert [(disk["image"], disk["cause"]["kind"]) for disk in disks_of(pid)] == [("old", "unclear")]
-
-
 def cause_is_named_only_if_the_figures_exclude_the_others(_):
     reads, others, tick = slow_osd()["slow"], slow_osd()["fast"], ago(0) >> 30
     streaming = {
@@ -693,7 +688,6 @@ def metrics_replace_their_file_and_no_other_kind_of_file(folder):
 TESTS = [
     slowest_disk_comes_first_with_the_name_of_its_vm,
     each_field_has_its_own_key,
-    statistics_of_version_1_are_read,
     cause_is_named_only_if_the_figures_exclude_the_others,
     disks_are_filtered_and_sorted,
     disks_of_one_user_have_a_limit,

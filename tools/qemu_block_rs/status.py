@@ -86,27 +86,22 @@ def why_no_module(host: Host) -> str:
     return f"there is no module for this build of QEMU; {rebuild_progress(host)}"
 
 
-def is_outdated(path: str, binary: machine.Binary, host: Host) -> bool:
-    """Whether one of our modules is from another version of the package than the installed one."""
-    # The modules of version 0.2.0 name no version.
-    return binary.version != host.version and (
-        binary.version is not None or path.startswith(f"{machine.OURS}/")
-    )
+def is_outdated(binary: machine.Binary, host: Host) -> bool:
+    """Whether one of our modules is from another version of the package than the installed one. A module
+    that was built by hand names no version."""
+    return binary.version not in (None, host.version)
 
 
 def our_selection(provider: str, module: str, host: Host) -> Selection:
     binary = machine.binary_at(module)
-    if is_outdated(module, binary, host):
+    if is_outdated(binary, host):
         # The module of a package hides a rebuilt one.
         advice = (
             rebuild_progress(host)
             if module.startswith(f"{machine.REBUILT}/")
             else "upgrade or remove its package, qemu-block-rs-modules-*"
         )
-        reason = (
-            f"the module is of {binary.version or 'an earlier version'}, and there is none of "
-            f"{host.version}; {advice}"
-        )
+        reason = f"the module is of {binary.version}, and there is none of {host.version}; {advice}"
         return Selection(provider, WARNING, reason, module, binary.version)
     if module.startswith(f"{machine.REBUILT}/"):
         reason = "rebuilt for this build of QEMU"
@@ -164,7 +159,7 @@ def module_entry(is_wanted: bool, module: processes.LoadedModule, host: Host) ->
     if module.binary is None:
         provider, state = UNKNOWN, UNKNOWN
     elif module.binary.is_ours:
-        provider, state = US, WARNING if is_outdated(module.path, module.binary, host) else OK
+        provider, state = US, WARNING if is_outdated(module.binary, host) else OK
     else:
         provider, state = QEMU, WARNING if is_wanted else OK
     return {
@@ -270,7 +265,7 @@ def report_or_failure() -> Entry:
 def module_text(driver: str, loaded: Entry) -> str:
     is_old = loaded["provider"] == US and loaded["state"] == WARNING
     return f"{driver}: {SHOWN[loaded['provider']]}" + (
-        f" {loaded['version'] or 'of an earlier version'} (outdated)" if is_old else ""
+        f" {loaded['version']} (outdated)" if is_old else ""
     )
 
 

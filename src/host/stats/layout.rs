@@ -5,8 +5,8 @@
 //! `CLOCK_MONOTONIC` in nanoseconds.
 //!
 //! `scripts/build/stats-layout.py` generates the layout for the command and for the C tests from this file.
-//! The command has to continue reading old versions, as VMs run for months. So a new [`VERSION`] only appends
-//! fields, for which zeroes mean "unknown".
+//! The command reads only this [`VERSION`], and VMs run for months. So a new version hides their disks until
+//! they are restarted or migrated.
 
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use crate::range::as_len;
 /// The first eight bytes.
 pub(super) const MAGIC: u64 = u64::from_ne_bytes(*b"QBRSTATS");
 pub(super) const VERSION: u64 = 2;
-/// In bytes. Version 1 ends with the events.
+/// In bytes.
 pub(super) const SIZE: usize = 106_888;
 
 /// How many kinds of requests, of waits and of counts there are.

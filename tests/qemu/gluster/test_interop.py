@@ -79,7 +79,6 @@ cases(
 
 @test()
 def qcow2_image_that_ends_within_a_sector_is_repaired_by_a_resize(t):
-    """Version 0.4.0 left such images. The changelog has the command."""
     t.img("create", "-q", "-f", "qcow2", t.url(), str(SIZE))
     for cell in (t.cell, t.stock):
         t.gfapi("truncate", t.image(), 3 * 65536 + 8)

@@ -14,11 +14,7 @@ from . import layout
 
 LINK, MAGIC = "/memfd:qemu-block-rs (deleted)", b"QBRSTATS"
 EVENTS = slice(layout.Layout.events.offset, layout.Layout.events.offset + layout.Layout.events.size)
-# Each version has appended fields to the one before. The first bytes of each, and its size.
-SIZES = {
-    MAGIC + struct.pack("=Q", version): size
-    for version, size in ((1, EVENTS.stop), (layout.VERSION, layout.SIZE))
-}
+FIRST_BYTES = MAGIC + struct.pack("=Q", layout.VERSION)
 # Of one process.
 MAX_DESCRIPTORS = 1 << 16
 
@@ -33,8 +29,8 @@ class Page(NamedTuple):
     now: int
 
     def whole(self) -> bytes:
-        """The bytes of the newest layout, with zeroes for what is missing."""
-        return ((self.head + self.events).ljust(EVENTS.stop, b"\0") + self.tail).ljust(layout.SIZE, b"\0")
+        """All bytes, with zeroes for events that were not wanted."""
+        return (self.head + self.events).ljust(EVENTS.stop, b"\0") + self.tail
 
 
 def memfd_device() -> int:
@@ -103,5 +99,5 @@ def with_disks(
                 data[EVENTS.stop :],
                 time.monotonic_ns() + theirs - ours,
             )
-            disks.append(page if SIZES.get(data[:16]) == len(data) else None)
+            disks.append(page if data.startswith(FIRST_BYTES) and len(data) == layout.SIZE else None)
     return process._replace(disks=disks)

@@ -4,8 +4,7 @@
 //! Keeps two sessions from writing at the same time.
 //!
 //! A session begins a write only if it has recently seen its own claim. A new session first claims the
-//! members, and then waits until the lease of the old session has expired. Version 0.4.0 has no lease, but
-//! notices another claim within the same time.
+//! members, and then waits until the lease of the old session has expired.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
