@@ -33,6 +33,9 @@ class Evidence:
         ]
         self.now = self.past[-1]
         self.theirs = c.outcomes.get(self.now.step.number)
+        # The test gives a VM up that is left without its disk. For the driver an open has failed, no more.
+        if self.rule == "fatal" and self.now.step.kind == "replug":
+            self.rule = "failed"
         self.fault_seconds = sum(one.step.fault.seconds for one in self.past if one.step.fault)
 
     def has_logged(self, text):

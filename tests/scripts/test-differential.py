@@ -274,6 +274,13 @@ def exceptions():
     yield "a failed flush of all children is admitted", in_outage("flush"), ["all-at-once"]
     yield "a failed write is not", in_outage("write -q -P 1 0 512"), []
 
+    def fatal(kind, servers):
+        return admitted("quorum", ("down", servers, 20), {"seconds": 20}, {"status": Status.FATAL}, kind=kind)
+
+    yield "a replug that fails on all children is admitted", fatal("replug", "nbd0 nbd1"), ["all-at-once"]
+    yield "a replug that fails on one child is not", fatal("replug", "nbd0"), []
+    yield "no other step may cost the VM", fatal("migrate", "nbd0 nbd1"), []
+
     def after_exit(entries):
         left = collections.Counter({"blocklist entries": entries})
         return admitted("rbd", ("silent", "osd", 70), {}, {"log": "is not closed after 60 s", "left": left})
