@@ -13,9 +13,12 @@ CFLAGS := -std=gnu11 -g -Wall -Wextra -Werror -D_GNU_SOURCE -DQBR_HOST_API= $(FL
           -I$(TOP)/include -I$(TOP)/adapter -I$(GENERATED) $(shell pkg-config --cflags glusterfs-api)
 # What the archive asks for memory with is counted (host/memory.c), so it goes by other names there.
 COUNTED := malloc calloc realloc free posix_memalign mmap mmap64 munmap
+# These calls go to host/thread.c, rbd/daemon.c and host/clock.c.
+WRAPPED := pthread_create open64 clock_gettime time syscall pthread_cond_timedwait clock_nanosleep nanosleep \
+           usleep sleep setsockopt recv
 
 $(OUT)/abi-test-$(PROFILE): $(OBJECTS) $(GENERATED)/counted-$(PROFILE).a
-	@$(CC) $(FLAGS) -Wl,--wrap=pthread_create,--wrap=open64 -o $@ $^ -lpthread -ldl -lm
+	@$(CC) $(FLAGS) $(WRAPPED:%=-Wl,--wrap=%) -o $@ $^ -lpthread -ldl -lm
 
 $(GENERATED)/counted-$(PROFILE).a: $(ARCHIVE) $(TOP)/tests/abi/abi.mk
 	@objcopy $(foreach name,$(COUNTED),--redefine-sym $(name)=archive_$(name)) $< $@

@@ -4,7 +4,6 @@
 #include "request.h"
 
 #include <stdlib.h>
-#include <unistd.h>
 
 static int64_t call(struct request *rq)
 {
@@ -90,9 +89,7 @@ int64_t do_flush(BlockDriverState *bs)
 
 void wait_allocated(BlockDriverState *bs, int64_t expected)
 {
-    while (gluster.get_allocated_file_size(bs) != expected) {
-        usleep(1000);
-    }
+    WAIT_UNTIL(gluster.get_allocated_file_size(bs) == expected);
 }
 
 int node_open(BlockDriverState *bs, const char *options, int flags, Error **errp)

@@ -49,6 +49,7 @@ int test_child_main(const char *argument)
     if (!strcmp(argument, "leak")) {
         return leak();
     }
+    clock_simulate();
     if (!strncmp(argument, "quorum-", 7)) {
         return quorum_child(argument);
     }

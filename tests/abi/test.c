@@ -5,7 +5,6 @@
 #include "test.h"
 
 #include <errno.h>
-#include <sched.h>
 #include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -92,7 +91,7 @@ void test_yield(const char *file, int line, const char *what, double began)
     if (test_now() - began > TIMEOUT_S / 2) {
         test_fail(file, line, "%s does not become true", what);
     }
-    sched_yield();
+    clock_pause(test_now() - began);
 }
 
 void test_check_int(const char *file, int line, const char *what, intmax_t actual, intmax_t expected)
@@ -257,6 +256,10 @@ static void start(struct test *test)
     }
     dup2(test->errors, STDERR_FILENO);
     alarm(TIMEOUT_S);
+    /* A random trial has to pass whenever a timer fires. */
+    if (test->file) {
+        clock_simulate();
+    }
     test->run(test->opaque);
     check_clean();
     /* Through the exit handlers: the leak checkers are among them. */

@@ -13,6 +13,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "host/clock.h"
+
 typedef void test_fn(void *opaque);
 
 /* Registers a test. The folder of its source file tells which driver it belongs to. */
@@ -67,7 +69,7 @@ void test_check_contains(const char *file, int line, const char *what, const cha
 
 /* Whether the memory and the speed of the process are not its own: under Valgrind or a sanitizer. */
 bool test_is_instrumented(void);
-/* Seconds on the monotonic clock. */
+/* Seconds on the monotonic clock, which is simulated except in random trials (host/clock.h). */
 double test_now(void);
 /* How many times to repeat something: fewer under Valgrind. */
 unsigned test_rounds(unsigned rounds);

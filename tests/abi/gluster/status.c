@@ -5,7 +5,6 @@
 #include "../request.h"
 
 #include <pthread.h>
-#include <time.h>
 
 #include "../host/thread.h"
 
@@ -297,14 +296,6 @@ TEST(block_status_of_a_file_that_has_moved_finds_its_data_though_a_read_is_told_
     qiov_free(qiov);
 }
 
-static int64_t now_ms(void)
-{
-    struct timespec now;
-
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return now.tv_sec * 1000 + now.tv_nsec / 1000000;
-}
-
 /* Asks for the status of the last hole piece by piece; how many searches that takes. */
 static unsigned searches_of_last_hole(BlockDriverState *bs)
 {
@@ -320,18 +311,11 @@ static unsigned searches_of_last_hole(BlockDriverState *bs)
 TEST(block_status_of_the_last_hole_piece_by_piece_takes_one_search_each)
 {
     BlockDriverState bs = { 0 };
-    unsigned searches;
-    int64_t start;
 
-    /* A hole is confirmed again after a second. A busy machine may take that long. */
-    do {
-        open_with_hole(&bs);
-        start = now_ms();
-        searches_of_last_hole(&bs);
-        searches = searches_of_last_hole(&bs);
-        gluster.close(&bs);
-    } while (now_ms() - start >= 1000);
-    CHECK_INT(searches, 8);
+    open_with_hole(&bs);
+    searches_of_last_hole(&bs);
+    CHECK_INT(searches_of_last_hole(&bs), 8);
+    gluster.close(&bs);
 }
 
 /* Writes to a piece of the last hole, flushes, and moves the file: the next search doesn't find the data. */
@@ -522,18 +506,12 @@ static void write_a_piece(BlockDriverState *bs)
 TEST(allocated_size_after_a_write_is_current)
 {
     BlockDriverState bs = { 0 };
-    int64_t start, allocated;
 
-    /* On a busy machine the answer may come too late. */
-    do {
-        open_with_hole_for(&bs, QBR_O_RDWR);
-        fake_image_fill(IMAGE, 0, FAKE_PIECE);
-        write_a_piece(&bs);
-        start = now_ms();
-        allocated = gluster.get_allocated_file_size(&bs);
-        gluster.close(&bs);
-    } while (now_ms() - start >= 500);
-    CHECK_INT(allocated, 5 * FAKE_PIECE);
+    open_with_hole_for(&bs, QBR_O_RDWR);
+    fake_image_fill(IMAGE, 0, FAKE_PIECE);
+    write_a_piece(&bs);
+    CHECK_INT(gluster.get_allocated_file_size(&bs), 5 * FAKE_PIECE);
+    gluster.close(&bs);
     fake_wait_for_no_file();
 }
 
@@ -570,18 +548,18 @@ TEST(allocated_size_is_the_last_known_one_while_refreshes_fail)
 TEST(allocated_size_of_a_silent_server_is_the_last_known_one_and_soon)
 {
     BlockDriverState bs = { 0 };
-    int64_t start;
+    double start;
     unsigned i;
 
     open_with_hole_for(&bs, QBR_O_RDWR);
     write_a_piece(&bs);
     fake_close_gate(FAKE_FSTAT);
-    start = now_ms();
+    start = test_now();
     for (i = 0; i < 100; i++) {
         CHECK_INT(gluster.get_allocated_file_size(&bs), 4 * FAKE_PIECE);
     }
-    /* Generous: the machine may be busy. */
-    CHECK(now_ms() - start < 5000);
+    /* Only the first call waits. */
+    CHECK(test_now() - start < 0.6);
     fake_wait_for(FAKE_FSTAT, 2);
     CHECK_INT(fake_count(FAKE_FSTAT), 2);
     fake_open_gate(FAKE_FSTAT);
@@ -593,7 +571,7 @@ TEST(allocated_size_of_a_silent_server_is_the_last_known_one_and_soon)
 static void *answer_late(void *opaque)
 {
     (void)opaque;
-    nanosleep(&(struct timespec) { .tv_nsec = 100000000 }, NULL);
+    clock_pass(0.1);
     fake_open_gate(FAKE_FSTAT);
     return NULL;
 }

@@ -8,7 +8,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <time.h>
 
 #include "../request.h"
 
@@ -64,7 +63,7 @@ static void *end_fini_late(void *opaque)
 {
     (void)opaque;
     fake_wait_for(FAKE_FRAMES, 1);
-    nanosleep(&(struct timespec) { .tv_nsec = 20000000 }, NULL);
+    clock_pass(0.02);
     fake_open_gate(FAKE_FINI);
     return NULL;
 }

@@ -8,6 +8,7 @@
 #include "quorum.h"
 
 #include <stdio.h>
+#include <stdlib.h>
 #include <time.h>
 
 #define SECTOR 512
@@ -121,25 +122,42 @@ static void check_cost_is_constant(const struct fault faults[3], bool flushes)
     check_cost_of(true, faults, flushes);
 }
 
+static int compare_times(const void *one, const void *other)
+{
+    double difference = *(const double *)one - *(const double *)other;
+
+    return (difference > 0) - (difference < 0);
+}
+
+/* The median, as the kernel's account of so short a time can be too low as well as too high. */
+static double time_of_status(struct voters *voters)
+{
+    double times[BATCHES * WRITES];
+
+    for (unsigned i = 0; i < BATCHES * WRITES; i++) {
+        double began = cpu_time();
+
+        quorum_query(&voters->bs);
+        times[i] = cpu_time() - began;
+    }
+    qsort(times, BATCHES * WRITES, sizeof(*times), compare_times);
+    return times[BATCHES * WRITES / 2];
+}
+
 /* Each round of the resync publishes the status. */
 TEST(cost_of_the_status_stays_constant_while_one_child_fails_writes)
 {
     struct voters voters;
-    double fastest[2] = { 1, 1 };
+    double first;
 
     voters_open(&voters, 3, LENGTH, "vote-threshold=#2");
     disk_fail(voters.disk[2], QBR_CHILD_WRITE, EIO);
-    for (unsigned window = 0; window < WINDOWS; window++) {
+    run_window(&voters, 0, false);
+    first = time_of_status(&voters);
+    for (unsigned window = 1; window < WINDOWS; window++) {
         run_window(&voters, window, false);
-        for (unsigned i = 0; i < BATCHES && window % (WINDOWS - 1) == 0; i++) {
-            double began = cpu_time(), seconds;
-
-            quorum_query(&voters.bs);
-            seconds = cpu_time() - began;
-            fastest[!!window] = fastest[!!window] < seconds ? fastest[!!window] : seconds;
-        }
     }
-    CHECK(fastest[1] < MAX_GROWTH * fastest[0]);
+    CHECK(time_of_status(&voters) < MAX_GROWTH * first);
     voters_close(&voters);
 }
 

@@ -115,7 +115,7 @@ TEST(resync_goes_on_after_errors_with_growing_pauses)
     for (i = 0; i < sizeof(pauses) / sizeof(pauses[0]); i++) {
         CHECK_INT(quorum_rounds(&voters.bs, 1), 1);
         /* The first round follows a request of the guest, and may pause longer for that. */
-        CHECK(voters.bs.round_delay == pauses[i] || (!i && voters.bs.round_delay > pauses[i]));
+        CHECK_INT(voters.bs.round_delay, pauses[i]);
     }
     CHECK_INT(voters_calls(&voters, QBR_CHILD_READ), 0);
     CHECK_TEXT(events_take(), "");
@@ -264,14 +264,21 @@ TEST(resync_has_few_chunks_in_flight_and_pauses_for_a_drain)
 
 TEST(resync_pauses_after_a_small_batch_beside_a_busy_guest)
 {
+    struct quorum_request *round;
     struct voters voters;
 
     voters_open(&voters, 2, 8 * MIB, FIFO);
     CHECK_TEXT(voters_resync(&voters, "disk1"), "");
     CHECK_INT(quorum_write_news(&voters.bs, 7 * MIB, BYTES), 0);
-    quorum_rounds(&voters.bs, 1);
+    disk_mode(voters.disk[0], QBR_CHILD_READ, DISK_WHEN_RELEASED);
+    round = start_round(&voters);
+    /* The pause is a multiple of the time that the batch has taken. */
+    clock_pass(0.01);
+    disk_mode(voters.disk[0], QBR_CHILD_READ, DISK_AT_ONCE);
+    disk_release(voters.disk[0], QBR_CHILD_READ);
+    finish(round);
     CHECK_INT(quorum_query(&voters.bs)->copied_bytes, 2 * MIB);
-    CHECK(voters.bs.round_delay > 0);
+    CHECK(voters.bs.round_delay >= 10);
     heal(&voters);
     voters_close(&voters);
 }

@@ -4,18 +4,9 @@
 
 #include "rbd.h"
 
-#include <time.h>
 #include <unistd.h>
 
 #include "../host/thread.h"
-
-static double now(void)
-{
-    struct timespec time;
-
-    clock_gettime(CLOCK_MONOTONIC, &time);
-    return time.tv_sec + time.tv_nsec * 1e-9;
-}
 
 TEST(rbd_close_of_a_cluster_that_does_not_answer_takes_three_seconds_and_warns)
 {
@@ -24,11 +15,11 @@ TEST(rbd_close_of_a_cluster_that_does_not_answer_takes_three_seconds_and_warns)
 
     rbd_node(&bs);
     ceph_close_gate(CEPH_UNWATCH);
-    begin = now();
+    begin = test_now();
     rbd.close(&bs);
-    took = now() - begin;
+    took = test_now() - begin;
     CHECK(!bs.state);
-    CHECK(took > 2.5 && (took < 5 || test_is_instrumented()));
+    CHECK(took >= 3 && took < 3.1);
     CHECK_CONTAINS(warning_take(), "'a'");
     CHECK_INT(ceph_clients(), 1);
     /* When the cluster comes back, the rest is done. */
@@ -89,9 +80,9 @@ TEST(rbd_close_while_a_watch_is_being_made_again_that_does_not_come_back_warns)
     ceph_close_gate(CEPH_WATCH);
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
     ceph_wait_for(CEPH_WATCH, 2);
-    begin = now();
+    begin = test_now();
     rbd.close(&bs);
-    CHECK(now() - begin < 5 || test_is_instrumented());
+    CHECK(test_now() - begin < 3.1);
     CHECK_CONTAINS(warning_take(), "'a'");
     ceph_open_gate(CEPH_WATCH);
     ceph_wait_for_no_client();
@@ -108,9 +99,9 @@ TEST(rbd_close_while_the_header_does_not_come_waits_no_longer)
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
     ceph_wait_for_held(1);
-    begin = now();
+    begin = test_now();
     rbd.close(&bs);
-    CHECK(now() - begin < 5 || test_is_instrumented());
+    CHECK(test_now() - begin < 3.1);
     if (warnings_reported()) {
         CHECK_CONTAINS(warning_take(), "'a'");
     }

@@ -5,8 +5,6 @@
  * it is.
  */
 
-#include <unistd.h>
-
 #include "luks.h"
 #include "map.h"
 #include "operator.h"
@@ -643,7 +641,7 @@ TEST(rbd_flatten_with_a_key_gets_a_final_result_before_the_lock_is_released)
     CHECK_INT(ceph_tell(ceph_header(IMAGE), request_lock, sizeof(request_lock)), 1);
     /* The release waits for the objects in flight. Until it does, further ones begin. */
     while (ceph_lock_holder(IMAGE) && ceph_held()) {
-        usleep(20000);
+        clock_pass(0.02);
         ceph_release_all();
     }
     ceph_mode(CEPH_READ, CEPH_ON_THREAD);

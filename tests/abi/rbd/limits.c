@@ -58,16 +58,14 @@ static double seconds_of(BlockDriverState *bs, enum rbd_op op)
     return test_now() - begin;
 }
 
-/*
- * A busy machine makes requests late, so the upper bound is left to the unit tests of the bucket, and to
- * tests/qemu.
- */
 static void check_rate(const char *key, const char *hundred_requests, enum rbd_op op)
 {
     BlockDriverState bs = { 0 };
+    double seconds;
 
     open_limited(&bs, key, hundred_requests);
-    CHECK(seconds_of(&bs, op) >= DEPTH / 100.0);
+    seconds = seconds_of(&bs, op);
+    CHECK(seconds >= DEPTH / 100.0 && seconds < 1.1 * DEPTH / 100.0);
     rbd_close(&bs);
 }
 

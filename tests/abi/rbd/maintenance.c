@@ -3,7 +3,6 @@
 /* The owner of the lock runs the operations of other clients, beside its guest, and keeps the lock. */
 
 #include <pthread.h>
-#include <unistd.h>
 
 #include "map.h"
 #include "operator.h"
@@ -206,7 +205,7 @@ TEST(rbd_long_operation_notifies_its_progress)
     owner_of_clone(&bs, FAST);
     order = start_slow_flatten();
     /* The cluster is slower than the interval of the notifications. */
-    usleep(300000);
+    clock_pass(0.3);
     ceph_release(0);
     order_progress(&order, progress);
     CHECK(progress[0] > 0 && progress[0] < OBJECTS);
@@ -307,7 +306,7 @@ TEST(rbd_flatten_ends_when_the_lock_is_requested_and_runs_again_later)
     CHECK_INT(ceph_tell(ceph_header(IMAGE), request_lock, sizeof(request_lock)), 1);
     /* The release waits for the objects in flight. Until it does, further ones begin. */
     while (ceph_lock_holder(IMAGE) && ceph_held()) {
-        usleep(20000);
+        clock_pass(0.02);
         ceph_release_all();
     }
     release_reads();

@@ -2,8 +2,6 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Read-ahead of the image's own data, while the node owns the exclusive lock. */
 
-#include <unistd.h>
-
 #include "map.h"
 #include "operator.h"
 
@@ -476,7 +474,7 @@ TEST(rbd_guest_that_has_only_read_does_not_trust_its_map_after_the_lock_was_brok
     ceph_map_set(IMAGE, 5, CEPH_EXISTS);
     fill_objects(IMAGE, 5, 6, NEW);
     /* Longer than a lease of this cluster, and shorter than the lock is kept. */
-    usleep(1000000);
+    clock_pass(1);
     check_image(&bs, 5 * OBJECT, 512, 5 * OBJECT + NEW);
     rbd_close(&bs);
 }
@@ -567,7 +565,7 @@ TEST(rbd_guest_that_has_only_read_hands_the_lock_over_and_takes_it_back_only_for
     check_image(&bs, OBJECT + BLOCK, 512, NEW);
     rbd.close(&other);
     /* Three times as long as a writer would leave the lock to others. */
-    usleep(600000);
+    clock_pass(0.6);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     read_ahead(&bs, 2);
     CHECK_INT(ceph_lock_holder(IMAGE), client);
@@ -669,7 +667,7 @@ static void check_lease_ends(BlockDriverState *bs)
     change_behind_its_back();
     while (test_now() < began + 1) {
         CHECK_INT(rbd_read(bs, OBJECT + BLOCK, qiov), 0);
-        usleep(10000);
+        clock_pass(0.01);
     }
     for (unsigned i = 0; i < 10; i++) {
         check_sees_that_change(bs);
@@ -801,7 +799,7 @@ TEST(rbd_random_reads_of_own_data_soon_fetch_nothing)
     uint64_t page = 1 << 10;
 
     open_large(&bs);
-    /* The allowance pays for so many blocks. On a busy host some reads have no lease, and fetch none. */
+    /* The allowance pays for so many blocks. */
     while (ceph_log_count("+262144") < 130) {
         check_random_hole(&bs, &page);
     }
@@ -822,7 +820,7 @@ TEST(rbd_reads_with_pauses_send_no_check_of_the_lock)
     open_large(&bs);
     for (int64_t offset = 4 << 20; offset < 5 << 20; offset += 128 << 10) {
         check_hole(&bs, offset + PAGE, 128 << 10);
-        usleep(50000);
+        clock_pass(0.05);
     }
     CHECK_INT(ceph_log_count("assert_locked"), 0);
     CHECK_INT(bytes_read(), 1 << 20);
@@ -885,16 +883,13 @@ TEST(rbd_read_ahead_stays_within_a_limit_of_bytes_and_a_window)
 TEST(rbd_sequential_reads_at_a_limit_of_requests_are_read_ahead)
 {
     BlockDriverState bs = { 0 };
-    double began;
 
     make_image();
     ceph_configure("rbd_qos_iops_limit", "1000");
     open_owner(&bs, QBR_O_NOCACHE);
-    began = test_now();
     for (int64_t offset = 0; offset < LAST * OBJECT; offset += PAGE) {
         check_image(&bs, offset, PAGE, offset);
     }
-    /* On a slow host the lease may have expired before any read. */
-    CHECK(fetches(LAST - 1) == 3 || test_now() > began + 0.5);
+    CHECK_INT(fetches(LAST - 1), 3);
     rbd_close(&bs);
 }

@@ -45,6 +45,17 @@ TEST(rbd_copyup_reads_from_the_parent_cache)
     qiov_free(qiov);
 }
 
+/* The driver leaves the parent cache alone for @seconds, and then reads from it. */
+static void read_after_pause(BlockDriverState *bs, double seconds)
+{
+    clock_pass(0.9 * seconds);
+    check_image(bs, 0, 512, 0);
+    CHECK_INT(ceph_log_count("checksum "), 0);
+    clock_pass(0.2 * seconds);
+    check_image(bs, 0, 512, 0);
+    CHECK(ceph_log_count("checksum "));
+}
+
 TEST(rbd_object_that_the_parent_cache_has_fetched_meanwhile_is_read_from_there)
 {
     BlockDriverState bs = { 0 };
@@ -52,9 +63,7 @@ TEST(rbd_object_that_the_parent_cache_has_fetched_meanwhile_is_read_from_there)
     open_clone(&bs, DAEMON_COLD);
     check_image(&bs, 0, 512, 0);
     daemon_set(DAEMON_WARM);
-    while (!ceph_log_count("checksum ")) {
-        check_image(&bs, 0, 512, 0);
-    }
+    read_after_pause(&bs, 0.1);
     ceph_log_clear();
     check_image(&bs, 0, 512, 0);
     CHECK_INT(template_reads(0), 0);
@@ -69,9 +78,7 @@ TEST(rbd_parent_cache_that_comes_back_is_used_again)
     open_clone(&bs, DAEMON_KILLED);
     check_image(&bs, 0, 512, 0);
     daemon_set(DAEMON_WARM);
-    while (!ceph_log_count("checksum ")) {
-        check_image(&bs, 0, 512, 0);
-    }
+    read_after_pause(&bs, 1);
     CHECK_CONTAINS(warning_take(), "the parent cache at /tmp/");
     close_clone(&bs);
 }
@@ -208,9 +215,7 @@ TEST(rbd_parent_cache_is_used_again_after_its_disk_has_hung)
     daemon_disk_hangs(true);
     check_image(&bs, 0, 512, 0);
     daemon_disk_hangs(false);
-    while (!ceph_log_count("checksum ")) {
-        check_image(&bs, 0, 512, 0);
-    }
+    read_after_pause(&bs, 1);
     warning_take();
     close_clone(&bs);
 }

@@ -233,7 +233,7 @@ TEST(rbd_read_that_waits_while_nobody_reads_the_statistics_causes_one_look_up_an
     QEMUIOVector *qiov = qiov_flat(BLOCK);
     struct rbd_request *read;
 
-    ceph_configure("osd_op_complaint_time", test_is_instrumented() ? "10" : "4");
+    ceph_configure("osd_op_complaint_time", "4");
     open_with(&bs, CEPH_LAYERING);
     read = start_held_read(&bs, qiov);
     ceph_log_clear();
@@ -251,12 +251,11 @@ TEST(rbd_line_about_several_waiting_reads_names_the_object_that_was_looked_up)
     QEMUIOVector *qiov = qiov_flat(BLOCK), *later_qiov = qiov_flat(BLOCK);
     struct rbd_request *read, *later;
 
-    ceph_configure("osd_op_complaint_time", test_is_instrumented() ? "10" : "4");
+    ceph_configure("osd_op_complaint_time", "4");
     open_with(&bs, CEPH_LAYERING);
     read = start_held_read(&bs, qiov);
     WAIT_UNTIL(ceph_held() == 1);
-    /* The driver's clock for operations ticks every few milliseconds. */
-    usleep(50000);
+    clock_pass(0.05);
     later = rbd_start(loop_default(), (struct rbd_request){
         .op = R_READ, .bs = &bs, .offset = OBJECT, .bytes = BLOCK, .qiov = later_qiov });
     CHECK_CONTAINS(warning_wait(), "(placement group 2.1f, on osd.4");
