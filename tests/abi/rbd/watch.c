@@ -76,6 +76,9 @@ TEST(rbd_reader_that_may_not_watch_takes_no_removed_image_for_a_hole)
     qiov_free(qiov);
 }
 
+/* The longest time in seconds for which a reader without a watch relies on a header. */
+#define REVALIDATION 5
+
 TEST(rbd_reader_that_may_not_watch_goes_on_with_an_image_in_the_trash_until_that_is_removed)
 {
     BlockDriverState bs = { 0 };
@@ -86,9 +89,9 @@ TEST(rbd_reader_that_may_not_watch_goes_on_with_an_image_in_the_trash_until_that
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     ceph_move_to_trash(IMAGE, false);
     ceph_log_clear();
-    while (!ceph_log_count("trash_get")) {
-        CHECK_INT(rbd_read(&bs, 0, qiov), 0);
-    }
+    clock_pass(REVALIDATION);
+    CHECK_INT(rbd_read(&bs, 0, qiov), 0);
+    CHECK(ceph_log_count("trash_get"));
     CHECK_INT(rbd_read(&bs, 0, qiov), 0);
     /* While it is being removed nothing is sure, as that may still be refused. */
     ceph_move_to_trash(IMAGE, true);
@@ -105,7 +108,6 @@ TEST(rbd_reader_that_may_not_watch_goes_on_with_an_image_in_the_trash_until_that
 TEST(rbd_reader_that_may_not_watch_sees_that_a_clone_was_flattened)
 {
     BlockDriverState bs = { 0 };
-    QEMUIOVector *qiov = qiov_flat(512);
     uint64_t snapshot;
 
     ceph_image("parent", OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
@@ -117,12 +119,9 @@ TEST(rbd_reader_that_may_not_watch_sees_that_a_clone_was_flattened)
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_image(&bs, 0, 512, 0);
     ceph_set_parent(IMAGE, "", 0, 0);
-    do {
-        CHECK_INT(rbd_read(&bs, 0, qiov), 0);
-    } while (*(unsigned char *)qiov->iov->iov_base == ceph_byte(0));
+    clock_pass(REVALIDATION);
     check_hole(&bs, 0, 512);
     rbd_close(&bs);
-    qiov_free(qiov);
 }
 
 TEST(rbd_notifications_are_always_acknowledged)
