@@ -1,19 +1,19 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! An open file: synchronous calls, and asynchronous ones that complete a token.
+//! An open file: synchronous calls, and asynchronous transfers.
 //!
 //! The synchronous calls block on the network; a driver runs them through `host::spawn_blocking` wherever the
 //! caller may be a coroutine.
 
-use std::ffi::{c_int, c_void, CStr};
+use std::ffi::{c_int, CStr};
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use libc::{off_t, ssize_t};
+use libc::off_t;
 use once_cell::sync::OnceCell;
 
 use super::calls::Call;
@@ -23,15 +23,15 @@ use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
 use super::state::{State, Unblock, DISCONNECTED};
+use super::transfer::{Operation, Transfer, Vector};
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{Completion, Mutex, Request, RwLock, Token};
+use crate::host::{Mutex, Request, RwLock};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
-    glfs_close, glfs_discard_async, glfs_dup, glfs_fallocate, glfs_fd, glfs_fstat, glfs_fsync_async,
-    glfs_ftruncate, glfs_io_cbk, glfs_lseek, glfs_pread, glfs_preadv_async, glfs_pwritev_async, glfs_stat,
-    glfs_zerofill, glfs_zerofill_async,
+    glfs_close, glfs_dup, glfs_fallocate, glfs_fd, glfs_fstat, glfs_ftruncate, glfs_lseek, glfs_pread,
+    glfs_zerofill,
 };
 
 /// The name of the seek call in errors.
@@ -98,9 +98,9 @@ impl File {
         }
         let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path);
         // SAFETY: `fd` is valid (type invariant).
-        let seeker = unsafe { glfs_dup(file.fd.as_ptr()) };
+        let seeker = connection.volume()?.descriptor("glfs_dup", || unsafe { glfs_dup(file.fd.as_ptr()) })?;
         // INVARIANT: the descriptor is new, and only this file has it.
-        file.seeker = Some(Mutex::new(NonNull::new(seeker).ok_or_else(|| Error::last("glfs_dup"))?));
+        file.seeker = Some(Mutex::new(seeker));
         if connection.was_idle() {
             file.check_unchanged()?;
         }
@@ -296,8 +296,8 @@ impl File {
         let fd = seeker.lock();
         // SAFETY: the descriptor is valid (type invariant). No other thread moves its position while the
         // mutex is held.
-        let ret = unsafe { glfs_lseek(fd.as_ptr(), offset, whence) };
-        let result = Error::check(LSEEK, ret);
+        let result =
+            self.connection.volume()?.call(LSEEK, || unsafe { glfs_lseek(fd.as_ptr(), offset, whence) });
         drop(fd);
         result
     }
@@ -351,8 +351,8 @@ impl File {
         let (began, mark) = (self.now(), Mark::now());
         let mut stat = MaybeUninit::<libc::stat>::zeroed();
         // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
-        let ret = unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
-        Error::check("glfs_fstat", ret.into())?;
+        let fstat = || unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
+        self.connection.volume()?.call("glfs_fstat", fstat)?;
         // SAFETY: zeroed is a valid struct stat, and the call filled it.
         let stat = unsafe { stat.assume_init() };
         self.known_length.store(stat.st_size, Ordering::Relaxed);
@@ -392,9 +392,9 @@ impl File {
         let mut buffer: Vec<u8> = Vec::new();
         buffer.try_reserve_exact(bytes).map_err(|_| Error { op: OP, errno: Errno::ENOMEM })?;
         // SAFETY: `fd` is valid (type invariant), and the buffer has room for `bytes` bytes.
-        let ret =
-            unsafe { glfs_pread(self.fd.as_ptr(), buffer.as_mut_ptr().cast(), bytes, 0, 0, ptr::null_mut()) };
-        self.check(OP, i64::try_from(ret).unwrap_or(-1)).map(drop)
+        self.call(OP, |fd| unsafe {
+            glfs_pread(fd, buffer.as_mut_ptr().cast(), bytes, 0, 0, ptr::null_mut())
+        })
     }
 
     /// Registers a call that changes the file but is not a write. The call counts as in flight until the
@@ -412,8 +412,9 @@ impl File {
         let _call = self.begin_changing_call();
         self.known_length.fetch_min(length, Ordering::Relaxed);
         // SAFETY: `fd` is valid (type invariant); the attributes are not wanted.
-        let ret = unsafe { glfs_ftruncate(self.fd.as_ptr(), length, ptr::null_mut(), ptr::null_mut()) };
-        self.check("glfs_ftruncate", ret.into()).map(drop)
+        self.call("glfs_ftruncate", |fd| unsafe {
+            glfs_ftruncate(fd, length, ptr::null_mut(), ptr::null_mut())
+        })
     }
 
     /// Reserves space for a range, and grows the file to its end.
@@ -423,8 +424,7 @@ impl File {
     pub fn allocate(&self, range: ByteRange) -> Result<(), Error> {
         let _call = self.begin_changing_call();
         // SAFETY: `fd` is valid (type invariant).
-        let ret = unsafe { glfs_fallocate(self.fd.as_ptr(), 0, range.offset(), range.len()) };
-        self.check("glfs_fallocate", ret.into()).map(drop)
+        self.call("glfs_fallocate", |fd| unsafe { glfs_fallocate(fd, 0, range.offset(), range.len()) })
     }
 
     /// Writes zeroes to a range. Blocks.
@@ -434,8 +434,7 @@ impl File {
     pub fn zero(&self, range: ByteRange) -> Result<(), Error> {
         let _call = self.begin_changing_call();
         // SAFETY: `fd` is valid (type invariant).
-        let ret = unsafe { glfs_zerofill(self.fd.as_ptr(), range.offset(), range.bytes()) };
-        self.check("glfs_zerofill", ret.into()).map(drop)
+        self.call("glfs_zerofill", |fd| unsafe { glfs_zerofill(fd, range.offset(), range.bytes()) })
     }
 
     /// Drops this reference, and blocks until the last reference is gone and the file is closed. Closing
@@ -458,8 +457,8 @@ impl File {
         let mut result = Ok(());
         for fd in seeker.into_iter().chain([self.fd]) {
             // SAFETY: the caller's promise.
-            let ret = unsafe { glfs_close(fd.as_ptr()) };
-            result = result.and(Error::check("glfs_close", ret.into()).map(drop));
+            let closed = self.connection.volume()?.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) });
+            result = result.and(closed.map(drop));
         }
         result
     }
@@ -477,12 +476,7 @@ impl File {
         offset: i64,
     ) -> Result<i64, Errno> {
         let _call = begin_call(&self.state);
-        let read = self.vectored(request, iov, skip, |fd, elements, count, data| {
-            // SAFETY: `fd` is valid (type invariant). The library copies the element array, and the memory
-            // outlives the operation: `block_on` waits for it.
-            unsafe { glfs_preadv_async(fd, elements, count, offset, 0, COMPLETED, data) }
-        });
-        self.completed(read).await
+        self.vectored(request, iov, skip, offset, Operation::Read).await
     }
 
     /// Writes `iov`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of
@@ -499,11 +493,7 @@ impl File {
     ) -> Result<i64, Errno> {
         let _call = begin_call(&self.state);
         self.state.count_change();
-        let written = self.vectored(request, iov, skip, |fd, elements, count, data| {
-            // SAFETY: as in `preadv`; the library copies the data before it returns.
-            unsafe { glfs_pwritev_async(fd, elements, count, range.offset(), 0, COMPLETED, data) }
-        });
-        let result = self.completed(written).await;
+        let result = self.vectored(request, iov, skip, range.offset(), Operation::Write).await;
         self.state.held_back.add(range);
         self.state.count_change();
         result
@@ -541,17 +531,8 @@ impl File {
 
     /// Calls fsync once, and then waits for the other sync calls of the same image that are in flight.
     async fn sync_once(&self, request: &Request) -> Result<(), Errno> {
-        let synced = request.submit(|token| {
-            let data = token.as_raw();
-            State::begin_sync(&self.state, data.addr());
-            // SAFETY: `fd` is valid (type invariant).
-            let result = submitted(unsafe { glfs_fsync_async(self.fd.as_ptr(), SYNCED, data) });
-            if let Err(errno) = result {
-                State::end_sync(data.addr(), Some(errno));
-            }
-            result
-        });
-        Errno::check(synced.await?)?;
+        // SAFETY: the operation has no memory.
+        unsafe { self.transfer(request, Operation::Sync) }.await?;
         // The client may have reported a lost write to another fsync, or to a close.
         let others_ended = request.submit(|token| {
             State::wake_after_syncs(&self.state, token.signal());
@@ -566,11 +547,9 @@ impl File {
     /// The server's.
     pub async fn discard(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        let discarded = self.submit(request, |fd, data| {
-            // SAFETY: `fd` is valid (type invariant).
-            unsafe { glfs_discard_async(fd, range.offset(), range.len(), COMPLETED, data) }
-        });
-        self.completed(discarded).await.map(drop)
+        // SAFETY: the operation has no memory.
+        let discarded = unsafe { self.transfer(request, Operation::Discard(range)) };
+        self.state.noticed(discarded.await).map(drop)
     }
 
     /// Writes zeroes to a range.
@@ -579,44 +558,46 @@ impl File {
     /// The server's; `ENOTSUP` where a brick can't.
     pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        let zeroed = self.submit(request, |fd, data| {
-            // SAFETY: `fd` is valid (type invariant).
-            unsafe { glfs_zerofill_async(fd, range.offset(), range.bytes(), COMPLETED, data) }
-        });
-        self.completed(zeroed).await.map(drop)
+        // SAFETY: the operation has no memory.
+        let zeroed = unsafe { self.transfer(request, Operation::Zero(range)) };
+        self.state.noticed(zeroed.await).map(drop)
     }
 
-    /// Checks the result of a request's synchronous call; must directly follow the call.
-    fn check(&self, op: &'static str, ret: i64) -> Result<i64, Error> {
-        self.state.noticed(Error::check(op, ret))
+    /// Runs a request's synchronous call with the file's descriptor.
+    fn call<T: TryInto<i64>>(
+        &self,
+        op: &'static str,
+        call: impl FnOnce(*mut glfs_fd) -> T,
+    ) -> Result<(), Error> {
+        self.state.noticed(self.connection.volume()?.call(op, || call(self.fd.as_ptr()))).map(drop)
     }
 
-    /// Waits for an asynchronous call other than fsync, and checks its result.
-    async fn completed(&self, call: Completion) -> Result<i64, Errno> {
-        self.state.noticed(call.await.and_then(Errno::check))
-    }
-
-    /// Submits a call that takes an array of `iovec`: `iov` without its first `skip` bytes.
-    fn vectored(
+    /// Transfers `iov` without its first `skip` bytes, from `offset` on.
+    async fn vectored(
         &self,
         request: &Request,
         iov: &GuestIov<'_>,
         skip: usize,
-        call: impl FnOnce(*mut glfs_fd, *const libc::iovec, c_int, *mut c_void) -> c_int,
-    ) -> Completion {
-        let rest = if skip == 0 { Some(Vec::new()) } else { iov.remainder(skip) };
-        request.submit(|token| {
-            let rest = rest.as_ref().ok_or(Errno::ENOMEM)?;
-            let (elements, count) =
-                if skip == 0 { (iov.as_ptr(), iov.count()) } else { (rest.as_ptr(), rest.len()) };
-            let count = c_int::try_from(count).map_err(|_| Errno::EINVAL)?;
-            submitted(call(self.fd.as_ptr(), elements, count, token.as_raw()))
-        })
+        offset: i64,
+        operation: fn(Vector) -> Operation,
+    ) -> Result<i64, Errno> {
+        let rest = if skip == 0 { Vec::new() } else { iov.remainder(skip).ok_or(Errno::ENOMEM)? };
+        let (elements, count) =
+            if skip == 0 { (iov.as_ptr(), iov.count()) } else { (rest.as_ptr(), rest.len()) };
+        let vector = Vector { elements, count: c_int::try_from(count).map_err(|_| Errno::EINVAL)?, offset };
+        // SAFETY: this future has the array, and `block_on` keeps the future and the guest's memory until the
+        // operation has ended.
+        let transferred = unsafe { self.transfer(request, operation(vector)) };
+        self.state.noticed(transferred.await)
     }
 
-    /// Submits a call that transfers no data.
-    fn submit(&self, request: &Request, call: impl FnOnce(*mut glfs_fd, *mut c_void) -> c_int) -> Completion {
-        request.submit(|token| submitted(call(self.fd.as_ptr(), token.as_raw())))
+    /// Runs an operation on the file's descriptor.
+    ///
+    /// # Safety
+    /// The operation's memory is valid until the operation has ended.
+    async unsafe fn transfer(&self, request: &Request, operation: Operation) -> Result<i64, Errno> {
+        // SAFETY: `fd` is valid (type invariant), and the caller promises the rest.
+        unsafe { Transfer::new(self.fd, operation) }.run(request, &self.connection, &self.state).await
     }
 }
 
@@ -646,56 +627,6 @@ impl Drop for File {
         // `set` can't fail: only this line sets the cell.
         drop(self.closed.set(closed));
     }
-}
-
-/// Converts the return value of an asynchronous call. Reads `errno`, so it must directly follow the call.
-fn submitted(ret: c_int) -> Result<(), Errno> {
-    if ret < 0 {
-        return Err(Errno::last());
-    }
-    Ok(())
-}
-
-/// The completion callback of every asynchronous call except fsync.
-const COMPLETED: glfs_io_cbk = Some(completed);
-
-/// Called by libgfapi on one of its threads.
-unsafe extern "C" fn completed(
-    _fd: *mut glfs_fd,
-    ret: ssize_t,
-    _before: *mut glfs_stat,
-    _after: *mut glfs_stat,
-    data: *mut c_void,
-) {
-    // SAFETY: `data` is what `Request::submit` gave to the call.
-    unsafe { Token::complete(data, result(ret)) }
-}
-
-/// The completion callback of fsync. It records the result at once, without waiting for the request to
-/// resume.
-const SYNCED: glfs_io_cbk = Some(synced);
-
-/// Called by libgfapi on one of its threads.
-unsafe extern "C" fn synced(
-    _fd: *mut glfs_fd,
-    ret: ssize_t,
-    _before: *mut glfs_stat,
-    _after: *mut glfs_stat,
-    data: *mut c_void,
-) {
-    let result = result(ret);
-    State::end_sync(data.addr(), Errno::check(result).err());
-    // SAFETY: as above.
-    unsafe { Token::complete(data, result) }
-}
-
-/// The result of an asynchronous call: a count, or `-errno`. Reads `errno`, so the callback must call it
-/// first.
-fn result(ret: ssize_t) -> i64 {
-    if ret < 0 {
-        return Errno::last().to_ret().into();
-    }
-    i64::try_from(ret).unwrap_or(i64::MAX)
 }
 
 const _: () = assert!(size_of::<off_t>() == size_of::<i64>(), "offsets are 64 bits wide");

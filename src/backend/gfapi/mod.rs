@@ -10,11 +10,15 @@ mod error;
 mod exit;
 mod file;
 mod frames;
+mod gate;
+mod graph;
 mod held_back;
 mod last_hole;
+mod meta;
 mod reaper;
 mod registry;
 mod state;
+mod transfer;
 mod volume;
 mod watch;
 

@@ -18,7 +18,7 @@ use super::calls::Calls;
 use super::durability::Durability;
 use super::held_back::{HeldBack, Mark};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, Mutex, Signal};
+use crate::host::{qemu, Mutex, RwLock, Signal};
 
 /// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there
 /// again.
@@ -46,6 +46,8 @@ pub(super) struct State {
     pub(super) number: AtomicU64,
     /// Which changes are not durable yet.
     pub(super) durability: Durability,
+    /// Held during a transfer while the volume changes.
+    pub(super) turn: RwLock<()>,
     /// Whether a thread is in [`Unblock::retry_writes`].
     pub(super) is_retried: AtomicBool,
     /// Whether a thread refreshes the size on disk.
@@ -127,6 +129,7 @@ impl State {
             path: path.to_owned(),
             number: AtomicU64::new(0),
             durability: Durability::default(),
+            turn: RwLock::new(()),
             is_retried: AtomicBool::new(false),
             is_refreshed: AtomicBool::new(false),
         }

@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 
 use super::error::Error;
 use super::frames;
+use super::gate::Gate;
+use super::meta::Meta;
 use crate::errno::Errno;
 use crate::host::Mutex;
 use crate::sys::gfapi::{
-    glfs, glfs_close, glfs_creat, glfs_fd, glfs_fini, glfs_init, glfs_new, glfs_open, glfs_pread,
-    glfs_set_logging, glfs_set_volfile_server, glfs_set_xlator_option, glfs_stat, glfs_unlink,
+    glfs, glfs_creat, glfs_fd, glfs_fini, glfs_init, glfs_new, glfs_open, glfs_set_logging,
+    glfs_set_volfile_server, glfs_set_xlator_option, glfs_stat, glfs_unlink,
 };
 
 /// A server that the description of the volume (the volfile) can be fetched from.
@@ -109,6 +111,8 @@ pub(super) type Version = (i64, i64, i64);
 #[derive(Debug)]
 pub(super) struct Volume {
     fs: NonNull<glfs>,
+    /// Every call after `init` goes through it.
+    gate: Gate,
     /// Whether a file may have been changed through this client.
     is_changed: AtomicBool,
     /// The last version that this client has seen of each file, by path.
@@ -127,7 +131,12 @@ impl Volume {
         // SAFETY: the name is a C string; the library copies it.
         let fs = unsafe { glfs_new(spec.volume.as_ptr()) };
         // INVARIANT: a new handle is valid until glfs_fini().
-        let volume = |fs| Self { fs, is_changed: AtomicBool::new(false), versions: Mutex::default() };
+        let volume = |fs| Self {
+            fs,
+            gate: Gate::new(),
+            is_changed: AtomicBool::new(false),
+            versions: Mutex::default(),
+        };
         NonNull::new(fs).map(volume).ok_or_else(|| Error::last("glfs_new"))
     }
 
@@ -170,7 +179,41 @@ impl Volume {
             let errno = Errno::last_or(Errno::EINVAL);
             return Err(Error { op: "glfs_init", errno });
         }
+        self.gate.open(self.meta());
         Ok(())
+    }
+
+    fn meta(&self) -> Meta {
+        // SAFETY: `fs` is valid (type invariant), and no caller keeps the result.
+        unsafe { Meta::new(self.fs) }
+    }
+
+    /// Runs synchronous calls of the library: see [`Gate::pass`].
+    pub(super) fn pass<T>(&self, calls: impl FnOnce() -> T) -> T {
+        self.gate.pass(self.meta(), calls)
+    }
+
+    /// Runs the synchronous call `op`, whose result is negative on failure.
+    pub(super) fn call<T: TryInto<i64>>(
+        &self,
+        op: &'static str,
+        call: impl FnOnce() -> T,
+    ) -> Result<i64, Error> {
+        self.pass(|| Error::check(op, call().try_into().unwrap_or(-1)))
+    }
+
+    /// Runs the synchronous call `op`, which returns a new descriptor. The caller closes it.
+    pub(super) fn descriptor(
+        &self,
+        op: &'static str,
+        call: impl FnOnce() -> *mut glfs_fd,
+    ) -> Result<NonNull<glfs_fd>, Error> {
+        self.pass(|| NonNull::new(call()).ok_or_else(|| Error::last(op)))
+    }
+
+    /// Lets an asynchronous call in: see [`Gate::admit`].
+    pub(super) fn admit(&self, token: usize) -> bool {
+        self.gate.admit(self.meta(), token)
     }
 
     /// Sets an option of the translators that `xlator` matches; takes effect in `glfs_init`.
@@ -185,32 +228,30 @@ impl Volume {
     /// Opens an existing file. The caller closes it. Blocks on the network.
     pub(super) fn open(&self, path: &CStr, flags: i32) -> Result<NonNull<glfs_fd>, Error> {
         // SAFETY: `fs` is valid (type invariant); the library copies the path.
-        let fd = unsafe { glfs_open(self.fs.as_ptr(), path.as_ptr(), flags) };
-        NonNull::new(fd).ok_or_else(|| Error::last("glfs_open"))
+        self.descriptor("glfs_open", || unsafe { glfs_open(self.fs.as_ptr(), path.as_ptr(), flags) })
     }
 
     /// Creates a file that only its owner may use. The caller closes it. Blocks on the network.
     pub(super) fn create(&self, path: &CStr, flags: i32) -> Result<NonNull<glfs_fd>, Error> {
         /// Only the owner may read or write an image.
         const MODE: libc::mode_t = 0o600;
+        let flags = flags | libc::O_CREAT;
         // SAFETY: as in `open`.
-        let fd = unsafe { glfs_creat(self.fs.as_ptr(), path.as_ptr(), flags | libc::O_CREAT, MODE) };
-        NonNull::new(fd).ok_or_else(|| Error::last("glfs_creat"))
+        self.descriptor("glfs_creat", || unsafe { glfs_creat(self.fs.as_ptr(), path.as_ptr(), flags, MODE) })
     }
 
     /// Looks a file up on all its bricks. Blocks on the network.
     pub(super) fn look_up(&self, path: &CStr) -> Result<(), Error> {
         let mut stat = MaybeUninit::<libc::stat>::uninit();
         // SAFETY: as in `open`; `stat` is a writable struct stat.
-        let ret = unsafe { glfs_stat(self.fs.as_ptr(), path.as_ptr(), stat.as_mut_ptr()) };
-        Error::check("glfs_stat", ret.into()).map(drop)
+        let look_up = || unsafe { glfs_stat(self.fs.as_ptr(), path.as_ptr(), stat.as_mut_ptr()) };
+        self.call("glfs_stat", look_up).map(drop)
     }
 
     /// Removes a file. Blocks on the network.
     pub(super) fn unlink(&self, path: &CStr) -> Result<(), Error> {
         // SAFETY: as in `open`.
-        let ret = unsafe { glfs_unlink(self.fs.as_ptr(), path.as_ptr()) };
-        Error::check("glfs_unlink", ret.into()).map(drop)
+        self.call("glfs_unlink", || unsafe { glfs_unlink(self.fs.as_ptr(), path.as_ptr()) }).map(drop)
     }
 
     /// Records that a file is about to be changed through this client.
@@ -224,7 +265,7 @@ impl Volume {
         const MAX_PAUSE: Duration = Duration::from_millis(16);
         let mut pause = Duration::from_millis(1);
         while self.is_changed.load(Ordering::Relaxed) {
-            let calls = self.virtual_file(frames::FILE).unwrap_or_default();
+            let calls = self.pass(|| self.meta().read(frames::FILE)).unwrap_or_default();
             // The list includes the read that fetched it.
             if frames::in_flight(&calls) <= 1 {
                 break;
@@ -242,27 +283,12 @@ impl Volume {
 
     /// Whether the client is connected to each of its bricks. Does not contact a brick.
     pub(super) fn has_all_bricks(&self) -> bool {
-        let read = |file: &str| {
-            let path = CString::new(format!("/.meta/graphs/active/{file}")).unwrap_or_default();
-            self.virtual_file(&path)
-        };
-        let is_connected = |brick: &str| {
-            read(&format!("{brick}/private")).is_ok_and(|state| state.contains("\nconnected = 1\n"))
-        };
-        read("volfile").is_ok_and(|volfile| {
-            // The name of a translator is the last word before its type.
-            let bricks = volfile.rsplit("type protocol/client").skip(1);
-            bricks.filter_map(|text| text.split_whitespace().next_back()).all(is_connected)
+        self.pass(|| {
+            let graph = self.gate.graph();
+            let state = |brick| self.meta().of_translator(&graph.name, brick, "private");
+            let has_all = graph.bricks().all(|brick| state(brick).contains("\nconnected = 1\n"));
+            has_all
         })
-    }
-
-    /// The text of a file below `/.meta`, in which the client describes itself. Does not contact a brick.
-    fn virtual_file(&self, path: &CStr) -> Result<String, Error> {
-        let fd = self.open(path, libc::O_RDONLY)?;
-        let text = read_all(fd);
-        // SAFETY: `fd` was opened above, and is not used again.
-        unsafe { glfs_close(fd.as_ptr()) };
-        Ok(String::from_utf8_lossy(&text?).into_owned())
     }
 
     /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.
@@ -273,26 +299,5 @@ impl Volume {
         unsafe { glfs_set_logging(self.fs.as_ptr(), ptr::null(), 0) };
         // SAFETY: as above; `self` is consumed, so nobody uses the handle again.
         unsafe { glfs_fini(self.fs.as_ptr()) };
-    }
-}
-
-/// Reads an open file to its end.
-fn read_all(fd: NonNull<glfs_fd>) -> Result<Vec<u8>, Error> {
-    const PIECE: usize = 16 << 10;
-    let mut text = Vec::new();
-    loop {
-        let end = text.len();
-        text.try_reserve(PIECE).map_err(|_| Error { op: "glfs_pread", errno: Errno::ENOMEM })?;
-        text.resize(end.saturating_add(PIECE), 0_u8);
-        let piece = text.get_mut(end..).unwrap_or_default();
-        let offset = i64::try_from(end).unwrap_or(i64::MAX);
-        // SAFETY: the caller has opened `fd`, and the buffer has that size.
-        let ret =
-            unsafe { glfs_pread(fd.as_ptr(), piece.as_mut_ptr().cast(), PIECE, offset, 0, ptr::null_mut()) };
-        let read = Error::check("glfs_pread", i64::try_from(ret).unwrap_or(-1))?;
-        text.truncate(end.saturating_add(usize::try_from(read).unwrap_or(0)));
-        if text.len() == end {
-            return Ok(text);
-        }
     }
 }

@@ -208,6 +208,7 @@ static int submit(struct op draft, const struct iovec *iov, int count)
     op = new_op(draft, iov, count);
     fake_acquire();
     fake_usable(op->fd);
+    fake_enter(op->fd->fs);
     op->fd->in_flight++;
     if (op->call == FAKE_ZEROFILL_ASYNC) {
         fake_begin_move(op->fd);

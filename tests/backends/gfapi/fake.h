@@ -39,6 +39,8 @@ enum fake_call {
     FAKE_ZEROFILL,
     /* Reading which calls are under way. */
     FAKE_FRAMES,
+    /* The synchronous forms of preadv, pwritev, fsync and discard. */
+    FAKE_IN_TURN,
     /* From here on asynchronous. */
     FAKE_PREADV,
     FAKE_PWRITEV,
@@ -169,6 +171,10 @@ void fake_wait_for_no_file(void);
 const char *fake_volume_log(unsigned index);
 /* The connection of all clients so far is lost. */
 void fake_break_volumes(void);
+/* The volume changes, and the clients get its new volfile. Without @has_new_graph only an option changes. */
+void fake_change_volume(bool has_new_graph);
+/* The newest graph is connected: the next call of each client switches to it. */
+void fake_connect_graph(void);
 /* What nobody may do; NULL if nobody did. */
 const char *fake_violation(void);
 

@@ -19,13 +19,6 @@ static unsigned background;
 /* The client lists its calls in flight in this virtual file. */
 #define FRAMES "/.meta/frames"
 static struct glfs_fd frames;
-/* And in these its translators, and the state of its one brick. */
-#define VOLFILE "/.meta/graphs/active/volfile"
-#define BRICK "/.meta/graphs/active/vol-client-3/private"
-static struct glfs_fd volfile = {
-    .text = "volume vol-client-3\n    type protocol/client\nend-volume\n\nvolume vol-dht\n"
-};
-static struct glfs_fd connected = { .text = "[xlator.protocol.client.vol-client-3.priv]\nconnected = 1\n" };
 
 bool fake_usable(struct glfs_fd *fd)
 {
@@ -38,6 +31,16 @@ bool fake_usable(struct glfs_fd *fd)
         return false;
     }
     return true;
+}
+
+bool fake_has_operations(const struct glfs *fs)
+{
+    for (const struct glfs_fd *fd = files; fd; fd = fd->next) {
+        if (fd->fs == fs && fd->in_flight) {
+            return true;
+        }
+    }
+    return false;
 }
 
 /*
@@ -120,11 +123,8 @@ struct glfs_fd *glfs_open(struct glfs *fs, const char *path, int flags)
     if (!strcmp(path, FRAMES)) {
         return fake_begin(FAKE_FRAMES) ? &frames : NULL;
     }
-    if (!strcmp(path, VOLFILE)) {
-        return &volfile;
-    }
-    if (!strcmp(path, BRICK)) {
-        return &connected;
+    if (!strncmp(path, FAKE_GRAPHS, strlen(FAKE_GRAPHS))) {
+        return fake_graph_file(fs, path);
     }
     return open_call(FAKE_OPEN, fs, path, flags);
 }
@@ -229,6 +229,7 @@ static bool begin(enum fake_call call, struct glfs_fd *fd)
         errno = EBADF;
         return false;
     }
+    fake_enter(fd->fs);
     return true;
 }
 
@@ -312,6 +313,34 @@ ssize_t glfs_pread(struct glfs_fd *fd, void *buf, size_t count, off_t offset, in
         return offset ? 0 : snprintf(buf, count, "%s", fd->text);
     }
     return begin(FAKE_PREAD, fd) ? end(fake_read(fd, &iov, 1, offset, SIZE_MAX)) : -1;
+}
+
+ssize_t glfs_preadv(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, int flags)
+{
+    (void)flags;
+    return begin(FAKE_IN_TURN, fd) ? end(fake_read(fd, iov, count, offset, SIZE_MAX)) : -1;
+}
+
+ssize_t glfs_pwritev(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, int flags)
+{
+    (void)flags;
+    return begin(FAKE_IN_TURN, fd) ? end(fake_write(fd, iov, count, offset, SIZE_MAX)) : -1;
+}
+
+int glfs_discard(struct glfs_fd *fd, off_t offset, size_t len)
+{
+    return begin(FAKE_IN_TURN, fd) ? (int)end(fake_punch(fd, offset, len)) : -1;
+}
+
+int glfs_fsync(struct glfs_fd *fd, struct glfs_stat *prestat, struct glfs_stat *poststat)
+{
+    (void)prestat;
+    (void)poststat;
+    if (!begin(FAKE_IN_TURN, fd)) {
+        return -1;
+    }
+    fake_write_back(fd->image, fd->fs, false);
+    return end(0);
 }
 
 int glfs_ftruncate(struct glfs_fd *fd, off_t length, struct glfs_stat *prestat, struct glfs_stat *poststat)

@@ -25,6 +25,8 @@ struct glfs {
     bool ended;
     bool broken;
     unsigned open_files;
+    /* The number of the graph in use. */
+    unsigned graph;
 };
 
 /* Never freed: a use after close is to be noticed. */
@@ -62,6 +64,15 @@ bool fake_begin(enum fake_call call);
 void fake_violate(const char *what);
 /* Whether a file may be used; with the lock. */
 bool fake_usable(struct glfs_fd *fd);
+
+/* Whether an asynchronous call of a client is in flight; with the lock. */
+bool fake_has_operations(const struct glfs *fs);
+
+#define FAKE_GRAPHS "/.meta/graphs/"
+/* A call enters a client, and may switch its graph; with the lock. */
+void fake_enter(struct glfs *fs);
+/* Opens a virtual file below FAKE_GRAPHS; without the lock. */
+struct glfs_fd *fake_graph_file(struct glfs *fs, const char *path);
 
 /* Zeroes are being written, or something is searched; with the lock. */
 void fake_begin_move(struct glfs_fd *fd);
