@@ -88,7 +88,7 @@ impl Replication {
         fallback: Fallback,
         change: impl Fn(Child, ByteRange, usize) -> Result<(), Errno>,
     ) -> Result<(), Errno> {
-        let result = match self.status.disk_access() {
+        let result = match self.status.begin_change() {
             DiskAccess::Allowed => change(self.file, range, 0),
             DiskAccess::Refused => return Err(self.refused()),
             DiskAccess::Split => self.change_pieces(self.file, range, change),

@@ -31,7 +31,8 @@ impl Mode {
 pub enum End {
     /// The replication was stopped without a failover.
     Stopped,
-    /// A primary was stopped, and its secondary has missed changes before or after the stop.
+    /// The replication was stopped, and this side has changes that the other side has missed: a primary's
+    /// from before or after the stop, or those of a secondary's guest since the stop.
     Missed,
     /// The secondary has taken over, and its disk is the only one.
     FailedOver,
@@ -121,6 +122,12 @@ pub enum StageError {
          in the place of this one"
     )]
     Missed,
+    /// A start of a secondary whose guest has written since the stop.
+    #[error(
+        "Block replication can't start as secondary: its guest has written since the stop, and the start \
+         would discard these writes; to discard them, open a new replication node"
+    )]
+    Written,
     /// A checkpoint of a primary whose secondary has missed changes.
     #[error("Block replication can't make a checkpoint, as the secondary has missed writes: {0}")]
     LostChange(Errno),
@@ -177,6 +184,9 @@ impl Status {
             // report no error. The C driver ignores a second start.
             // Test: `replication_primary_that_was_changed_while_it_was_stopped_does_not_start`.
             (Mode::Primary, Stage::Done(End::Missed)) if is_own => Err(StageError::Missed),
+            // DIVERGES: a secondary that was written since its stop says why it can't start; in the C driver
+            // that start does nothing. Test: `secondary_that_was_written_since_its_stop_does_not_start`.
+            (Mode::Secondary, Stage::Done(End::Missed)) if is_own => Err(StageError::Written),
             // DIVERGES: a secondary that has failed over says why it can't start; in the C driver that does
             // nothing. Test: `replication_start_in_each_stage`.
             (Mode::Secondary, Stage::Failover) if is_own => Err(StageError::FailingOver),
@@ -318,6 +328,15 @@ impl Status {
         }
     }
 
+    /// The state once a change may reach the disk. The next start of a stopped secondary would discard it.
+    #[must_use]
+    pub fn changing(self) -> Self {
+        match (self.mode, self.stage) {
+            (Mode::Secondary, Stage::Done(End::Stopped)) => Self { stage: Stage::Done(End::Missed), ..self },
+            _ => self,
+        }
+    }
+
     /// Records that the backup job has ended unexpectedly.
     #[must_use]
     pub fn lost_backup(self) -> Self {
@@ -367,7 +386,7 @@ mod tests {
     fn start_of_a_secondary_in_each_stage() {
         let running = Err(StageError::Running);
         let (failing, over) = (Err(StageError::FailingOver), Err(StageError::FailedOver));
-        let expected = [ACT, running, failing, running, ACT, IGNORE, over];
+        let expected = [ACT, running, failing, running, ACT, Err(StageError::Written), over];
         check(Mode::Secondary, |s| s.start(Mode::Secondary), expected);
         let wrong = Err(StageError::Mode { needs: 1, got: 0 });
         let expected = [wrong, running, IGNORE, running, IGNORE, IGNORE, IGNORE];

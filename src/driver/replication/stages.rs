@@ -38,16 +38,28 @@ impl Replication {
     }
 
     fn do_start(&self, bs: Bs, wanted: Mode) -> Result<(), Error> {
-        if let Options::Secondary { top_id } = &self.options {
-            self.start_secondary(bs, top_id)?;
+        match &self.options {
+            Options::Secondary { top_id } => {
+                let hidden = self.attach_secondary(bs, top_id)?;
+                // The guest may have written since the first check, and must not until the node runs.
+                hidden.drained(|| {
+                    self.status.now().start(wanted)?;
+                    self.do_checkpoint()?;
+                    self.mark_started(wanted)
+                })
+            }
+            Options::Primary => self.mark_started(wanted),
         }
+    }
+
+    fn mark_started(&self, wanted: Mode) -> Result<(), Error> {
         // Check again: on a primary, a request may have lost a change since the first check.
         self.status.try_step(|now| now.start(wanted).map(|_| now.started()))?;
         Ok(())
     }
 
-    /// Acquires a secondary's disks, blocker and backup job, and makes the first checkpoint.
-    fn start_secondary(&self, bs: Bs, top_id: &str) -> Result<(), Error> {
+    /// Acquires a secondary's disks, blocker and backup job. Returns the hidden disk.
+    fn attach_secondary(&self, bs: Bs, top_id: &str) -> Result<Child, Error> {
         check_writable(bs)?;
         let disks = bs.examine_disks();
         check_disks(&disks)?;
@@ -63,7 +75,7 @@ impl Replication {
         self.held().blocker = Some(blocker);
         let backup = bs.start_backup(secondary, hidden).map_err(Error::Host)?;
         self.held().backup = Some(backup);
-        self.do_checkpoint(hidden)
+        Ok(hidden)
     }
 
     /// Makes a checkpoint.
@@ -74,7 +86,7 @@ impl Replication {
         let has_backup = self.held().backup.is_some();
         if self.status.now().checkpoint(has_backup)? == Action::Perform {
             check_writable(bs)?;
-            self.do_checkpoint(self.check_chain(bs)?)?;
+            self.check_chain(bs)?.drained(|| self.do_checkpoint())?;
         }
         if self.status.now().stage == Stage::Running {
             self.status.stats().set(Gauge::Checkpoint, clock::now());
@@ -96,19 +108,18 @@ impl Replication {
     }
 
     /// Empties the active and the hidden disk. The secondary's guest sees what the primary has written then.
+    /// The caller drains the hidden disk.
     // DIVERGES: without a request in between: the disks are drained. In the C driver the backup job may copy
     // data for the primary's next write to the hidden disk just before that disk is emptied.
     // Test: `replication_start_of_a_secondary_makes_writable_what_was_not_and_begins_with_a_checkpoint`.
-    fn do_checkpoint(&self, hidden: Child) -> Result<(), Error> {
-        hidden.drained(|| {
-            self.backup()?.checkpoint().map_err(Error::Host)?;
-            // The backup job may end while the event loop runs. That error is permanent, as no later
-            // checkpoint can succeed and clear it.
-            let emptied = self.empty_disks().and_then(|()| self.backup().map(drop));
-            let result = number(&emptied);
-            self.status.step(|now| now.checkpointed(result));
-            emptied
-        })
+    fn do_checkpoint(&self) -> Result<(), Error> {
+        self.backup()?.checkpoint().map_err(Error::Host)?;
+        // The backup job may end while the event loop runs. That error is permanent, as no later
+        // checkpoint can succeed and clear it.
+        let emptied = self.empty_disks().and_then(|()| self.backup().map(drop));
+        let result = number(&emptied);
+        self.status.step(|now| now.checkpointed(result));
+        emptied
     }
 
     /// The backup job, which copies old data to the hidden disk before the primary overwrites it.

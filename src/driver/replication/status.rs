@@ -66,6 +66,15 @@ impl SharedStatus {
         self.with(word).disk_access()
     }
 
+    /// As [`SharedStatus::disk_access`], for a change that begins.
+    #[inline]
+    pub(super) fn begin_change(&self) -> DiskAccess {
+        if Word(self.word.load(Ordering::Acquire)).index() == Stage::Done(End::Stopped).index() {
+            self.step(Status::changing);
+        }
+        self.disk_access()
+    }
+
     /// Applies a transition atomically. Any thread.
     pub(super) fn step(&self, next: impl Fn(Status) -> Status) {
         let Ok(()) = self.try_step(|now| Ok::<_, Infallible>(next(now)));

@@ -288,6 +288,22 @@ static void check_missed(struct side_node *node)
     side_close(node);
 }
 
+TEST(replication_secondary_that_was_changed_while_it_was_stopped_does_not_start)
+{
+    struct side_node node;
+
+    for (unsigned k = 0; k < 2; k++) {
+        side_bring(&node, SECONDARY, STOPPED);
+        replica.emptied_active = 0;
+        CHECK_INT(side_request(&node, changes[k], 0, 512, 0), 0);
+        CHECK_CONTAINS(side_start(&node, SECONDARY), "has written since the stop");
+        CHECK_INT(replica.emptied_active, 0);
+        side_check_let_go(&node);
+        CHECK_INT(side_request(&node, changes[k], 0, 512, 0), 0);
+        side_close(&node);
+    }
+}
+
 TEST(replication_primary_that_was_changed_while_it_was_stopped_does_not_start)
 {
     struct side_node node;

@@ -53,6 +53,20 @@ def start_that_fails_leaves_nothing_behind_and_can_be_repeated(t):
         check(machine.quit() == 0, machine.output())
 
 
+@test()
+def secondary_that_was_written_since_its_stop_does_not_start(t):
+    content = Content("written")
+    secondary = Secondary(t, content.bytes)
+    with secondary.machine as machine, secondary.client() as guest:
+        start(machine, False)
+        stop(machine, False, False)
+        content.change(guest)
+        guest.flush()
+        reply = refused(start, machine, False)
+        content.compare(guest, "after the start")
+        check("has written since the stop" in reply, reply)
+
+
 @test(core=True)
 def secondary_that_is_stopped_keeps_its_guests_writes_until_it_starts_again(t):
     content = Content("stopped")
@@ -74,12 +88,17 @@ def secondary_that_is_stopped_keeps_its_guests_writes_until_it_starts_again(t):
 def secondary_is_stopped_and_started_under_its_guests_flushes(t):
     """The disks of a secondary come and go while a flush goes through them."""
     secondary = Secondary(t, bytes(SIZE))
-    is_over, failures = threading.Event(), []
+    is_over, failures, restart = threading.Event(), [], threading.Lock()
 
     def flush(client):
         try:
             while not is_over.is_set():
-                client.write(0, b"x" * 512)
+                # A write after the stop would forbid the start.
+                if restart.acquire(blocking=False):
+                    try:
+                        client.write(0, b"x" * 512)
+                    finally:
+                        restart.release()
                 client.flush()
         except (OSError, NbdError) as error:
             failures.append(error)
@@ -94,8 +113,9 @@ def secondary_is_stopped_and_started_under_its_guests_flushes(t):
         try:
             for number in range(20):
                 primary.write(number * BLOCK, b"y" * 512)
-                stop(machine, False, False)
-                start(machine, False)
+                with restart:
+                    stop(machine, False, False)
+                    start(machine, False)
         finally:
             is_over.set()
             for thread in threads:
