@@ -9,6 +9,7 @@ use super::mirror::{Mirror, Replica};
 use super::roster::Flaw;
 use super::superblock::Uuid;
 use crate::host::graph::ChildReport;
+use crate::host::qemu;
 use crate::host::stats::{ChildState, Gauge, CHILDREN};
 use crate::host::Mutex;
 use crate::range::ByteRange;
@@ -163,7 +164,7 @@ fn is_in_sync(metadata: &Metadata, replica: &Replica) -> bool {
 }
 
 /// Warns of each plain child that lacks data when the node is closed or handed over, as the next open won't
-/// know that.
+/// know that. If that open would take the child for current, the process will exit with status 1.
 // DIVERGES: a warning names the children that are stale at a close; the C driver doesn't know of them.
 // Test: `close_warns_of_a_stale_child_and_the_next_open_claims_nothing`.
 pub(super) fn warn_of_stale_children(mirror: &Mirror) {
@@ -195,6 +196,9 @@ pub(super) fn warn_of_stale_children(mirror: &Mirror) {
             mirror.stats().warning(&format!(
                 "quorum node '{name}': {label} lacks {bytes} bytes at the close; {advice}"
             ));
+            if !is_secondary && mirror.replicas().iter().any(|replica| replica.id == child) {
+                qemu::fail_exit_status();
+            }
         }
     }
 }

@@ -114,6 +114,7 @@ TEST(close_warns_of_a_stale_child_and_the_next_open_claims_nothing)
     reopen(&voters, BOTH);
     CHECK_CONTAINS(warning_take(),
                    "children.0 (node 'disk0') lacks 4096 bytes at the close; it has no superblock");
+    CHECK(exit_status_is_failed);
     CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 disk1:assumed-equal:0 ");
     voters_close(&voters);
 }
@@ -127,6 +128,7 @@ TEST(close_warns_of_a_removed_child_unless_it_was_replaced)
     remove_child(&voters, 0);
     CHECK_INT(qbr_quorum_inactivate(&voters.bs), 0);
     CHECK_CONTAINS(warning_take(), "the removed child 'disk0' lacks 4096 bytes");
+    CHECK(!exit_status_is_failed);
     quorum.add_child(&voters.bs, &copy->bs, NULL);
     quorum.close(&voters.bs);
     CHECK_INT(warnings_reported(), 0);

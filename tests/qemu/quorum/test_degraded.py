@@ -205,7 +205,7 @@ def quorum_below_its_threshold_fails_its_flushes(t):
             check(answer(client.read, 65536, 65536)[0] != 0, "a read succeeds")
             check(answer(client.flush)[0] != 0, "a flush says that one of three children is enough")
             check(answer(client.write, 4 * MIB, b"x" * 4096)[0] != 0, "a write succeeds")
-        check(daemon.quit() == 0, daemon.output())
+        check(daemon.quit() == 1, daemon.output())
 
 
 @test()
@@ -218,7 +218,7 @@ def node_on_a_quorum_below_its_threshold_fails_its_flushes(t):
             check(answer(client.write, 4 * MIB, b"x" * 4096) == (0, None), "a write fails")
             check(answer(client.read, 65536, 65536)[0] != 0, "a read succeeds")
             check(answer(client.flush)[0] != 0, "a flush says that one of three children is enough")
-        check(daemon.quit() == 0, daemon.output())
+        check(daemon.quit() == 1, daemon.output())
 
 
 @test(core=True)
@@ -318,7 +318,7 @@ def commands_on_a_quorum_with_a_child_without_image_are_answered(t):
             wait_for_job(daemon, "null")
             with Client(t.work, daemon.export("top"), "top") as client:
                 requests_work(client)
-            check(daemon.quit() == 0, daemon.output())
+            check(daemon.quit() == 1, daemon.output())
 
 
 def migrate(t, source):

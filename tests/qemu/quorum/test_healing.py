@@ -166,6 +166,7 @@ def close_with_a_stale_server_warns(t):
         miss_a_write(t, daemon, a)
         daemon.remove("q")
         check("children.0 (node 'a') lacks 4096 bytes at the close" in daemon.output(), daemon.output())
+        check(daemon.quit() == 1, daemon.output())
 
 
 # --- the manual's checks ------------------------------------------------------------------------------------

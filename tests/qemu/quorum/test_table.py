@@ -253,7 +253,8 @@ class Table:
         self.pool.shutdown()
         for side in self.sides:
             if kind is None:
-                check(side.machine.quit() == 0, side.machine.output())
+                status, output = side.machine.quit(), side.machine.output()
+                check(status == int("TAKES ITS OLD DATA FOR CURRENT" in output), output)
             side.machine.kill()
         self.t.note(
             f"{self.total} cases, {self.diverged} of them on the list of divergences; seconds: "
