@@ -8,9 +8,9 @@ use std::ffi::CStr;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-use super::op::AllocHint;
 use super::pending::Effect;
 use super::pool::PoolHandle;
+use super::write_op::AllocHint;
 use crate::errno::Errno;
 use crate::invariant::check_within;
 use crate::iov::Span;

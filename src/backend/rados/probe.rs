@@ -14,10 +14,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::cluster::Cluster;
-use super::op::{ReadOp, WriteOp};
+use super::op::ReadOp;
 use super::pool::PoolHandle;
 use super::question::Question;
 use super::space::{Place, Probe, Space};
+use super::write_op::WriteOp;
 use crate::errno::Errno;
 use crate::sys::rados::rados_aio_cancel;
 

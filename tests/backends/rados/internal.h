@@ -370,6 +370,8 @@ bool operation_is_forged(void);
 
 /* An image with an exclusive lock is written by its holder only. With the lock. */
 void lock_check(const struct op *op);
+/* No operation has a shape that a pool with erasure coding mishandles. Its object has @length bytes. */
+void shape_check(const struct op *op, uint64_t length);
 /* What is sent to a data object a valid object map has to know before. With the lock. */
 void map_check_sent(const struct op *op);
 /* Whether an operation leaves what its data object reads as, in all versions. */

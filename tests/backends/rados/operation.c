@@ -672,6 +672,7 @@ static int perform_writes(struct op *op)
         lock_check(op);
     }
     object = store_get(op->pool->id, op->namespace, op->name);
+    shape_check(op, object->length);
     copy = store_copy(object);
     existed = object->exists;
     for (i = 0; i < op->count && !ret; i++) {

@@ -3,6 +3,8 @@
 
 //! Several operations in flight together, each on a different object.
 
+use std::future::Future;
+
 use crate::backend::rados::Operation;
 use crate::errno::Errno;
 use crate::host::Request;
@@ -18,20 +20,25 @@ pub(crate) const BATCH: usize = 512;
 const FIRST: usize = 2;
 
 /// An item, which says what an operation is about, and the operation once it is started.
-type Slot<T> = Option<(T, Option<Operation>)>;
+type Slot<T, O> = Option<(T, Option<O>)>;
+
+/// An [`Operation`], or several that end together.
+pub(crate) trait InFlight: Future<Output = Result<i64, Errno>> + Unpin {}
+
+impl<O: Future<Output = Result<i64, Errno>> + Unpin> InFlight for O {}
 
 /// Operations that are in flight together.
-pub(crate) struct Window<T> {
-    first: [Slot<T>; FIRST],
-    rest: Option<[Slot<T>; WINDOW - FIRST]>,
+pub(crate) struct Window<T, O = Operation> {
+    first: [Slot<T, O>; FIRST],
+    rest: Option<[Slot<T, O>; WINDOW - FIRST]>,
 }
 
-impl<T> Window<T> {
+impl<T, O: InFlight> Window<T, O> {
     pub(crate) fn new() -> Self {
         Self { first: [None, None], rest: None }
     }
 
-    fn slots(&mut self) -> impl Iterator<Item = &mut Slot<T>> {
+    fn slots(&mut self) -> impl Iterator<Item = &mut Slot<T, O>> {
         self.first.iter_mut().chain(self.rest.as_mut().map_or(&mut [][..], |rest| &mut rest[..]))
     }
 
@@ -53,7 +60,7 @@ impl<T> Window<T> {
 
     /// Starts the operation of each item, up to the first error. [`Window::complete`] has to follow, also
     /// after an error.
-    pub(crate) fn start<E>(&mut self, mut start: impl FnMut(&T) -> Result<Operation, E>) -> Result<(), E> {
+    pub(crate) fn start<E>(&mut self, mut start: impl FnMut(&T) -> Result<O, E>) -> Result<(), E> {
         for (item, operation) in self.slots().map_while(Option::as_mut) {
             *operation = Some(start(item)?);
         }
@@ -102,10 +109,10 @@ pub(crate) async fn join_each<T, E>(
 
 /// Does one operation for each of `items`, a [`Window`] at a time, and ends after a window with an error. No
 /// operation is in flight when this returns, so the caller may drop its guard then.
-pub(crate) async fn for_each<T, E>(
+pub(crate) async fn for_each<T, O: InFlight, E>(
     rq: &Request,
     mut items: impl Iterator<Item = T>,
-    mut start: impl FnMut(&T) -> Result<Operation, E>,
+    mut start: impl FnMut(&T) -> Result<O, E>,
     mut completed: impl FnMut(&T, i64) -> Result<(), E>,
 ) -> Result<(), E> {
     let Some(first) = items.next() else { return Ok(()) };
@@ -120,11 +127,11 @@ pub(crate) async fn for_each<T, E>(
 }
 
 /// As [`for_each`], for `limit` operations at a time. Allocates for more than one item.
-pub(crate) async fn for_each_batch<T, E>(
+pub(crate) async fn for_each_batch<T, O: InFlight, E>(
     rq: &Request,
     limit: usize,
     mut items: impl Iterator<Item = T>,
-    mut start: impl FnMut(&T) -> Result<Operation, E>,
+    mut start: impl FnMut(&T) -> Result<O, E>,
     mut completed: impl FnMut(&T, i64) -> Result<(), E>,
 ) -> Result<(), E> {
     let Some(first) = items.next() else { return Ok(()) };

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use super::extents::Extents;
 use super::new_object::{self, NewObject};
-use crate::backend::rados::{AllocHint, WriteOp};
+use crate::backend::rados::{AllocHint, Partition, WriteOp};
 use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::format::{calls, migration};
 use crate::errno::Errno;
-use crate::invariant::OrBroken;
+use crate::invariant::{broken, OrBroken};
 use crate::iov::Span;
 use crate::range::{as_len, as_u64, Exact};
 
@@ -32,7 +32,7 @@ pub(crate) enum Change<'a> {
     /// As [`Change::Extents`], with the bytes as they are to be stored.
     Stored(&'a [Arc<Extents>]),
     /// A step of a deep copy: gives an object that has the stored bytes `old`, or is missing, the bytes
-    /// `new`.
+    /// `new`. See [`new_object::replace`].
     Version { old: &'a [u8], new: &'a [u8] },
     /// Truncates the object if the range reaches its end, and zeroes the range otherwise.
     Discard,
@@ -48,7 +48,47 @@ pub(crate) enum Change<'a> {
     Trim,
 }
 
-impl Change<'_> {
+impl<'a> Change<'a> {
+    /// The extents of all generations, the oldest generation first; none for other kinds of changes.
+    fn extents(self) -> impl Iterator<Item = (u64, &'a [u8])> + Clone {
+        let generations = match self {
+            Self::Extents(generations) | Self::Stored(generations) => generations,
+            _ => &[],
+        };
+        generations.iter().flat_map(|extents| extents.iter())
+    }
+
+    /// Adds the steps of the change to an operation. Of the extents, it adds those whose offset `is_wanted`
+    /// accepts.
+    fn add_to(
+        self,
+        op: WriteOp,
+        data: &DataObjects,
+        range: &ObjectRange,
+        is_wanted: impl Fn(u64) -> bool,
+    ) -> Result<WriteOp, Errno> {
+        let ObjectRange { object, offset, length, .. } = *range;
+        let mut extents = self.extents().filter(|(offset, _)| is_wanted(*offset));
+        Ok(match self {
+            Self::Write(span) => op.write_span(span, offset),
+            Self::Extents(_) => extents.try_fold(op, |op, (offset, bytes)| {
+                let encrypted = data.encrypted(object, offset, bytes)?;
+                Ok::<_, Errno>(op.write(encrypted.as_deref().unwrap_or(bytes), offset))
+            })?,
+            Self::Stored(_) => extents.fold(op, |op, (offset, bytes)| op.write(bytes, offset)),
+            Self::Version { old, new } => new_object::replace(op, old, new)?,
+            Self::Discard if is_tail(data, range) => op.truncate(offset),
+            Self::Discard | Self::Zero => op.zero(offset, length),
+            Self::CreateAndTruncate => op.create().truncate(0),
+            Self::Remove => op.remove(),
+            Self::Sparsify { block, remove_empty } => {
+                let call = calls::sparsify(block, remove_empty);
+                op.exec(call.class, call.method, &call.input)
+            }
+            Self::Trim => op.truncate(offset),
+        })
+    }
+
     /// The bytes of the object that the change overwrites; empty unless they are contiguous.
     pub(super) fn replaced(self, range: &ObjectRange) -> Range<usize> {
         match self {
@@ -62,9 +102,8 @@ impl Change<'_> {
     pub(super) fn footprint(self, range: &ObjectRange) -> Range<u64> {
         match self {
             Self::Write(_) | Self::Discard | Self::Zero => range.offset..range.offset.plus(range.length),
-            Self::Extents(generations) | Self::Stored(generations) => generations
-                .iter()
-                .flat_map(|extents| extents.iter())
+            Self::Extents(_) | Self::Stored(_) => self
+                .extents()
                 .map(|(offset, bytes)| offset..offset.plus(as_u64(bytes.len())))
                 .reduce(|one, other| one.start.min(other.start)..one.end.max(other.end))
                 .unwrap_or_default(),
@@ -88,8 +127,8 @@ impl Change<'_> {
         let mut stored = Extents::default();
         match self {
             Self::Write(span) => stored.put(range.offset, span.length(), |to| span.copy_to(to))?,
-            Self::Extents(generations) if data.crypto.is_some() => {
-                for (offset, bytes) in generations.iter().flat_map(|extents| extents.iter()) {
+            Self::Extents(_) if data.crypto.is_some() => {
+                for (offset, bytes) in self.extents() {
                     stored.put_bytes(offset, &data.encrypted(range.object, offset, bytes)?.or_broken()?)?;
                 }
             }
@@ -186,7 +225,35 @@ pub(super) enum Condition {
     Create(NewObject),
 }
 
-/// One operation on a data object.
+impl Condition {
+    /// An operation that checks the condition. `offset` is that of the range.
+    fn begin(&self, offset: u64) -> Result<WriteOp, Errno> {
+        let op = WriteOp::new()?;
+        Ok(match self {
+            Self::None => op,
+            Self::Exists => op.assert_exists(),
+            Self::Version(version) => op.assert_version(*version),
+            Self::Bytes { stored, is_guarded: true } => op.assert_exists().assert_bytes(stored, offset),
+            Self::Bytes { stored, .. } => op.assert_bytes(stored, offset),
+            Self::OlderThan(seq) => {
+                let call = migration::assert_older_than(*seq);
+                op.exec(call.class, call.method, &call.input)
+            }
+            // The content has begun the operation.
+            Self::Create(_) => return Err(broken()),
+        })
+    }
+}
+
+/// The result of an operation with [`Condition::Version`] that is needless if the object has changed.
+pub(super) fn unless_changed(result: Result<(), Errno>) -> Result<(), Errno> {
+    match result {
+        Err(errno) if [libc::ERANGE, libc::EOVERFLOW, libc::ENOENT].contains(&errno.code()) => Ok(()),
+        result => result,
+    }
+}
+
+/// A change of a data object, with its condition.
 #[derive(Debug)]
 pub(super) struct Mutation<'a> {
     pub(super) range: ObjectRange,
@@ -224,52 +291,56 @@ impl Mutation<'_> {
         }
     }
 
-    /// The operation of the library, which has a copy of all bytes.
+    /// How the extents are divided among operations, unless the mutation creates the object.
+    pub(super) fn partition(&self) -> Partition {
+        let extents = self.change.into_iter().flat_map(Change::extents);
+        Partition::new(extents.map(|(offset, bytes)| offset..offset.plus(as_u64(bytes.len()))))
+    }
+
+    /// The operations of the library, which have a copy of all bytes: the first one, and any others. Only
+    /// scattered extents of an existing object may need others.
     ///
     /// # Errors
     /// `ENOMEM`; `EINVAL` for a part of an encrypted sector; `EIO` if bytes are missing.
-    pub(super) fn into_op(self, data: &DataObjects, hint: Option<AllocHint>) -> Result<WriteOp, Errno> {
-        let ObjectRange { object, offset, length, .. } = self.range;
-        let op = match self.condition {
-            Condition::None => WriteOp::new()?,
-            Condition::Exists => WriteOp::new()?.assert_exists(),
-            Condition::Version(version) => WriteOp::new()?.assert_version(version),
-            Condition::Bytes { stored, is_guarded } => {
-                let op = if is_guarded { WriteOp::new()?.assert_exists() } else { WriteOp::new()? };
-                op.assert_bytes(&stored, offset)
-            }
-            Condition::OlderThan(seq) => {
-                let call = migration::assert_older_than(seq);
-                WriteOp::new()?.exec(call.class, call.method, &call.input)
-            }
-            Condition::Create(content) => content.finish(),
-        };
+    pub(super) fn into_ops(
+        self,
+        data: &DataObjects,
+        hint: Option<AllocHint>,
+    ) -> Result<(WriteOp, Vec<WriteOp>), Errno> {
+        let (partition, Self { range, condition, change }) = (self.partition(), self);
         // After the condition, as a hint creates the object.
-        let op = hint.into_iter().fold(op, WriteOp::alloc_hint);
-        let Some(change) = self.change else { return Ok(op) };
-        Ok(match change {
-            Change::Write(span) => op.write_span(span, offset),
-            Change::Extents(generations) => {
-                let mut extents = generations.iter().flat_map(|extents| extents.iter());
-                extents.try_fold(op, |op, (offset, bytes)| {
-                    let encrypted = data.encrypted(object, offset, bytes)?;
-                    Ok::<_, Errno>(op.write(encrypted.as_deref().unwrap_or(bytes), offset))
-                })?
-            }
-            Change::Stored(generations) => generations
-                .iter()
-                .flat_map(|extents| extents.iter())
-                .fold(op, |op, (offset, bytes)| op.write(bytes, offset)),
-            Change::Version { old, new } => new_object::replace(op, old, new)?,
-            Change::Discard if offset.plus(length) == data.layout().object_size() => op.truncate(offset),
-            Change::Discard | Change::Zero => op.zero(offset, length),
-            Change::CreateAndTruncate => op.create().truncate(0),
-            Change::Remove => op.remove(),
-            Change::Sparsify { block, remove_empty } => {
-                let call = calls::sparsify(block, remove_empty);
-                op.exec(call.class, call.method, &call.input)
-            }
-            Change::Trim => op.truncate(offset),
-        })
+        let hinted = |op| hint.into_iter().fold(op, WriteOp::alloc_hint);
+        if let Condition::Create(content) = condition {
+            let (op, length) = content.finish();
+            return Ok((create(hinted(op), length, change, data, &range)?, Vec::new()));
+        }
+        let op = |index| {
+            let (op, is_its) =
+                (hinted(condition.begin(range.offset)?), |at| partition.operation_of(at) == index);
+            change.into_iter().try_fold(op, |op, change| change.add_to(op, data, &range, is_its))
+        };
+        Ok((op(0)?, (1..partition.count()).map(op).collect::<Result<_, _>>()?))
     }
+}
+
+/// Completes the operation that creates an object of at least `length` bytes. The object's content has only
+/// zeroes where the change frees bytes, so such a change needs no step.
+fn create(
+    op: WriteOp,
+    length: u64,
+    change: Option<Change<'_>>,
+    data: &DataObjects,
+    range: &ObjectRange,
+) -> Result<WriteOp, Errno> {
+    Ok(match change {
+        // As long as after librbd's truncation.
+        Some(Change::Discard) if is_tail(data, range) => op.extend_to(range.offset),
+        None | Some(Change::Discard | Change::Zero | Change::CreateAndTruncate) => op.extend_to(length),
+        Some(change) => change.add_to(op, data, range, |_| true)?.extend_to(length),
+    })
+}
+
+/// Whether a range reaches the end of its object.
+fn is_tail(data: &DataObjects, range: &ObjectRange) -> bool {
+    range.offset.plus(range.length) == data.layout().object_size()
 }

@@ -406,7 +406,7 @@ impl Copyup {
         }
         let data = self.state.data();
         if data.is_header(object) {
-            return self.read_shared_header(rq, ancestry, object).await;
+            return self.read_shared_header(rq, ancestry, object, replaced).await;
         }
         let length =
             as_len(data.layout().object_length(object, u64::try_from(ancestry.overlap).unwrap_or(0)));
@@ -456,6 +456,7 @@ impl Copyup {
         rq: &Request,
         ancestry: &Ancestry,
         object: u64,
+        replaced: Range<usize>,
     ) -> Result<NewObject, Error> {
         let (data, mut header) = (self.state.data(), Vec::new());
         let parent = ancestry.parents.as_ref().and_then(|parents| parents.get(1)?.data().crypto.as_ref());
@@ -468,7 +469,7 @@ impl Copyup {
                 header.extend(read_raw(rq, ancestry.walk(data), 1, range).await?);
             }
         }
-        Ok(NewObject::new(0..0)?.add(&header, 0)?)
+        Ok(NewObject::new(replaced)?.add(&header, 0)?)
     }
 }
 

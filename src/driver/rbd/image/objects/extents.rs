@@ -188,7 +188,7 @@ impl Extents {
     }
 
     /// All extents, each with its offset in the object.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> + Clone {
         self.list.iter().map(|extent| (extent.offset, extent.bytes.as_slice()))
     }
 }

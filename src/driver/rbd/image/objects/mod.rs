@@ -36,6 +36,7 @@ mod rmw;
 mod scheduler;
 mod sender;
 mod sparsify;
+mod started;
 mod unmark;
 mod write;
 

@@ -24,10 +24,9 @@ pub(super) struct NewObject {
     op: WriteOp,
     /// The bytes of the object that the same operation overwrites later. The parent's data is left out there.
     replaced: Range<usize>,
-    /// Where the parent's data ends.
+    /// Where the parent's data ends, if zeroes were left out of the operation.
     end: usize,
-    /// Where the last block ends that is not zeroes; 0 if there is none.
-    written_end: usize,
+    is_zero: bool,
 }
 
 impl NewObject {
@@ -36,7 +35,7 @@ impl NewObject {
     /// # Errors
     /// `ENOMEM`.
     pub(super) fn new(replaced: Range<usize>) -> Result<Self, Errno> {
-        Ok(Self { op: WriteOp::new()?.create_exclusive(), replaced, end: 0, written_end: 0 })
+        Ok(Self { op: WriteOp::new()?.create_exclusive(), replaced, end: 0, is_zero: true })
     }
 
     /// Adds data that begins at `start` in the object, without its blocks of zeroes.
@@ -44,7 +43,7 @@ impl NewObject {
         for part in self.kept(start, bytes.len()) {
             self.end = self.end.max(start.plus(part.end));
             for run in runs(bytes, part).into_iter().rev() {
-                self.written_end = self.written_end.max(start.plus(run.end));
+                self.is_zero = false;
                 self.op = write(self.op, bytes, run, start)?;
             }
         }
@@ -54,8 +53,7 @@ impl NewObject {
     /// Adds encrypted data from the beginning of the object on, with its zeroes. `plain` is the data before
     /// the encryption.
     pub(super) fn add_encrypted(mut self, plain: &[u8], encrypted: &[u8]) -> Result<Self, Errno> {
-        let is_zero = runs(plain, 0..plain.len()).is_empty();
-        (self.end, self.written_end) = (encrypted.len(), if is_zero { 0 } else { encrypted.len() });
+        self.is_zero = runs(plain, 0..plain.len()).is_empty();
         self.op =
             self.kept(0, encrypted.len()).try_fold(self.op, |op, part| write(op, encrypted, part, 0))?;
         Ok(self)
@@ -63,16 +61,13 @@ impl NewObject {
 
     /// Whether all data was zeroes.
     pub(super) fn is_zero(&self) -> bool {
-        self.written_end == 0
+        self.is_zero
     }
 
-    /// The operation. The object becomes as long as the parent's data, unless that is all zeroes; librbd does
-    /// the same.
-    pub(super) fn finish(self) -> WriteOp {
-        if self.is_zero() || self.written_end == self.end {
-            return self.op;
-        }
-        self.op.write(&[0], as_u64(self.end.saturating_sub(1)))
+    /// The operation, and the length to which it has to extend the object. The object becomes as long as the
+    /// parent's data, unless that is all zeroes; librbd does the same.
+    pub(super) fn finish(self) -> (WriteOp, u64) {
+        (self.op, if self.is_zero { 0 } else { as_u64(self.end) })
     }
 
     /// The parts of `length` bytes from `start` on that are not replaced, relative to `start`, the last one
@@ -84,19 +79,35 @@ impl NewObject {
 }
 
 /// Adds the steps that turn an object with the bytes `old` into one with the bytes `new`. Blocks that are
-/// equal stay shared with snapshots.
+/// equal stay shared with snapshots. A truncation can't share an operation with a write, so the object may
+/// [keep zeroes](leaves_tail) at its end.
 pub(super) fn replace(op: WriteOp, old: &[u8], new: &[u8]) -> Result<WriteOp, Errno> {
+    if old.starts_with(new) {
+        return Ok(op.create().truncate(as_u64(new.len())));
+    }
     let differs = |range: &Range<usize>| {
         let old = old.get(range.start..range.end.min(old.len())).unwrap_or_default();
         let parts = new.get(range.clone()).and_then(|new| new.split_at_checked(old.len()));
         parts.is_none_or(|(common, rest)| common != old || !is_zero(rest))
     };
     let is_hole = |range: &Range<usize>| new.get(range.clone()).is_some_and(is_zero);
-    let op = runs_of(0..new.len(), |range| differs(range) && is_hole(range))
-        .into_iter()
-        .fold(op.create(), |op, run| op.zero(as_u64(run.start), as_u64(run.len())));
     let written = runs_of(0..new.len(), |range| differs(range) && !is_hole(range));
-    Ok(written.into_iter().rev().try_fold(op, |op, run| write(op, new, run, 0))?.truncate(as_u64(new.len())))
+    let mut holes = runs_of(0..new.len(), |range| differs(range) && is_hole(range));
+    let (mut op, last) = (op.create(), old.len().max(new.len()).minus(1));
+    // Each hole has to follow a write that ends later.
+    if old.len() > new.len() {
+        op = op.write(&[0], as_u64(last));
+        holes.extend(Some(new.len()..last).filter(|tail| !tail.is_empty()));
+    } else if holes.last().map(|run| run.end) > written.last().map(|run| run.end) {
+        op = write(op, new, last..new.len(), 0)?;
+    }
+    op = written.into_iter().rev().try_fold(op, |op, run| write(op, new, run, 0))?;
+    Ok(holes.into_iter().fold(op, |op, run| op.zero(as_u64(run.start), as_u64(run.len()))))
+}
+
+/// Whether the object is longer than `new` after [`replace`].
+pub(super) fn leaves_tail(old: &[u8], new: &[u8]) -> bool {
+    old.len() > new.len() && !old.starts_with(new)
 }
 
 /// The bytes without the blocks of zeroes at their end.

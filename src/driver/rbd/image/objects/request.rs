@@ -12,7 +12,8 @@ use super::change::{Change, Changes, Condition, Mutation, WHOLE_OBJECT};
 use super::copyup::{Copyup, Miss};
 use super::needs::{Likelihood, Needs};
 use super::sender::Sender;
-use crate::backend::rados::{Operation, Payload};
+use super::started::Started;
+use crate::backend::rados::Payload;
 use crate::driver::rbd::cluster::window::{for_each, for_each_batch, join_each, ret_of, BATCH, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -318,7 +319,7 @@ impl<C: Changes> Steps<'_, C> {
         self.finish(item, false, ret_of(self.start(rq, item, false)?.await)).map(drop)
     }
 
-    fn start(&self, rq: &Request, (range, at): &Item, is_guarded: bool) -> Result<Operation, Error> {
+    fn start(&self, rq: &Request, (range, at): &Item, is_guarded: bool) -> Result<Started, Error> {
         let condition = if is_guarded { Condition::Exists } else { Condition::None };
         let mutation = Mutation { range: *range, condition, change: Some(self.changes.change(range, *at)?) };
         let pool = self.context.pool(self.options.when_full);

@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
-use crate::backend::rados::{AllocHint, Operation, Payload, PoolHandle, WriteOp};
+use super::started::Started;
+use crate::backend::rados::{AllocHint, Payload, PoolHandle, WriteOp};
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::{cancelled_as_full, is_full, is_object_or_pool_gone, Error};
 use crate::driver::rbd::format::object_map::State;
@@ -151,14 +152,14 @@ impl Sender {
     /// Starts an operation of a request, which passes the result to [`Sender::finish`].
     ///
     /// # Errors
-    /// A restart; those of [`Mutation::into_op`].
+    /// A restart; those of [`Mutation::into_ops`].
     pub(super) fn start(
         &self,
         rq: &Request,
         context: &WriteContext,
         pool: &PoolHandle,
         mutation: Mutation<'_>,
-    ) -> Result<Operation, Error> {
+    ) -> Result<Started, Error> {
         self.check_space(pool, mutation.range.object)?;
         let (range, allowed) = (mutation.range, mutation.allowed_states());
         let is_whole = range.length == self.state.layout().object_size();
@@ -168,18 +169,21 @@ impl Sender {
             (Condition::None, Some(Change::Write(span))) if hint.is_none() => {
                 self.submit(context, range.object, allowed, |name| {
                     if is_whole {
-                        pool.write_full(rq, name, span)
+                        pool.write_full(rq, name, span).into()
                     } else {
-                        pool.write(rq, name, span, range.offset)
+                        pool.write(rq, name, span, range.offset).into()
                     }
                 })
             }
             (Condition::None, Some(Change::Remove)) => {
-                self.submit(context, range.object, allowed, |name| pool.remove(rq, name))
+                self.submit(context, range.object, allowed, |name| pool.remove(rq, name).into())
             }
             _ => {
-                let op = mutation.into_op(self.state.data(), hint)?;
-                self.submit(context, range.object, allowed, |name| pool.change(rq, name, op))
+                let (first, others) = mutation.into_ops(self.state.data(), hint)?;
+                self.submit(context, range.object, allowed, |name| {
+                    let change = |op| pool.change(rq, name, op);
+                    Started::new(change(first), others.into_iter().map(change).collect())
+                })
             }
         }?)
     }
@@ -206,18 +210,33 @@ impl Sender {
         pool: &PoolHandle,
         mutation: Mutation<'_>,
     ) -> Result<Result<(), Errno>, Error> {
+        Ok(self.send_for_version(rq, context, pool, mutation).await?.map(drop))
+    }
+
+    /// As [`Sender::send`], with the version that the object has after the operation.
+    ///
+    /// # Errors
+    /// As [`Sender::start`].
+    pub(super) async fn send_for_version(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        pool: &PoolHandle,
+        mutation: Mutation<'_>,
+    ) -> Result<Result<u64, Errno>, Error> {
         let (object, footprint) = (mutation.range.object, mutation.footprint());
-        let ret = self.start(rq, context, pool, mutation)?.await?;
-        Ok(self.finish(object, || footprint, ret))
+        let mut started = self.start(rq, context, pool, mutation)?;
+        let ret = (&mut started).await?;
+        Ok(self.finish(object, || footprint, ret).map(|()| started.version()))
     }
 
     /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not
-    /// block. False if the object map does not allow the operation. Then, and after an error, `ended` is
-    /// dropped without a call. `payload` has the bytes of a mutation that is a write without a condition, and
-    /// is sent in their place.
+    /// block. False if the object map does not allow the operation, or if the mutation needs several. Then,
+    /// and after an error, `ended` is dropped without a call. `payload` has the bytes of a mutation that is a
+    /// write without a condition, and is sent in their place.
     ///
     /// # Errors
-    /// Those of [`Mutation::into_op`]; the library's.
+    /// Those of [`Mutation::into_ops`]; the library's.
     pub(super) fn start_detached(
         &self,
         context: &WriteContext,
@@ -225,6 +244,9 @@ impl Sender {
         payload: Option<Arc<Payload>>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
+        if mutation.partition().count() > 1 {
+            return Ok(false);
+        }
         let pool = context.pool(WhenFull::Wait);
         self.check_space(pool, mutation.range.object)?;
         let (object, footprint, listeners) =
@@ -243,7 +265,7 @@ impl Sender {
                 pool.write_detached(name, payload, offset, hint, ended)
             })
         } else {
-            let op = mutation.into_op(self.state.data(), hint)?;
+            let (op, _none) = mutation.into_ops(self.state.data(), hint)?;
             self.submit(context, object, allowed, |name| pool.change_detached(name, op, ended))
         };
         submitted.map_or(Ok(false), |started| started.map(|()| true))

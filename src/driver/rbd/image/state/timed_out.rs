@@ -18,9 +18,14 @@ const MAX_TIMED_OUT: usize = 65_536;
 pub(crate) struct TimedOut(Mutex<BTreeSet<u64>>);
 
 impl TimedOut {
+    /// Whether an OSD may still execute an operation that has ended with this error.
+    pub(crate) fn may_still_run(errno: Errno) -> bool {
+        [libc::ETIMEDOUT, libc::ECANCELED].contains(&errno.code())
+    }
+
     /// Remembers the object if `result` is a timeout or a cancellation, and returns `result`.
     pub(crate) fn record(&self, object: u64, result: Result<(), Errno>) -> Result<(), Errno> {
-        if result.is_err_and(|errno| [libc::ETIMEDOUT, libc::ECANCELED].contains(&errno.code())) {
+        if result.is_err_and(Self::may_still_run) {
             let mut objects = self.0.lock();
             if objects.len() < MAX_TIMED_OUT {
                 objects.insert(object);
