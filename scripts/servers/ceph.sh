@@ -6,9 +6,10 @@
 #   scripts/servers/ceph.sh start [--osds N] [--store memstore|bluestore] [--mgr]
 #                                                 start it; a new one gets 1 OSD with memstore. --mgr adds a
 #                                                 manager, which only quotas, `ceph df` and `ceph pg` need
-#   scripts/servers/ceph.sh pool NAME [--erasure] [--size N]
+#   scripts/servers/ceph.sh pool NAME [--erasure|--optimized] [--size N]
 #                                                 make a pool for images; --erasure: for their data only, 2+1,
-#                                                 bluestore on 3 OSDs
+#                                                 bluestore on 3 OSDs; --optimized: the same with Ceph 20's
+#                                                 allow_ec_optimizations
 #   scripts/servers/ceph.sh namespace POOL NAME   make a namespace for images in a pool
 #   scripts/servers/ceph.sh cli ARG...            run the ceph command line tool against it
 #   scripts/servers/ceph.sh rbd ARG...            the same with rbd
@@ -16,6 +17,8 @@
 #   scripts/servers/ceph.sh env                   print lines for eval: CEPH_CONF and RBD_FORCE_ALLOW_V1
 #   scripts/servers/ceph.sh pids                  print every process of this instance
 #   scripts/servers/ceph.sh osd-pid N             print the process of one OSD (from 0)
+#   scripts/servers/ceph.sh exited-osds           print each OSD that has ended without kill-osd or stop, and
+#                                                 the reason in its log
 #   scripts/servers/ceph.sh kill-osd N            kill -9 of one OSD
 #   scripts/servers/ceph.sh start-osd N           start it again, and wait until it is up (bluestore only:
 #                                                 memstore forgets)
@@ -104,6 +107,8 @@ osd pool default pgp num = 8
 osd pool default pg autoscale mode = off
 osd crush chooseleaf type = 0
 osd heartbeat grace = $grace
+# An OSD would exit after it was frozen five times.
+osd max markdown count = 1000000
 ms bind ipv4 = $ipv4
 ms bind ipv6 = $ipv6
 ms bind port min = $((port + 2))
@@ -364,7 +369,7 @@ def wait_clean():
 
 def pool(name, kind, size):
     if name not in cluster.list_pools():
-        if kind == "erasure":
+        if kind != "replicated":
             stores = {o.get("osd_objectstore") for o in mon("osd metadata")}
             if len(osds()) < 3 or stores != {"bluestore"}:
                 fail("an erasure-coded pool for image data needs at least 3 OSDs with bluestore: "
@@ -375,8 +380,10 @@ def pool(name, kind, size):
                 erasure_code_profile="two-plus-one")
         else:
             mon("osd pool create", pool=name, pg_num=8, pgp_num=8, pool_type="replicated")
-    if kind == "erasure":
+    if kind != "replicated":
         mon("osd pool set", pool=name, var="allow_ec_overwrites", val="true")
+        if kind == "optimized":
+            mon("osd pool set", pool=name, var="allow_ec_optimizations", val="true")
         # Go on when one of three is gone.
         mon("osd pool set", pool=name, var="min_size", val="2")
         mon("osd pool application enable", pool=name, app="rbd")
@@ -598,8 +605,20 @@ signal() {
 kill_daemon() {
     local pid
     pid=$(daemon_pid "$dir/pid/$1") || die "$1 of '$name' is not running"
+    # Under this name it doesn't count as exited.
+    mv "$dir/pid/$1" "$dir/pid/$1.killed"
     kill_processes "$pid"
-    rm -f "$dir/pid/$1"
+    rm -f "$dir/pid/$1.killed"
+}
+
+exited_osds() {
+    local file
+    for file in "$dir"/pid/osd.?; do
+        if ! daemon_pid "$file" > /dev/null && [[ -e $file ]]; then
+            echo "${file##*/} has exited: $(grep -shE -m 1 'FAILED|ceph_abort|Caught signal' \
+                "$dir/log/${file##*/}".{start,log} | head -n 1)"
+        fi
+    done
 }
 
 # --- commands -----------------------------------------------------------------------------------------------
@@ -609,7 +628,7 @@ command=$1
 case $command in
 env) ;;
 start | pool | namespace | cli | rbd | rados | pids | osd-pid | kill-osd | start-osd | stop-osds | cont-osds \
-    | *-mon | *-cache | \
+    | *-mon | *-cache | exited-osds | \
     mirror | start-mirror | wait-clean | stop | destroy) need_root "$@" ;;
 *) usage ;;
 esac
@@ -630,7 +649,7 @@ pool)
     shift
     while (($#)); do
         case $1 in
-        --erasure) kind=erasure ;;
+        --erasure | --optimized) kind=${1#--} ;;
         --size)
             [[ ${2:-} =~ ^[1-9]$ ]] || usage
             size=$2
@@ -660,6 +679,9 @@ env)
     ;;
 pids)
     instance_pids
+    ;;
+exited-osds)
+    exited_osds
     ;;
 osd-pid)
     (($# == 1)) || usage

@@ -7,8 +7,8 @@ usage: run.py --cell NAME [--driver NAME] [--topic DRIVER/NAME]... [--filter WOR
 
 Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason`
 for every test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed
-or panicked. Only a test that has met a known fault of the environment (`Environment` in lib/harness.py) is
-run a second time, alone; its `ok - NAME` then says so.
+or panicked, or if an OSD has exited. Only a test that has met a known fault of the environment
+(`Environment` in lib/harness.py) is run a second time, alone; its `ok - NAME` then says so.
 
 Cells: debian12, debian13, debian13-backports, debian13-forky and debian13-arm64 (the distribution's own
 programs with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them).
@@ -115,7 +115,7 @@ def run_one(function, cell, gluster, clusters, number, is_second=False):
     if SIGNALS:
         sys.exit(128 + SIGNALS[0])
     # The package's tools start our drivers from the stock binaries.
-    if crashes := context.cell.crashes() + context.stock.panics():
+    if crashes := context.cell.crashes() + context.stock.panics() + clusters.exited_osds():
         reason, skip, is_final = "\n".join(filter(None, (reason, *crashes))), None, True
     remove_folders(context.folders)
     seconds = time.monotonic() - begin

@@ -17,6 +17,8 @@ from .qmp import connect_unix
 SCRIPT = os.path.join(TOP, "scripts", "servers", "ceph.sh")
 # Seconds.
 TIMEOUT = 180
+# The last two have erasure coding, and need three OSDs with BlueStore. "optimized" also needs Ceph 20.
+POOL_KINDS = ("replicated", "erasure", "optimized")
 # In the environment of Ceph's tools: one messenger thread, and a heap that keeps its pages.
 LEAN_TOOL = {
     "CEPH_ARGS": "--ms-async-op-threads=1",
@@ -173,8 +175,9 @@ class Ceph:
     def destroy(self):
         self._call("destroy")
 
-    def pool(self, name, erasure=False, size=None):
-        self._call("pool", name, *(["--erasure"] if erasure else []), *(["--size", size] if size else []))
+    def pool(self, name, kind="replicated", size=None):
+        """`kind` is one of POOL_KINDS."""
+        self._call("pool", name, *[f"--{kind}"] * (kind != "replicated"), *(["--size", size] if size else []))
 
     def namespace(self, pool, name):
         self._call("namespace", pool, name)
@@ -266,6 +269,10 @@ class Ceph:
 
     def osd_pid(self, number):
         return int(self._call("osd-pid", number))
+
+    def exited_osds(self):
+        """A line for each OSD that has ended by itself."""
+        return self._call("exited-osds").decode().splitlines()
 
     def kill_osd(self, number):
         self._call("kill-osd", number)

@@ -32,6 +32,11 @@ LAZY_CACHE = {"rbd_cache_policy": "writeback", "rbd_cache_max_dirty_age": 3600}
 CLUSTER_MEMORY = 2048 * MIB
 
 
+def erasure_kind(suite):
+    """The kind of ERASURE_POOL. Ceph 20 runs the code of earlier versions for a pool that isn't optimized."""
+    return "optimized" if suite == "trixie-forky" else "erasure"
+
+
 class Clusters:
     """Each cluster is started when a test first wants it: a plain one, fast; and a killable one, whose
     daemons can be killed."""
@@ -67,7 +72,7 @@ class Clusters:
                 if kind == "killable":
                     # How long a client that has died still has its locks.
                     ceph.command("config set", who="osd", name="osd_client_watch_timeout", value="12")
-                    ceph.pool(ERASURE_POOL, erasure=True)
+                    ceph.pool(ERASURE_POOL, erasure_kind(self._suite))
                 else:
                     ceph.pool(DATA_POOL)
             return self._running[kind]
@@ -100,6 +105,16 @@ class Clusters:
                 near.mirror(MIRRORED_POOL, far)
                 self._are_peers = True
         return near, far
+
+    def exited_osds(self):
+        """A line for each OSD that has ended by itself. Later tests get a new cluster in place of its own."""
+        lines = []
+        with self._lock:
+            for kind, ceph in list(self._running.items()):
+                if exited := ceph.exited_osds():
+                    lines += [f"{ceph.name}: {line}" for line in exited]
+                    self._running.pop(kind).destroy()
+        return lines
 
     def limit_memory(self):
         """Later tests get new clusters in place of those that have grown too large. No test may be
