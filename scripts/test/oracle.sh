@@ -9,7 +9,9 @@
 # --short: about a minute, all combinations, for make check-all. Default: 3,850 operations in each trial.
 # --self-check:
 # the C driver against itself, with some of its requests spoiled too, which has to be found. --erasure: images
-# with their data in an erasure-coded pool, on three OSDs with BlueStore. --features default: images as rbd
+# with their data in an erasure-coded pool, on three OSDs with BlueStore. --optimized: the same with the
+# optimizations of Ceph 20, where librbd only reads. An OSD that exits ends the run.
+# --features default: images as rbd
 # create makes them, with the exclusive lock and the object map; clients are killed, too, and the rbd tool
 # changes the images meanwhile, also through our driver as the owner of the lock (--maintenance says how
 # often). --clones: images with up to 17 parents, of both clone formats, which our driver reads through a
@@ -23,7 +25,7 @@
 # `ok - oracle ...` or `not ok - oracle ...` for each combination of format, object size, striping, data pool
 # and namespace.
 #
-# Variables: QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18), QBR_ORACLE_CEPH (an instance of
+# Variables: QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18, trixie-forky: 20), QBR_ORACLE_CEPH (an instance of
 # scripts/servers/ceph.sh that runs already and goes on running), QBR_ORACLE_OURS (folder of our block-rbd.so;
 # default build/qemu-10.0).
 set -euo pipefail
@@ -39,11 +41,14 @@ options=() self_check='' erasure='' default_ops=3850
 for word; do
     case $word in
     --short) default_ops=200 options+=(--quick) ;;
-    --erasure) erasure=1 options+=(--combo datapool) ;;
+    --erasure | --optimized) erasure=$word options+=("$word") ;;
     --self-check) self_check=1 options+=(--self-check) ;;
     *) options+=("$word") ;;
     esac
 done
+[[ $erasure != --optimized ]] || export QBR_CEPH_SUITE=trixie-forky
+# The workers have this host's librados.
+[[ ${QBR_CEPH_SUITE:-} != trixie-forky ]] || export QBR_CEPH_OLD_KEYS=1
 need_packages gcc libc6-dev ninja-build python3 python3-rados librbd-dev librados-dev
 take_lock oracle
 
@@ -70,7 +75,7 @@ new_cluster() {
         ceph destroy > /dev/null 2>&1 || true
         run_logged oracle ceph start ${erasure:+--osds 3 --store bluestore} || die "Ceph could not be started"
     fi
-    run_logged oracle ceph pool oracle && run_logged oracle ceph pool oracle-data ${erasure:+--erasure} ||
+    run_logged oracle ceph pool oracle && run_logged oracle ceph pool oracle-data ${erasure:+"$erasure"} ||
         die "the pools could not be made"
     # By default an OSD pauses for 5 s between the objects of removed snapshots, and those then fill a cluster
     # in memory.
@@ -103,7 +108,7 @@ upset_cache() {
 new_cluster
 export QBR_CEPH=${QBR_ORACLE_CEPH:-oracle} QBR_ORACLE_PROGRAM=$out/worker QBR_ORACLE_OURS=$out/drivers/ours \
     QBR_ORACLE_C_DRIVER=$out/drivers/c QBR_ORACLE_POOL=oracle QBR_ORACLE_DATA_POOL=oracle-data \
-    QBR_ORACLE_NAMESPACE=space QBR_ORACLE_RBD="$QBR_TOP/scripts/servers/ceph.sh rbd" QBR_ORACLE_OUT=$out/log
+    QBR_ORACLE_NAMESPACE=space QBR_ORACLE_SERVERS=$QBR_TOP/scripts/servers/ceph.sh QBR_ORACLE_OUT=$out/log
 # The distribution's Python is the one that has rados.
 oracle() {
     local status=0
@@ -133,6 +138,9 @@ case " ${options[*]} " in
         ;;
     *" --journal "* | *" --migration "*) runs=("${parts[@]}") ;;
     *" --features "*) runs=(format1 "${parts[@]}") ;;
+    *" --erasure "* | *" --optimized "*)
+        runs=("format2-64K --features default"{""," --clones"," --migration"})
+        ;;
     *" --quick "*)
         runs=(format "format2 --features default" "format2-64K --features default --clones"
             "format2-64K-striped --combo format2-64K-plain --journal --kind turns"

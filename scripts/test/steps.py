@@ -49,6 +49,8 @@ SEEDS = {
     "rbd": "363282091 363282138 363282163 25 886707060 886707090",
     "replication": "1 2",
 }
+# Seeds whose guests write single sectors, for pools with erasure coding.
+SMALL_WRITES = "6 7 8"
 
 # The archive is a step of its own. Asking cargo again would wait for its lock.
 ABI = "QBR_ABI_NO_ARCHIVE=1 tests/abi/run.sh"
@@ -234,6 +236,9 @@ def others(driver, host):
         "iotests-rbd@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 rbd", qemu + tree, drivers=("rbd",)
     )
     yield Step("oracle@qemu-10.0", ALL, 1.5, "scripts/test/oracle.sh --short", qemu + tree, drivers=("rbd",))
+    for pool, suite in (("erasure", "trixie"), ("optimized", "trixie-forky")):
+        command = f"QBR_CEPH_SUITE={suite} scripts/test/oracle.sh --short --{pool} --kind turns"
+        yield Step(f"oracle-{pool}@qemu-10.0", ALL, 1.5, command, (*qemu, f"tree-{suite}"), drivers=("rbd",))
     for name, seeds in SEEDS.items():
         yield Step(
             f"differential-{name}@debian13",
@@ -330,6 +335,12 @@ def cells(host):
         "trixie-backports",
         "--topic rbd/migration --topic rbd/threads --jobs 3",
     )
+    # Optimized erasure coding, which only Ceph 20 has.
+    yield qemu_tests("rbd-erasure", ALL, 1, "debian13-forky", "rbd", "trixie-forky", "--filter erasure")
+    for pool, cell in (("erasure", "debian13"), ("optimized", "debian13-forky")):
+        options = f"--cell {cell} --pool {pool} --jobs 2 --effort repeat --seed {SMALL_WRITES}"
+        command = f"python3 tests/differential/run.py rbd {options}"
+        yield Step(f"differential-{pool}@{cell}", ALL, 1, command, (f"build@{cell}",), drivers=("rbd",))
     # What needs an emulator that is built here.
     yield qemu_tests("rbd-own", ALL, 0.5, "qemu-10.0", "rbd", host, "--own")
     # It counts at the OSD, so it has a cluster of its own.

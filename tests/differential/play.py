@@ -22,6 +22,15 @@ from world import beside
 UNCOUNTED = {"crashed", "down", "restart", "locked", "inspect", "heal"}
 
 
+class ServerExited(Exception):
+    """A server has ended by itself. That fails the test, whichever driver has run."""
+
+
+def check_servers(w):
+    if lines := w.storage.exited():
+        raise ServerExited("; ".join(lines), w.commands)
+
+
 @contextlib.contextmanager
 def fault_of(w, step):
     def end():
@@ -92,6 +101,8 @@ def play_step(w, step):
         outcome.worsen(Status.FAILED, str(error))
     except TimeoutError:
         outcome.worsen(Status.BLOCKED)
+    finally:
+        check_servers(w)
     outcome.is_overloaded = min(os.getloadavg()[:2]) > os.cpu_count()
     # A second writer that has failed may have written a part. That shows only in a later read.
     w.is_corrupt |= w.has_failed_writer and bool(outcome.wrong)

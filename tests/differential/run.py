@@ -28,8 +28,9 @@ sys.dont_write_bytecode = True
 
 from exceptions import trades_of  # noqa: E402
 from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all  # noqa: E402
+from lib.ceph import POOL_KINDS  # noqa: E402
 from lib.harness import Environment  # noqa: E402
-from play import play  # noqa: E402
+from play import ServerExited, play  # noqa: E402
 from scenario import generate  # noqa: E402
 from storage import STORAGES  # noqa: E402
 from verdict import costs, errors, faults  # noqa: E402
@@ -42,7 +43,6 @@ HEARINGS = (1, 4)
 CONFIRMATION, SHRINKING = ((1, 2, 1), (5, 2, 2)), ((1, 1, 1), (1, 1, 2))
 # The files of an OSD only grow, so servers are replaced after this many runs.
 RUNS_PER_SERVER = 60
-CELL = "debian13"
 # Seconds between two lines of progress.
 PROGRESS = 30
 STOPPED = threading.Event()
@@ -66,7 +66,7 @@ class Lab:
     def __init__(self, driver, args):
         self._args, self._idle, self._runs = args, queue.LifoQueue(), collections.Counter()
         self._storages = [
-            STORAGES[driver](f"differential-{os.getpid()}-{number}", Cell(CELL).suite)
+            STORAGES[driver](f"differential-{os.getpid()}-{number}", Cell(args.cell).suite)
             for number in range(args.jobs)
         ]
         for storage in self._storages:
@@ -96,7 +96,7 @@ class Lab:
         return self.run(scenario, "c") if run.is_void() else run
 
     def _run_on(self, storage, scenario, sides, judge):
-        ours = Cell(CELL, driver=scenario.driver)
+        ours = Cell(self._args.cell, driver=scenario.driver)
         ours.folder = self._args.modules
         self._runs[storage] += 1
         is_reusable = False
@@ -243,6 +243,10 @@ def examine(lab, scenario, args):
         c = search(lab, scenario, args)
     except Found as found:
         (case,) = found.args
+    except ServerExited as exited:
+        reason, commands = exited.args
+        say(f"not ok - differential {name}: {reason}", *(f"#     {line}" for line in commands))
+        return False
     else:
         say(f"ok - differential {name}" + " (until QEMU's driver crashed)" * c.is_void())
         return True
@@ -254,7 +258,7 @@ def examine(lab, scenario, args):
     say(
         f"not ok - differential {name}: {describe(case.sides, case.finding)}",
         f"# tests/differential/run.py {scenario.driver} --seed {scenario.seed} --sides {case.sides} "
-        f"--only {' '.join(case.scenario.parts())}",
+        f"--cell {args.cell} --pool {args.pool} --only {' '.join(case.scenario.parts())}",
         *(f"#     {line}" for line in script(scenario, case.run)),
     )
     return False
@@ -266,6 +270,13 @@ def arguments():
     seeds = parser.add_mutually_exclusive_group(required=True)
     seeds.add_argument("--seed", type=int, nargs="+", help="run the scenarios of these seeds")
     seeds.add_argument("--minutes", type=float, help="start scenarios with fresh seeds for this long")
+    parser.add_argument("--cell", choices=("debian13", "debian13-dev", "debian13-forky"), default="debian13")
+    parser.add_argument(
+        "--pool",
+        choices=POOL_KINDS,
+        default="replicated",
+        help="the kind of pool for the data of rbd images; optimized needs the cell debian13-forky",
+    )
     parser.add_argument("--jobs", type=int, default=8, help="runs at the same time, for each driver")
     parser.add_argument(
         "--only", nargs="*", metavar="PART", help="the parts of the scenario, as a finding names them"
@@ -293,12 +304,14 @@ def arguments():
     args = parser.parse_args()
     if os.geteuid():
         parser.error("this needs root")
+    if args.pool == "optimized" and args.cell != "debian13-forky":
+        parser.error("--pool optimized needs Ceph 20: --cell debian13-forky")
     in_own_network()
-    args.modules = os.path.realpath(args.modules or Cell(CELL).folder)
+    args.modules = os.path.realpath(args.modules or Cell(args.cell).folder)
     # Without our module, QEMU would load its own driver, and every scenario would pass.
     for driver in args.drivers:
         module = f"{args.modules}/block-{driver}.so"
-        if not os.path.exists(module) or Cell(CELL).run("test", "-f", module).status:
+        if not os.path.exists(module) or Cell(args.cell).run("test", "-f", module).status:
             parser.error(
                 f"{module} is missing, or is outside the build directory; `make differential` builds it"
             )
@@ -317,7 +330,7 @@ def main():
         for seed in seeds[driver]:
             if STOPPED.is_set() or time.monotonic() > end:
                 return
-            scenario = generate(driver, seed)
+            scenario = generate(driver, seed, args.pool)
             try:
                 results.append(
                     examine(labs[driver], scenario if args.only is None else scenario.only(args.only), args)

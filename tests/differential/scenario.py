@@ -73,7 +73,7 @@ INSPECT = Step(0, "inspect")
 
 class Scenario(collections.namedtuple("Scenario", "driver seed disk steps")):
     """`disk` has a value for each key of CHOICES. For `beside_c` see Generator.full_storage, and for
-    `has_data_pool` Generator.lost_pool."""
+    `has_data_pool` Generator.lost_pool. `pool` is the kind of pool for the data of rbd images."""
 
     # Every run ends with these steps, also if it has left out others.
     ENDING = (
@@ -258,13 +258,35 @@ class Generator:
             steps.insert(1, self._step("rbd_snapshot", action=("create",), is_valid=(True,)))
         self._add(*steps)
 
+    def small_writes(self):
+        """A guest writes single sectors, and reuses what it has trimmed. The image gets snapshots, and is
+        migrated."""
+        chance, self.disk["format"] = self._chance, "raw"
+        snapshot = self._step("rbd_snapshot", action=("create",), is_valid=(True,))
 
-def generate(driver, seed):
+        def work():
+            names = chance.choices(("sectors", "reuse", "crowd"), (3, 3, 1), k=chance.randint(1, 3))
+            return [self._step(name) for name in names]
+
+        self._add(*[self._step("flush")] * chance.choice((0, 1, 1)))
+        for _ in range(chance.randint(1, 4)):
+            self._add(*work(), self._step("flush"), snapshot)
+        self._add(*work())
+        if chance.random() < 0.7:
+            self._add(self._step("rbd_migration", stage=("prepare",)), *work())
+            self._add(self._step("rbd_migration", stage=("execute",)), *work())
+
+
+def generate(driver, seed, pool="replicated"):
     generator = Generator(driver, seed)
+    if driver == "rbd":
+        generator.disk["pool"] = pool
     if seed % 8 == 5 and driver in ("rbd", "gluster"):
         generator.full_storage()
     elif seed % 16 == 9 and driver == "rbd":
         generator.lost_pool()
+    elif seed % 8 in (0, 6, 7) and driver == "rbd":
+        generator.small_writes()
     elif seed % 2 == 0 and driver == "rbd":
         generator.crowds()
     elif seed % 3:

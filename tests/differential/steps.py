@@ -140,6 +140,30 @@ def crowd(w, kind, shape, objects, then):
         flush(w)
 
 
+def some_object(w):
+    """The offset of one of the first objects, as far as the disk isn't striped."""
+    return w.chance.randrange(min(3, w.content.size // OBJECT)) * OBJECT
+
+
+@step(0, "rbd", kind=("write", "write", "write", "mixed"), blocks=(1, 2, 8), then=("", "flush"))
+def sectors(w, kind, blocks, then):
+    """Single sectors of a few blocks, all at once."""
+    first = some_object(w) + w.chance.randrange(OBJECT // BLOCK - blocks) * BLOCK
+    offsets = w.chance.sample(range(first, first + blocks * BLOCK, SECTOR), w.chance.randint(2, 4 * blocks))
+    w.vm.requests(make_requests(w, kind, [(offset, SECTOR) for offset in offsets]), SLOTS)
+    if then:
+        flush(w)
+
+
+@step(0, "rbd", kind=("unmap", "unmap", "discard"), share=(1, 2, 2), length=(SECTOR, BLOCK, BUFFER))
+def reuse(w, kind, share, length):
+    """Trims the first objects, and writes a little to each: at its start, or anywhere."""
+    objects = range(0, min(3, w.content.size // OBJECT) * OBJECT, OBJECT)
+    w.vm.requests(make_requests(w, kind, [(start, OBJECT // share) for start in objects]))
+    offsets = [start + w.chance.choice((0, w.chance.randrange(0, OBJECT, BUFFER))) for start in objects]
+    w.vm.requests(make_requests(w, "write", [(offset, length) for offset in offsets]), DEPTH)
+
+
 @step(2, "guest")
 def flush(w):
     w.vm.requests([Request(FLUSH, 0, 512)])
@@ -728,6 +752,16 @@ def rbd_maintenance(w, command):
             write_some(w)
     w.tool(f"rbd {command}", "c")
     w.outcome.changes_data = is_removal
+
+
+@tool(0, "rbd", stage=("prepare", "execute"))
+def rbd_migration(w, stage):
+    """No client may have the image open when its migration is prepared."""
+    if stage == "prepare":
+        quit_(w, "quit")
+        w.tool("rbd migration prepare disk", "c")
+    else:
+        w.tool("rbd migration execute --no-progress disk && c rbd migration commit --no-progress disk", "c")
 
 
 @step(1, "rbd")

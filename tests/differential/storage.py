@@ -119,6 +119,10 @@ class Storage:
     def __init__(self, name, suite):
         self.name, self.suite, self.variables = name, suite, {}
 
+    def exited(self):
+        """A line for each server that has ended without a fault."""
+        return []
+
     @staticmethod
     def restrict(disk):
         """The choices that have to replace those of a disk."""
@@ -164,7 +168,9 @@ class Storage:
 
 
 class RbdStorage(Storage):
-    """A monitor and an OSD, with a new pool for each run."""
+    """A monitor and an OSD, with a new pool for each run. If the disk's `pool` has erasure coding, there are
+    three OSDs, and the data of all images is in that pool. Then no costs are counted, as the OSDs' messages
+    to each other would hide them."""
 
     # The features of each layout.
     LAYOUTS = {
@@ -215,16 +221,23 @@ class RbdStorage(Storage):
         ]
 
     def prepare(self, world):
+        kind = world.disk["pool"]
+        self._is_coded, osds = kind != "replicated", 1 if kind == "replicated" else 3
         if not self._ceph:
-            self._ceph = Ceph(self.name, self.suite, store="bluestore")
+            self._ceph = Ceph(self.name, self.suite, osds, "bluestore")
             self._ceph.start()
             self._ceph.command("config set", who="osd", name="osd_delete_sleep", value="0.001")
             self.variables = {"QBR_CEPH": self.name, "CEPH_CONF": self._ceph.conf}
-        for pool in ("rbd", "data"):
+        for pool in ("rbd", "data", "coded"):
             self._ceph.command("osd pool rm", pool=pool, pool2=pool, yes_i_really_really_mean_it=True)
         self._ceph.command("osd pool create", pool="rbd", pg_num=1)
         self._ceph.command("osd blocklist clear")
-        world.log('ceph_server start --store bluestore; ceph_server pool rbd; eval "$(ceph_server env)"')
+        world.log(f"ceph_server start --osds {osds} --store bluestore")
+        world.log('ceph_server pool rbd; eval "$(ceph_server env)"')
+        if self._is_coded:
+            world.log(f"ceph_server pool coded --{kind}")
+            self._ceph.pool("coded", kind)
+            self._rbd(world, "config pool set rbd rbd_default_data_pool coded")
         disk = world.disk
         self._encryption = disk["encryption"]
         self.variables["QBR_RBD_SHARE_CONNECTIONS"] = is_shared = str(int(disk["shares_connections"]))
@@ -274,10 +287,13 @@ class RbdStorage(Storage):
         return {"driver": "rbd", "pool": "rbd", "image": name, **key}
 
     def operations(self):
-        return messages(self._ceph)
+        return collections.Counter() if self._is_coded else messages(self._ceph)
 
     def traffic(self):
-        return traffic(self._ceph)
+        return collections.Counter() if self._is_coded else traffic(self._ceph)
+
+    def exited(self):
+        return self._ceph.exited_osds() if self._ceph else []
 
     def inspect(self, world):
         if "rbd" not in self._ceph.command("osd pool ls"):
@@ -292,7 +308,7 @@ class RbdStorage(Storage):
         return {name: count for name, count in self.inspect(world).items() if name == "invalid object maps"}
 
     def space(self):
-        pools = self._ceph.command("osd dump")["pools"]
+        pools = [] if self._is_coded else self._ceph.command("osd dump")["pools"]
         return sum(
             self._ceph.command("dump_pool_statfs", 0, poolid=one["pool"])["allocated"] for one in pools
         )

@@ -78,6 +78,10 @@ KNOWN = (
         "librbd 18.2 now and then keeps a lock that it has "
         "agreed to release, also with the C driver on both sides; the trial fails, and has to be run again",
     ),
+    (
+        "pools with allow_ec_optimizations",
+        "librbd's copyups and deep copies lose data there (packaging/ceph-faults.md); librbd only reads",
+    ),
     ("rollback of an image whose lock another client has", "the C driver refuses it; ours asks for the lock"),
     (
         "zeroes at the end of an object that was copied up from a parent's parent",

@@ -66,7 +66,7 @@ class Cloned:
         # Format 1 of clones finds its parents in the same namespace only.
         clone_format = 2 if combo.namespace != self.combo.namespace else self.random.choice((1, 2))
         self.parents.append(Parent(name, combo, clone_format))
-        worker = self.random.choice(self.sides).worker
+        worker = self.random.choice(self.sides[:1] if self.setup.optimized else self.sides).worker
         ret, text = worker.open(self.address(name, combo=combo), protocol.WRITABLE)
         if ret < 0:
             raise Difference(f"{worker.name} can't open {name}: {text}")

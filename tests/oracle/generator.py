@@ -35,6 +35,8 @@ WEIGHTS = {
     "wrong": 0.5,
     "info": 0.5,
     "scan": 2,
+    "sectors": 4,
+    "reuse": 4,
 }
 
 
@@ -228,6 +230,24 @@ class Generator:
                 parts += [part, Step("read", part.offset, min(length, part.length), flags=protocol.pieces(1))]
         return Step("scan", parts=parts)
 
+    def sectors(self, size):
+        """Writes of single sectors within a few blocks, all at once."""
+        random, span = self.random, self.random.choice((1, 2, 8)) * 4 * KIB
+        first = random.choice((random.choice(self.places), random.randrange(size))) % size // 4096 * 4096
+        offsets = range(first, min(first + span, size - 511), 512)
+        chosen = random.sample(offsets, min(len(offsets), random.randrange(2, span // 1024 + 1)))
+        parts = [Step("write", at, 512, self.fresh(512), protocol.pieces(1)) for at in chosen]
+        return Step("batch", parts=parts) if parts else Step("flush")
+
+    def reuse(self, size):
+        """Trims one of the first objects, or its first half. Then writes a block at its start, or anywhere in
+        it."""
+        random, big = self.random, self.layout.object_size
+        start = random.randrange(min(4, size // big)) * big
+        offset = start + random.choice((0, random.randrange(0, big, 4096)))
+        trim = Step("zeroes", start, random.choice((big, big // 2)), flags=protocol.MAY_UNMAP)
+        return Step("scan", parts=[trim, Step("write", offset, 4096, self.fresh(4096), protocol.pieces(1))])
+
     def new_size(self, size):
         random, big = self.random, self.layout.object_size
         near = size + random.choice((-1, 1)) * random.randrange(1, 2 * big)
@@ -283,6 +303,10 @@ class Generator:
             return Step("batch", parts=parts)
         if kind == "scan" and size:
             return self.scan(size)
+        if kind == "sectors" and size:
+            return self.sectors(size)
+        if kind == "reuse" and size >= self.layout.object_size:
+            return self.reuse(size)
         if kind == "truncate":
             return Step(kind, length=self.new_size(size), flags=random.choice((0, 0, protocol.ZERO_NEW)))
         if kind == "create" and len(snapshots) < 6:

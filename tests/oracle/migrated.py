@@ -5,6 +5,7 @@ import json
 from dataclasses import dataclass
 
 from checks import Difference
+from generator import ORDERS
 from locked import CLEAN
 from model import Layout
 from state import Image
@@ -51,9 +52,10 @@ class Migrated:
 
     def _must_stay_ours(self):
         """Whether librbd must copy nothing. It aborts if a snapshot of the source was removed from the
-        target."""
-        return self._needs_source() and (
-            self.migration.is_thinned or not self.migration.snapshots <= set(self.snapshots)
+        target, and loses data in an optimized pool."""
+        return self.setup.optimized or (
+            self._needs_source()
+            and (self.migration.is_thinned or not self.migration.snapshots <= set(self.snapshots))
         )
 
     def _misreads(self, side, name):
@@ -146,7 +148,7 @@ class Migrated:
     def _prepare_migration(self):
         if self.broken:
             self._rebuild()
-        order = self.combo.order + self.random.choice((-1, 0, 0, 1, 2))
+        order = min(self.combo.order + self.random.choice((-1, 0, 0, 1, 2)), max(ORDERS))
         unit, count = self.random.choice(
             ((1 << order, 1), (1 << order, 1), (1 << order - 2, 3), (1 << order - 1, 2))
         )
@@ -158,14 +160,15 @@ class Migrated:
             "--stripe-count",
             str(count),
         ]
-        options += ["--data-pool", self.setup.data_pool] if self.random.random() < 0.3 else []
+        share = 0.8 if self.setup.erasure else 0.3
+        options += ["--data-pool", self.setup.data_pool] if self.random.random() < share else []
         self.migration = Migration(
             self.layout,
             self.model.size,
             set(self.snapshots),
             self.copied,
-            self.random.random() < ABORTED,
-            self.is_thinned or self.random.random() < OURS,
+            self.random.random() < ABORTED and not self.setup.optimized,
+            self.is_thinned or self.random.random() < OURS or self.setup.optimized,
             self.is_thinned,
         )
         self.copied, self.is_thinned = set(), False

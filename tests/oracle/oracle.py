@@ -20,6 +20,7 @@ Needs a running Ceph; scripts/test/oracle.sh prepares everything.
 """
 
 import argparse
+import multiprocessing
 import os
 import pathlib
 import re
@@ -28,7 +29,7 @@ import subprocess
 import sys
 import time
 import traceback
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, wait
 
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
@@ -40,6 +41,8 @@ from state import Cluster  # noqa: E402
 from trial import Trial  # noqa: E402
 
 DEFAULT = "layering,exclusive-lock,object-map,fast-diff,deep-flatten"
+# Between two looks at the OSDs.
+WATCH_SECONDS = 5
 
 
 class Stopped(Exception):
@@ -56,7 +59,8 @@ class Setup:
             args.data_pool,
             args.namespace,
         )
-        self.features, self.run, self.rbd = args.features, args.run, args.rbd.split()
+        self.features, self.run, self.rbd = args.features, args.run, [args.servers, "rbd"]
+        self.erasure, self.optimized = args.erasure, args.optimized
         self.every, self.full, self.history, self.quick = args.every, args.full, args.history, args.quick
         self.maps, self.clones, self.encrypted, self.out = args.maps, args.clones, args.encrypted, args.out
         self.maintenance, self.journal, self.migration = args.maintenance, args.journal, args.migration
@@ -220,6 +224,18 @@ def run_trial(args, combo, kind):
     return False, lines, trial.steps if trial else 0
 
 
+def check_osds(args, begin):
+    """Ends the run if an OSD has exited: trials would wait for it for ever."""
+    exited = subprocess.run(
+        [args.servers, "exited-osds"], stdout=subprocess.PIPE, text=True, check=True
+    ).stdout
+    if exited:
+        print(f"not ok - oracle, seed {args.seed}, after {time.monotonic() - begin:.0f} s: {exited}", end="")
+        for process in multiprocessing.active_children():
+            process.kill()
+        sys.exit(1)
+
+
 def main():
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("--ops", type=int, default=3800, help="operations of each trial")
@@ -251,6 +267,14 @@ def main():
         help="images are migrated to other layouts again and again; by turns only",
     )
     parser.add_argument(
+        "--erasure", action="store_true", help="only images with a data pool, which has erasure coding"
+    )
+    parser.add_argument(
+        "--optimized",
+        action="store_true",
+        help="as --erasure, with allow_ec_optimizations; librbd only reads",
+    )
+    parser.add_argument(
         "--maintenance",
         type=float,
         default=0.006,
@@ -261,7 +285,7 @@ def main():
     )
     parser.add_argument("--list", action="store_true")
     parser.add_argument("--known", action="store_true", help="print the differences that are meant to be")
-    for name in ("program", "ours", "c-driver", "conf", "pool", "data-pool", "namespace", "rbd", "out"):
+    for name in ("program", "ours", "c-driver", "conf", "pool", "data-pool", "namespace", "servers", "out"):
         parser.add_argument(
             f"--{name}", default=os.environ.get(f"QBR_ORACLE_{name.upper().replace('-', '_')}", "")
         )
@@ -272,17 +296,22 @@ def main():
     if args.migration and (args.encrypted or args.clones or "twins" in args.kind):
         parser.error("--migration is by turns, and neither for encrypted images nor for clones")
 
+    if args.optimized and "twins" in args.kind:
+        parser.error("--optimized is by turns")
+
+    args.erasure |= args.optimized
     args.features = (
         f"{DEFAULT},journaling" if args.journal else DEFAULT if args.features == "default" else args.features
     )
     if args.known:
         print("\n".join(f"{what}: {why}" for what, why in KNOWN))
         return 0
-    kinds = args.kind or (["turns"] if args.migration else ["turns", "twins"])
+    kinds = args.kind or (["turns"] if args.migration or args.optimized else ["turns", "twins"])
     names = [combo.name for combo in combos()]
     # librbd can't read striped images that it has encrypted itself.
     known = [combo for combo in combos() if not (args.encrypted and combo.striped)]
     known = [combo for combo in known if combo.form == 2 or not (args.journal or args.migration)]
+    known = [combo for combo in known if combo.data_pool or not args.erasure]
     trials = [
         (combo, kind)
         for combo in known
@@ -299,6 +328,9 @@ def main():
     with ProcessPoolExecutor(args.jobs) as pool:
         jobs = [pool.submit(run_trial, args, combo, kind) for combo, kind in trials]
         for job in jobs:
+            while not wait([job], WATCH_SECONDS).done:
+                check_osds(args, begin)
+            check_osds(args, begin)
             good, lines, steps = job.result()
             operations += steps
             failed += not good

@@ -182,7 +182,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
     # --- one step ---
 
     def step(self):
-        if self.kind == "turns" and not self._is_our_migration():
+        if self.kind == "turns" and not self._is_our_migration() and not self.setup.optimized:
             self._pass_on()
         self.cached += self.flags & protocol.CACHE != 0
         if self.cloned and not self.flattened and self.random.random() < FLATTEN:
@@ -412,7 +412,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
 
     def _again(self, step):
         """Close and open, as a rule with another cache mode."""
-        if self.kind == "twins":
+        if self.kind == "twins" or self.setup.optimized:
             self.flags = self.random.choice((0, protocol.CACHE))
         for side in self._active():
             self._close(side)

@@ -314,7 +314,7 @@ def contents():
 
 
 def scenarios():
-    steps = [step for driver in STORAGES for seed in range(100) for step in generate(driver, seed).steps]
+    steps = [step for driver in STORAGES for seed in range(200) for step in generate(driver, seed).steps]
     yield "a seed always gives the same scenario", generate("rbd", 7), generate("rbd", 7)
     yield "every kind of step occurs", {step.kind for step in (*steps, *SCENARIO.ENDING)}, set(KINDS)
     yield "every kind of fault occurs", {step.fault.kind for step in steps if step.fault}, set(FAULTS)
