@@ -27,6 +27,7 @@ from client import Client, ClientError
 from report import COLOURS
 from run import say, turned
 from stats import middle, ratio_text, ratios, span, summary
+from workload import shared
 
 # Ceph's modules, of which one has the name of a file in this folder.
 sys.path.append(sys.path.pop(0))
@@ -38,8 +39,7 @@ SUBJECTS = {
     "cold": "with the parent cache, first clone",
     "warm": "with the parent cache, later clones",
 }
-# The requests of three boots of a disk of 4 GiB. GRUB's many small reads gain most from a read-ahead.
-GRUB, UEFI, NO_LOADER = BOOTS = "boot-requests.txt", "boot-requests-uefi.txt", "boot-requests-no-loader.txt"
+GRUB, UEFI, NO_LOADER = shared.BOOTS
 # Name: how many parents a clone has, how many clones boot at once, QEMU's cache mode, the requests.
 CELLS = {
     "boot-none": (1, 1, "none", GRUB),
@@ -51,17 +51,8 @@ CELLS = {
     "boot-4-parents": (4, 1, "none", GRUB),
     "boot-8-clones": (1, 8, "none", GRUB),
 }
-SIZE, OBJECT_SIZE, ROUND_TRIP_US = 4 << 30, 4 << 20, 1000
+ROUND_TRIP_US = 1000
 SOCKET = "/run/bench-cache.sock"
-
-
-def requests(boot):
-    """Kind (r or w), offset and length of each request of one of BOOTS."""
-    with open(os.path.join(os.path.dirname(__file__), boot), encoding="ascii") as lines:
-        return [
-            (kind, int(offset), int(length))
-            for kind, offset, length in (line.split() for line in lines if line[0] != "#")
-        ]
 
 
 def idle_seconds():
@@ -76,13 +67,6 @@ def read_counters(cluster):
     dump = json.dumps({"prefix": "perf dump", "logger": "osd", "format": "json"})
     found = [json.loads(cluster.osd_command(osd, dump, b"")[1])["osd"] for osd in osds]
     return [sum(counters[name] for counters in found) for name in ("op_r", "op_r_out_bytes")]
-
-
-def commands_of(some):
-    """What qemu-io is told to do for some requests. The next request does not wait for a read of the kind
-    `a`."""
-    words = {"r": "read", "a": "aio_read", "w": "write"}
-    return [f"{words[kind]} -q {offset} {length}" for kind, offset, length in some]
 
 
 def qemu_io(image, cache, settings, commands, is_ours):
@@ -109,17 +93,10 @@ def qemu_io(image, cache, settings, commands, is_ours):
 
 def make_boot_disk(pool, name):
     """An image with data in each object that one of the boots reads."""
-    rbd.RBD().create(pool, name, SIZE)
-    read = {
-        number
-        for boot in BOOTS
-        for kind, offset, length in requests(boot)
-        if kind == "r"
-        for number in range(offset // OBJECT_SIZE, (offset + length - 1) // OBJECT_SIZE + 1)
-    }
+    rbd.RBD().create(pool, name, shared.BOOT_SIZE)
     with rbd.Image(pool, name) as image:
-        for number in read:
-            image.write(os.urandom(OBJECT_SIZE), number * OBJECT_SIZE)
+        for number in shared.objects_read(*shared.BOOTS):
+            image.write(os.urandom(shared.OBJECT_SIZE), number * shared.OBJECT_SIZE)
 
 
 class Boot:
@@ -186,7 +163,7 @@ class Boot:
 
     def measure(self, subject, parents, clones, cache, boot):
         """One sample, for each of the clones."""
-        commands = ["length", *commands_of(requests(boot)), "flush", "length"]
+        commands = ["length", *shared.commands_of(shared.requests(boot)), "flush", "length"]
         names = [f"machine{number}" for number in range(clones)]
         for name in names:
             self._clone(parents, name)

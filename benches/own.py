@@ -19,11 +19,11 @@ import re
 import sys
 
 import boot
-from boot import OBJECT_SIZE, commands_of, qemu_io, rados, rbd, read_counters
+from boot import qemu_io, rados, rbd, read_counters
 from client import ClientError, Reading
 from run import say, turned
 from stats import middle, ratio_text, ratios, summary
-from workload import LARGE_SIZE
+from workload import LARGE_SIZE, shared
 
 # Name: description, whether it is our driver, settings.
 SUBJECTS = {
@@ -40,7 +40,7 @@ FULL, LARGE, BOOT = "own-full", "own-large", "own-boot"
 FULL_SIZE = 512 << 20
 # Name: the size of an image for random requests, and the bytes at the start of each object that they go to.
 # A memstore has no sparse objects.
-RANDOM = {FULL: (FULL_SIZE, OBJECT_SIZE), LARGE: (LARGE_SIZE, 512 << 10)}
+RANDOM = {FULL: (FULL_SIZE, shared.OBJECT_SIZE), LARGE: (LARGE_SIZE, 512 << 10)}
 # How long the client pauses while the counters are read, in milliseconds.
 PAUSE = 200
 
@@ -48,7 +48,9 @@ PAUSE = 200
 def scattered(image, writes):
     """Random requests of 4 KiB, of which a part are writes."""
     chance, (size, used) = random.Random(1), RANDOM[image]
-    offsets = [chance.randrange(0, size, OBJECT_SIZE) + chance.randrange(0, used, 4096) for _ in range(1300)]
+    offsets = [
+        chance.randrange(0, size, shared.OBJECT_SIZE) + chance.randrange(0, used, 4096) for _ in range(1300)
+    ]
     return [("w" if chance.random() < writes else "r", offset, 4096) for offset in offsets]
 
 
@@ -62,9 +64,9 @@ def cells():
         subjects = ("c", "tuned", "rust") if cache == "writeback" else ("c", "rust")
         yield f"own-seq-128k-{cache}", (FULL, cache, subjects, [], sequential)
         yield f"own-cat-{cache}", (FULL, cache, subjects, [], cat)
-        yield f"own-boot-{cache}", (BOOT, cache, subjects, [], boot.requests(boot.GRUB))
-        yield f"own-boot-uefi-{cache}", (BOOT, cache, subjects, [], boot.requests(boot.UEFI))
-        yield f"own-boot-no-loader-{cache}", (BOOT, cache, subjects, [], boot.requests(boot.NO_LOADER))
+        yield f"own-boot-{cache}", (BOOT, cache, subjects, [], shared.requests(boot.GRUB))
+        yield f"own-boot-uefi-{cache}", (BOOT, cache, subjects, [], shared.requests(boot.UEFI))
+        yield f"own-boot-no-loader-{cache}", (BOOT, cache, subjects, [], shared.requests(boot.NO_LOADER))
         for image, (name, writes) in itertools.product(RANDOM, {"random": 0, "mixed": 0.3}.items()):
             some = scattered(image, writes)
             yield f"{image}-{name}-4k-{cache}", (image, cache, (*subjects, "off"), some[:300], some[300:])
@@ -75,12 +77,12 @@ def make_images(pool):
         rbd.RBD().create(pool, name, size)
         with rbd.Image(pool, name) as image:
             data = os.urandom(used)
-            for offset in range(0, size, OBJECT_SIZE):
+            for offset in range(0, size, shared.OBJECT_SIZE):
                 image.write(data, offset)
     boot.make_boot_disk(pool, BOOT)
     # The disk has booted before, so the first run finds the same objects as all others.
     with rbd.Image(pool, BOOT) as image:
-        for kind, offset, length in itertools.chain(*map(boot.requests, boot.BOOTS)):
+        for kind, offset, length in itertools.chain(*map(shared.requests, shared.BOOTS)):
             if kind == "w":
                 image.write(os.urandom(length), offset)
 
@@ -90,11 +92,11 @@ def measure(cluster, subject, image, cache, first, requests):
     _, is_ours, settings = SUBJECTS[subject]
     pause = ["length", f"sleep {PAUSE}"]
     commands = [
-        *commands_of(first),
+        *shared.commands_of(first),
         "flush",
         *pause,
         "length",
-        *commands_of(requests),
+        *shared.commands_of(requests),
         "aio_flush",
         "flush",
         *pause,

@@ -3,8 +3,13 @@
 """What a measurement consists of; each driver's file lists its own."""
 
 import itertools
-import math
+import os
+import sys
 from dataclasses import dataclass
+
+sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tools"))
+
+from qemu_block_rs.bench import workloads as shared  # noqa: E402
 
 SIZES = {"4k": 4 << 10, "64k": 64 << 10, "1m": 1 << 20}
 DEPTHS = (1, 8, 32)
@@ -13,8 +18,6 @@ CACHES = ("none", "writeback")
 FLUSHES = 10
 # The size of a real disk. On a small one, random requests meet in caches and merge, which flatters a driver.
 LARGE_SIZE = 20 << 30
-# The limit of `qemu-img bench`.
-LONGEST_STEP = 2 << 30
 
 
 @dataclass(frozen=True)
@@ -52,13 +55,6 @@ class Workload:
         return self.op == "write" and self.cache != "none"
 
 
-def scattered(length, unit):
-    """A step that visits each `unit` of `length` bytes once, and neighbours far apart. It is near the golden
-    section of the length, or of the longest step."""
-    steps = itertools.count(int(min(length, LONGEST_STEP) // unit * 0.618))
-    return next(step for step in steps if math.gcd(step, length // unit) == 1) * unit
-
-
 def matrix(
     length,
     drivers,
@@ -81,7 +77,7 @@ def matrix(
     """
     for op, label, order, depth, cache in itertools.product(ops, sizes, orders, depths, caches):
         size = SIZES[label]
-        step = scattered(length, alignment or size) if order == "random" else size
+        step = shared.scattered(length, alignment or size) if order == "random" else size
         subjects = drivers
         if (label, order, cache) == ("4k", "random", "none"):
             subjects = (*limits, *drivers)

@@ -9,6 +9,7 @@ import sys
 MODULES = {
     "status": "status",
     "check": "check.command",
+    "bench": "bench.command",
     "top": "monitor.command",
     "disk": "monitor.command",
     "metrics": "monitor.command",
