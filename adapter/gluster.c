@@ -44,6 +44,7 @@ static const char *const qbr_gluster_strong_runtime_opts[] = {
     .bdrv_reopen_commit = qbr_gluster_reopen_commit,                                              \
     .bdrv_reopen_abort = qbr_gluster_reopen_abort,                                                \
     .bdrv_close = qbr_gluster_close,                                                              \
+    .bdrv_dirname = qbr_gluster_dirname,                                                          \
     .bdrv_co_create = qbr_gluster_co_create,                                                      \
     .bdrv_co_create_opts = qbr_gluster_co_create_opts,                                            \
     .bdrv_co_truncate = qbr_gluster_co_truncate,                                                  \

@@ -222,6 +222,16 @@ void qbr_gluster_reopen_abort(BDRVReopenState *state);
 void qbr_gluster_close(BlockDriverState *bs);
 
 /*
+ `.bdrv_dirname`. The URI of the image's directory, which the caller frees with `g_free()`. Main loop. NULL
+ with @errp set if no URI can name the directory.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+char *qbr_gluster_dirname(BlockDriverState *bs,
+                          Error **errp);
+
+/*
  `.bdrv_co_create`. Creates an image for blockdev-create. Coroutine; does not block. 0, or -errno with
  @errp set.
 

@@ -14,6 +14,7 @@ use crate::abi::{
     QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_WANT_ZERO,
 };
 use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
+use crate::errno::Errno;
 use crate::host::options::{from_create_options, take_from_qdict, CreateOpts};
 use crate::host::qemu::{Bs, Reopen};
 use crate::host::stats::{RequestKind, Stats};
@@ -142,6 +143,29 @@ pub unsafe extern "C" fn qbr_gluster_close(bs: *mut BlockDriverState) {
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::call_with_bs::<Gluster>(c"qbr_gluster_close", bs, body) }
+}
+
+/// `.bdrv_dirname`. The URI of the image's directory, which the caller frees with `g_free()`. Main loop. NULL
+/// with @errp set if no URI can name the directory.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_gluster_dirname(
+    bs: *mut BlockDriverState,
+    errp: *mut *mut Error,
+) -> *mut c_char {
+    let mut copy = std::ptr::null_mut();
+    let body = || -> Result<c_int, GlusterError> {
+        // SAFETY: the block layer passes a valid node.
+        let directory = gluster::directory(unsafe { guard::state::<Gluster>(bs) }?)?;
+        // SAFETY: the argument is a C string. GLib's allocator is the C library's.
+        copy = unsafe { libc::strdup(directory.as_ptr()) };
+        Ok(if copy.is_null() { Errno::ENOMEM.to_ret() } else { 0 })
+    };
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::call_errp::<Gluster, _>(c"qbr_gluster_dirname", bs, errp, body) };
+    copy
 }
 
 /// `.bdrv_co_create`. Creates an image for blockdev-create. Coroutine; does not block. 0, or -errno with

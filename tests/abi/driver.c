@@ -9,6 +9,7 @@ const struct driver gluster = {
     .reopen_commit = qbr_gluster_reopen_commit,
     .reopen_abort = qbr_gluster_reopen_abort,
     .close = qbr_gluster_close,
+    .dirname = qbr_gluster_dirname,
     .co_create = qbr_gluster_co_create,
     .co_create_opts = qbr_gluster_co_create_opts,
     .co_truncate = qbr_gluster_co_truncate,

@@ -16,6 +16,7 @@ struct driver {
     void (*reopen_commit)(BDRVReopenState *state);
     void (*reopen_abort)(BDRVReopenState *state);
     void (*close)(BlockDriverState *bs);
+    char *(*dirname)(BlockDriverState *bs, Error **errp);
     int (*co_create)(BlockdevCreateOptions *options, Error **errp);
     int (*co_create_opts)(BlockDriver *drv, const char *filename, QemuOpts *opts, Error **errp);
     int (*co_truncate)(BlockDriverState *bs, int64_t offset, bool exact, unsigned prealloc, unsigned flags,

@@ -16,8 +16,9 @@ use super::error::Error;
 use super::exit::wait_at_exit;
 use super::reaper::{end, need_reaper, wait_for_backlog};
 use super::registry::{registry, Entry};
+use super::server::{Family, Server};
 use super::state::open_files;
-use super::volume::{Server, Volume, VolumeSpec};
+use super::volume::{Volume, VolumeSpec};
 use crate::errno::Errno;
 use crate::host::{qemu, spawn_thread};
 
@@ -58,8 +59,10 @@ impl Connection {
             Some(other) => other,
             None => {
                 let Some(other) = Self::in_use(spec, |_| true) else { return Self::connect(spec) };
-                if let Ok(own) = Self::connect_in_time(spec) {
-                    return Ok(own);
+                match Self::connect_in_time(spec) {
+                    // Servers that answer, and lack the volume, are another cluster.
+                    Err(error) if !error.is_unknown_volume() => {}
+                    own => return own,
                 }
                 other.update(|entry| entry.stands_in_for.extend_from_slice(&spec.servers));
                 other
@@ -116,18 +119,7 @@ impl Connection {
     fn share_or_init(spec: &VolumeSpec) -> Result<Self, Error> {
         let (volume, was_idle) = registry().share(spec);
         // If another node is connecting with the same specification, this call waits for that attempt.
-        let connected = volume.get_or_try_init(|| {
-            let volume = Volume::new(spec)?;
-            let initialised = volume.init(spec);
-            wait_at_exit();
-            match initialised {
-                Ok(()) => Ok(volume),
-                Err(error) => {
-                    end(volume);
-                    Err(error)
-                }
-            }
-        });
+        let connected = volume.get_or_try_init(|| new_client(spec));
         // INVARIANT: `share` has counted this reference. On success the cell is initialised; on failure
         // `leave` undoes the count.
         match connected.map(drop) {
@@ -211,6 +203,29 @@ impl Drop for Connection {
     fn drop(&mut self) {
         leave(std::mem::take(&mut self.volume));
     }
+}
+
+/// Connects a new client with the address family of the first server. If no server answers, and one of them
+/// has the other family, tries that family too.
+fn new_client(spec: &VolumeSpec) -> Result<Volume, Error> {
+    let attempt = |family| {
+        let volume = Volume::new(spec)?;
+        let initialised = volume.init(spec, family);
+        wait_at_exit();
+        match initialised {
+            Ok(()) => Ok(volume),
+            Err(error) => {
+                end(volume);
+                Err(error)
+            }
+        }
+    };
+    let mut families = spec.servers.iter().map(Server::family);
+    let first = families.next().unwrap_or(Family::Ipv4);
+    attempt(first).or_else(|error| {
+        let other = (error.errno.code() == libc::ENOTCONN).then(|| families.find(|family| *family != first));
+        other.flatten().map_or(Err(error), attempt)
+    })
 }
 
 /// Whether `path` is open on any volume that has the name in `spec`.

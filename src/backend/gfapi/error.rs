@@ -30,6 +30,13 @@ impl Error {
         }
         Ok(ret)
     }
+
+    /// Whether a server has answered without the volume's description. For a volume that it doesn't know,
+    /// glusterd answers `ENOENT` or `ENOMEM`, depending on its version.
+    #[must_use]
+    pub fn is_unknown_volume(&self) -> bool {
+        self.op == "glfs_init" && [Errno::ENOENT, Errno::ENOMEM].contains(&self.errno)
+    }
 }
 
 impl ToErrno for Error {

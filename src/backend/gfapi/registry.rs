@@ -8,7 +8,8 @@ use std::time::Instant;
 
 use once_cell::sync::OnceCell;
 
-use super::volume::{Server, Volume, VolumeSpec};
+use super::server::Server;
+use super::volume::{Volume, VolumeSpec};
 use crate::host::{Condvar, Mutex};
 
 /// A connection and its user count.

@@ -14,38 +14,13 @@ use super::error::Error;
 use super::frames;
 use super::gate::Gate;
 use super::meta::Meta;
+use super::server::{Family, Server};
 use crate::errno::Errno;
 use crate::host::Mutex;
 use crate::sys::gfapi::{
     glfs, glfs_creat, glfs_fd, glfs_fini, glfs_init, glfs_new, glfs_open, glfs_set_logging,
     glfs_set_volfile_server, glfs_set_xlator_option, glfs_stat, glfs_unlink,
 };
-
-/// A server that the description of the volume (the volfile) can be fetched from.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Server {
-    /// A host name or address and a TCP port.
-    Inet {
-        /// Name or address; IPv6 without brackets.
-        host: CString,
-        /// TCP port.
-        port: u16,
-    },
-    /// The socket of a local glusterd.
-    Unix {
-        /// Path of the socket.
-        path: CString,
-    },
-}
-
-impl std::fmt::Display for Server {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Inet { host, port } => write!(f, "host {} port {port}", host.to_string_lossy()),
-            Self::Unix { path } => write!(f, "socket {}", path.to_string_lossy()),
-        }
-    }
-}
 
 /// Everything that makes one connection differ from another.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,16 +115,14 @@ impl Volume {
         NonNull::new(fs).map(volume).ok_or_else(|| Error::last("glfs_new"))
     }
 
-    /// Fetches the volfile from the first server that answers and connects to the bricks.
+    /// Fetches the volfile from the first server that answers on `family`, and connects to the bricks.
     ///
     /// Blocks on the network.
-    pub(super) fn init(&self, spec: &VolumeSpec) -> Result<(), Error> {
+    pub(super) fn init(&self, spec: &VolumeSpec, family: Family) -> Result<(), Error> {
         let fs = self.fs.as_ptr();
-        for server in &spec.servers {
-            let (transport, address, port) = match server {
-                Server::Inet { host, port } => (c"tcp", host, i32::from(*port)),
-                Server::Unix { path } => (c"unix", path, 0),
-            };
+        for server in spec.servers.iter().filter(|server| server.literal_family().is_none_or(|f| f == family))
+        {
+            let (transport, address, port) = server.arguments();
             // SAFETY: `fs` is valid (type invariant); the library copies the strings.
             let ret = unsafe { glfs_set_volfile_server(fs, transport.as_ptr(), address.as_ptr(), port) };
             Error::check("glfs_set_volfile_server", ret.into())?;
@@ -171,6 +144,11 @@ impl Volume {
         // writes. Test: `growing_qcow2_image_is_migrated_to_a_polled_target`.
         for (xlator, key, value) in NO_CACHES {
             self.set_option(xlator, key, value)?;
+        }
+        if family == Family::Ipv6 {
+            // DIVERGES: the C driver leaves the library at IPv4, and reaches no server with IPv6
+            // (`server_is_reached_with_ipv6`).
+            self.set_option(c"gfapi", c"address-family", c"inet6")?;
         }
         // SAFETY: as above.
         let ret = unsafe { glfs_init(fs) };

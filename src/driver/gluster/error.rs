@@ -14,7 +14,7 @@ pub enum Error {
     #[error(transparent)]
     Options(#[from] OptionsError),
     /// No connection to the volume.
-    #[error("cannot connect to gluster volume '{volume}' for image '{path}': {}", .source.errno)]
+    #[error("cannot connect to gluster volume '{volume}' for image '{path}': {}", connect_reason(.source))]
     Connect {
         /// The volume.
         volume: String,
@@ -45,6 +45,12 @@ pub enum Error {
         /// The error of libgfapi.
         source: gfapi::Error,
     },
+    /// No URI leads to the directory of the image.
+    #[error(
+        "a relative name, such as that of a backing file, needs a gluster server of the type inet, and a \
+         path that stays in its volume; give the full name instead"
+    )]
+    NoDirectory,
     /// A length that no file can have.
     #[error("the size {0} is not allowed")]
     Size(i128),
@@ -88,6 +94,18 @@ pub enum Error {
     Errno(Errno),
 }
 
+/// Why there is no connection. The errno alone would mislead for a mistyped volume.
+fn connect_reason(error: &gfapi::Error) -> String {
+    let errno = error.errno;
+    if error.is_unknown_volume() {
+        format!("the servers have no such volume, or did not hand it out (libgfapi says: {errno})")
+    } else if error.op == "glfs_new" && errno == Errno::EINVAL {
+        format!("the name of a volume has only letters, digits, '-' and '_' (libgfapi says: {errno})")
+    } else {
+        errno.to_string()
+    }
+}
+
 impl From<Errno> for Error {
     fn from(errno: Errno) -> Self {
         Self::Errno(errno)
@@ -116,7 +134,7 @@ impl ToErrno for Error {
             | Self::Resize { source, .. }
             | Self::Gfapi(source) => source.errno(),
             Self::Size(_) => Errno::EFBIG,
-            Self::Preallocation(_) | Self::Sectors { .. } => Errno::EINVAL,
+            Self::NoDirectory | Self::Preallocation(_) | Self::Sectors { .. } => Errno::EINVAL,
             Self::PreallocationShrink => Errno::ENOTSUP,
             Self::Failed => Errno::ENOMEDIUM,
             Self::Errno(errno) => *errno,

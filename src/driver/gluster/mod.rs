@@ -25,7 +25,7 @@ mod zeroes;
 
 pub use create::{create, parse_create_options, parse_create_opts, Create};
 pub use error::Error;
-pub use open::{open, reopen};
+pub use open::{directory, open, reopen};
 pub use resize::{Preallocation, Truncate};
 pub use state::{Access, Gluster};
 pub use status::BlockStatus;

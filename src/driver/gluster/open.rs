@@ -3,6 +3,7 @@
 
 //! Opening and reopening a node. Runs in the main loop, outside of coroutines, and blocks on the network.
 
+use std::ffi::CStr;
 use std::sync::Arc;
 
 use super::error::Error;
@@ -11,6 +12,7 @@ use super::resize::{is_whole, SECTOR};
 use super::state::{Access, Gluster};
 use crate::backend::gfapi::{Connection, File, VolumeSpec};
 use crate::errno::{Errno, ToErrno};
+use crate::host::qemu;
 use crate::host::stats::Stats;
 use crate::options::OptionMap;
 
@@ -34,7 +36,14 @@ pub fn open(
             // The first error is the one to report if the user wants no read-only node.
             let Ok(()) = allow_read_only("the image can only be read") else { return Err(error) };
             let access = Access { writable: false, ..access };
-            Ok((open_file(connection, &options, access)?, access))
+            let file = open_file(connection, &options, access)?;
+            // DIVERGES: the C driver falls back silently (`auto_read_only_opens_an_image_of_another_user`).
+            qemu::report_warning(&format!(
+                "gluster: image '{path}' on volume '{}' is opened read-only, as it can't be written: {}",
+                options.volume.to_string_lossy(),
+                error.errno()
+            ));
+            Ok((file, access))
         }
         result => Ok((result?, access)),
     };
@@ -55,6 +64,16 @@ pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     let new = node(file, old.options.clone(), access, &old.stats);
     check_sectors(old.alignment, new.alignment, length, access.writable)?;
     Ok(new)
+}
+
+/// The text that QEMU puts in front of a relative name, such as that of a backing file.
+///
+/// # Errors
+/// No URI can name the directory of the image.
+// DIVERGES: the C driver has no directory for a node without a URI
+// (`relative_backing_file_is_found_beside_an_overlay`).
+pub fn directory(node: &Gluster) -> Result<&CStr, Error> {
+    node.options.directory.as_deref().ok_or(Error::NoDirectory)
 }
 
 /// Refuses a reopen for writing that raises the alignment to a value of which the length is no multiple.

@@ -6,7 +6,7 @@
 //! Spellings, defaults and precedence are those of `block/gluster.c`. A node has either a URI in `filename`,
 //! or `volume`, `path` and a list of `server`s. The block layer refuses the options that are left over.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 
 use super::uri::{self, Uri, UriError};
 use crate::backend::gfapi::Server;
@@ -39,6 +39,8 @@ pub struct Options {
     pub logfile: CString,
     /// The library's log level, 0 to 9.
     pub debug: i32,
+    /// The URI of the image's directory, with a slash at its end, if there is such a URI.
+    pub directory: Option<CString>,
 }
 
 /// What is wrong with the options. All are `EINVAL`.
@@ -111,7 +113,10 @@ impl Options {
             uri::Server::Inet(host, port) => Server::Inet { host: c(host)?, port },
             uri::Server::Unix(path) => Server::Unix { path: c(path)? },
         };
+        // A socket follows the path, so no name can be appended to its URI.
+        let directory = matches!(server, Server::Inet { .. }).then(|| uri::directory(text).to_vec());
         Ok(Self {
+            directory: directory.map(c).transpose()?,
             volume: c(uri.volume)?,
             path: c(uri.path)?,
             servers: vec![server],
@@ -133,8 +138,23 @@ impl Options {
         let servers = parse_servers(source, prefix)?;
         let volume = mandatory(source, format!("{prefix}volume"))?;
         let path = mandatory(source, format!("{prefix}path"))?;
-        Ok(Self { volume, path, servers, logfile: parse_logfile(logfile)?, debug })
+        let directory = directory_of_members(&servers, &volume, &path);
+        Ok(Self { volume, path, servers, logfile: parse_logfile(logfile)?, debug, directory })
     }
+}
+
+/// The URI of an image's directory. It names only the first server with TCP, which may be down: a node that
+/// names it shares the connection of the image.
+fn directory_of_members(servers: &[Server], volume: &CStr, path: &CStr) -> Option<CString> {
+    let text = servers.iter().find_map(|server| match server {
+        Server::Inet { host, port } => {
+            Some(uri::format(host.to_bytes(), *port, volume.to_bytes(), path.to_bytes()))
+        }
+        Server::Unix { .. } => None,
+    })?;
+    // In a URI, `..` can leave the volume, and a slash ends the name of the volume.
+    let is_same = Uri::parse(&text).is_ok_and(|uri| uri.volume == volume.to_bytes());
+    CString::new(uri::directory(&text)).ok().filter(|_| is_same)
 }
 
 /// The log level: any number, clamped to what the library knows.
@@ -188,7 +208,9 @@ fn parse_server(source: &mut OptionMap, prefix: &str) -> Result<Server, OptionsE
                     return Err(OptionsError::Unsupported(key(name)));
                 }
             }
-            let host = mandatory(source, key("host"))?;
+            let host = mandatory(source, key("host"))?.into_bytes();
+            let bare = host.strip_prefix(b"[").and_then(|rest| rest.strip_suffix(b"]")).unwrap_or(&host);
+            let host = c_value(&key("host"), bare.to_vec())?;
             let port = mandatory(source, key("port"))?;
             // The C driver reads the port as `strtoull` does.
             let digits = port.to_bytes().trim_ascii_start();
@@ -370,6 +392,15 @@ mod tests {
     fn parse_takes_an_empty_host_and_a_signed_port() {
         let text = format!("{ONE},server.1.type=inet,server.1.host=,server.1.port= +7");
         assert_eq!(parse(&text).unwrap().servers, [inet("h", 24007), inet("", 7)]);
+    }
+
+    #[test]
+    fn parse_takes_an_ipv6_address_with_or_without_brackets() {
+        for host in ["fd00::5:7", "[fd00::5:7]"] {
+            let options = parse(&ONE.replace("host=h", &format!("host={host}"))).unwrap();
+            assert_eq!(options.servers, [inet("fd00::5:7", 24007)]);
+            assert_eq!(options.directory.unwrap().as_c_str(), c"gluster://[fd00::5:7]:24007/v/");
+        }
     }
 
     #[test]

@@ -53,8 +53,11 @@ pub enum UriError {
     #[error("the path of the image within the volume is missing")]
     NoPath,
     /// A TCP URI has a query.
-    #[error("parameters are allowed with gluster+unix only")]
+    #[error("parameters are allowed with gluster+unix only; write a '?' in a name as %3F")]
     Query,
+    /// A `#`, which would end the name of the image.
+    #[error("a fragment is not allowed; write a '#' in a name as %23")]
+    Fragment,
     /// gluster+unix needs `?socket=`, and nothing else.
     #[error("gluster+unix takes exactly one parameter, socket=PATH")]
     Socket,
@@ -76,8 +79,11 @@ impl Uri {
             b"gluster+unix" => true,
             _ => return Err(UriError::Scheme),
         };
-        // The fragment is ignored, and so is user information.
-        let rest = split_once(rest, b'#').map_or(rest, |(before, _)| before);
+        // DIVERGES: the C driver ignores a fragment and an empty query, so it creates `web#2` over the image
+        // `web` (`name_with_a_separator_of_uris_never_leads_to_another_image`).
+        if rest.contains(&b'#') {
+            return Err(UriError::Fragment);
+        }
         let (rest, query) = split_once(rest, b'?').map_or((rest, None), |(rest, query)| (rest, Some(query)));
         let (authority, path) = match rest.strip_prefix(b"//") {
             Some(rest) => {
@@ -94,7 +100,7 @@ impl Uri {
             }
             Server::Unix(socket(query)?)
         } else {
-            if query.is_some_and(|query| !query.is_empty()) {
+            if query.is_some() {
                 return Err(UriError::Query);
             }
             let (host, port) = host_and_port(authority)?;
@@ -102,6 +108,27 @@ impl Uri {
         };
         Ok(Self { server, volume, path })
     }
+}
+
+/// The URI of an image on a server with TCP.
+pub(super) fn format(host: &[u8], port: u16, volume: &[u8], path: &[u8]) -> Vec<u8> {
+    let (open, close) = if host.contains(&b':') { ("[", "]") } else { ("", "") };
+    let (host, volume, path) = (encode(host, b":"), encode(volume, b""), encode(strip_slashes(path), b"/"));
+    format!("gluster://{open}{host}{close}:{port}/{volume}/{path}").into_bytes()
+}
+
+/// A URI without a query, up to its last slash.
+pub(super) fn directory(uri: &[u8]) -> &[u8] {
+    let name = uri.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
+    uri.strip_suffix(name).unwrap_or_default()
+}
+
+/// Percent-encodes all but the unreserved characters of URIs, and those in `kept`.
+fn encode(text: &[u8], kept: &[u8]) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~".contains(byte) || kept.contains(byte);
+    text.iter()
+        .map(|byte| if is_plain(byte) { char::from(*byte).into() } else { format!("%{byte:02X}") })
+        .collect()
 }
 
 /// Splits at the first `separator`, which belongs to neither half.
@@ -322,8 +349,12 @@ mod tests {
     }
 
     #[test]
-    fn parse_with_an_empty_query_is_fine() {
-        assert_eq!(parse("gluster://h/vol/a?"), inet("h", 24007, "vol", "a"));
+    fn parse_never_cuts_a_name_at_a_separator() {
+        assert_eq!(parse("gluster://h/vol/a?"), Err(UriError::Query));
+        for text in ["gluster://h/vol/a#2", "gluster://h/vol/a#", "gluster+unix:///vol/a?socket=/x#y"] {
+            assert_eq!(parse(text), Err(UriError::Fragment), "{text}");
+        }
+        assert_eq!(parse("gluster://h/vol/a%232%3F"), inet("h", 24007, "vol", "a#2?"));
     }
 
     #[test]
@@ -332,8 +363,8 @@ mod tests {
     }
 
     #[test]
-    fn parse_ignores_user_and_fragment() {
-        assert_eq!(parse("gluster://user@h/vol/a#frag"), inet("h", 24007, "vol", "a"));
+    fn parse_ignores_the_user() {
+        assert_eq!(parse("gluster://user@h/vol/a"), inet("h", 24007, "vol", "a"));
     }
 
     #[test]
@@ -411,7 +442,8 @@ mod tests {
             prop_assume!(path[0] != b'/' && !path.windows(3).any(|part| part == b"../"));
             let encoded: String = path.iter().map(|b| format!("%{b:02x}")).collect();
             let uri = parse(&format!("gluster://h:7/v/{encoded}")).unwrap();
-            prop_assert_eq!(uri.path, path);
+            prop_assert_eq!(&uri.path, &path);
+            prop_assert_eq!(Uri::parse(&format(b"h", 7, b"v", &path)), Ok(uri));
         }
     }
 }

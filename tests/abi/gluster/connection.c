@@ -289,6 +289,7 @@ TEST(a_stale_connection_that_is_replaced_can_lead_to_a_read_only_image)
     node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
     CHECK_INT(bs.auto_read_only_asked, 1);
     gluster.close(&bs);
+    CHECK_CONTAINS(warning_take(), "is opened read-only");
 }
 
 TEST(create_replaces_a_stale_idle_connection)

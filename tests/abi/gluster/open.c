@@ -2,6 +2,9 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Opening: options, what the library is told, and what failures leave behind. */
 
+#include <stdlib.h>
+#include <string.h>
+
 #include "../request.h"
 
 #define SERVER "server.0.type=inet,server.0.host=h,server.0.port=24007"
@@ -47,6 +50,8 @@ TEST(each_option_error_is_einval_and_names_the_option)
         { "volume=v,path=p," SERVER ",server.2.type=unix,server.2.path=/s", "server.1" },
         { "volume=v,path=p," SERVER ",debug=loud", "debug" },
         { "filename=gluster://h/v/p,debug=4k", "debug" },
+        { "filename=gluster://h/v/p#2", "%23" },
+        { "filename=gluster://h/v/p?", "%3F" },
         { "filename=gluster://h/v", "gluster://h/v" },
         { "filename=gluster://h:port/v/p", "gluster://h:port/v/p" },
         { "filename=gluster+unix:///v/p", "gluster+unix:///v/p" },
@@ -152,6 +157,96 @@ TEST(all_servers_are_handed_over_in_their_order)
     gluster.close(&bs);
 }
 
+TEST(only_a_server_without_ipv4_is_asked_with_ipv6)
+{
+    static const char *const uris[] = { "filename=gluster://[fd00::5:7]/a/" IMAGE,
+                                        "filename=gluster://host.v6/b/" IMAGE,
+                                        "filename=gluster://both/c/" IMAGE,
+                                        "filename=gluster://host.invalid/d/" IMAGE };
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    fake_image(IMAGE, 512);
+    for (i = 0; i < 4; i++) {
+        node_open_ok(&bs, uris[i], 0);
+        CHECK_INT(!!strstr(fake_volume_log(i), "xlator gfapi address-family inet6\n"), i < 2);
+        gluster.close(&bs);
+    }
+}
+
+TEST(servers_of_the_other_family_are_asked_if_none_of_the_first_answers)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_image(IMAGE, 512);
+    fake_fail_some(FAKE_INIT, 0, 1, ENOTCONN);
+    node_open_ok(&bs,
+                 "volume=vol,path=" IMAGE ",server.0.type=inet,server.0.host=::1,server.0.port=1,"
+                 "server.1.type=inet,server.1.host=127.0.0.1,server.1.port=2",
+                 0);
+    CHECK_CONTAINS(fake_volume_log(0), "new vol\nserver tcp ::1 1\nlogging");
+    CHECK_CONTAINS(fake_volume_log(1), "new vol\nserver tcp 127.0.0.1 2\nlogging");
+    CHECK(!strstr(fake_volume_log(1), "inet6"));
+    gluster.close(&bs);
+}
+
+/* @wanted is NULL if the node has no directory. */
+static void check_directory(const char *options, const char *path, const char *wanted)
+{
+    BlockDriverState bs = { 0 };
+    Error *error = NULL;
+    char *found;
+
+    fake_image(path, 512);
+    node_open_ok(&bs, options, 0);
+    found = gluster.dirname(&bs, &error);
+    if (wanted) {
+        CHECK(!error);
+        CHECK_TEXT(found, wanted);
+        free(found);
+    } else {
+        CHECK(!found);
+        CHECK_CONTAINS(error->message, "give the full name");
+        error_free(error);
+    }
+    gluster.close(&bs);
+}
+
+TEST(the_directory_of_an_image_is_a_uri)
+{
+    check_directory("filename=gluster+tcp://h/v/d/a", "d/a", "gluster+tcp://h/v/d/");
+    check_directory("volume=v,path=b," SERVER, "b", "gluster://h:24007/v/");
+    check_directory("volume=v,path=d #1%/c," SERVER, "d #1%/c", "gluster://h:24007/v/d%20%231%25/");
+}
+
+TEST(an_image_has_no_directory_if_a_uri_would_lead_elsewhere)
+{
+    BlockDriverState closed = { 0 };
+
+    check_directory("filename=gluster+unix:///v/a?socket=/run/s", "a", NULL);
+    check_directory("volume=v,path=b,server.0.type=unix,server.0.path=/s", "b", NULL);
+    check_directory("volume=v,path=../other/c," SERVER, "../other/c", NULL);
+    CHECK(!gluster.dirname(&closed, NULL));
+    CHECK(!gluster.dirname(NULL, NULL));
+}
+
+TEST(a_volume_that_the_servers_lack_is_called_so)
+{
+    fake_fail(FAKE_INIT, ENOMEM);
+    check_fails(IMAGE_URI, 0, -ENOMEM, "the servers have no such volume");
+    fake_wait_for_no_volume();
+}
+
+TEST(no_connection_stands_in_for_servers_that_lack_the_volume)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    node_with_image(&first, 512);
+    fake_fail(FAKE_INIT, ENOENT);
+    CHECK_INT(node_open(&second, "filename=gluster://other/vol/" IMAGE, 0, NULL), -ENOENT);
+    gluster.close(&first);
+}
+
 TEST(a_missing_image_is_enoent_and_leaves_nothing_open)
 {
     check_fails(IMAGE_URI, QBR_O_RDWR, -ENOENT, IMAGE);
@@ -230,11 +325,15 @@ static void check_auto_read_only(int reason)
 {
     BlockDriverState bs = { .name = "node" };
     QEMUIOVector *qiov = qiov_flat(512);
+    const char *warning;
 
     fake_image(IMAGE, 4096);
     fake_image_read_only(reason);
     node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
     CHECK_INT(bs.auto_read_only_asked, 1);
+    warning = warning_take();
+    CHECK_CONTAINS(warning, "image '" IMAGE "' on volume 'vol' is opened read-only");
+    CHECK_CONTAINS(warning, strerror(reason));
     CHECK_INT(do_read(&bs, 0, qiov), 0);
     CHECK_INT(do_write(&bs, 0, qiov), -EBADF);
     gluster.close(&bs);

@@ -61,6 +61,11 @@ static int64_t call_reopen_abort(struct scene *scene)
     return 0;
 }
 
+static int64_t call_dirname(struct scene *scene)
+{
+    return gluster.dirname(&scene->bs, &scene->error) ? 0 : -EIO;
+}
+
 static int64_t call_co_create(struct scene *scene)
 {
     struct options *options = options_new("size=#512");
@@ -107,6 +112,7 @@ static const struct export known[] = {
     { "qbr_gluster_reopen_prepare", call_reopen_prepare, -EIO, true, POISONED },
     { "qbr_gluster_reopen_commit", call_reopen_commit, 0, false, POISONED },
     { "qbr_gluster_reopen_abort", call_reopen_abort, 0, false, POISONED },
+    { "qbr_gluster_dirname", call_dirname, -EIO, true, POISONED },
     { "qbr_gluster_co_create", call_co_create, -EIO, true, UNTOUCHED },
     { "qbr_gluster_co_create_opts", call_co_create_opts, -EIO, true, UNTOUCHED },
     { "qbr_gluster_co_truncate", call_co_truncate, -EIO, true, POISONED },

@@ -227,6 +227,8 @@ def check_auto_read_only(t, cell, volume, reason):
         daemon.add(t.node(volume=volume, **{"auto-read-only": True}))
         (node,) = daemon.command("query-named-block-nodes")
         check(node["ro"], node)
+        line = f"'{t.image()}' on volume '{volume}' is opened read-only, as it can't be written: {reason}"
+        check(daemon.output().count(line) == 1, daemon.output())
         with Client(t.work, daemon.export(writable=False)) as client:
             check(client.read(64 << 10, 4096) == b"\5" * 4096, "the data")
 

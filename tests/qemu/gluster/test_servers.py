@@ -4,10 +4,12 @@
 import json
 import os
 import socket
+import subprocess
 import time
 
 from lib.gluster import Gluster
-from lib.harness import cases, check, check_equal, test, wait_for
+from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.lossy_link import Proxy
 from lib.nbd import NO_HOLE, ZEROES, Client
 from lib.qmp import Daemon, QmpError
 from .test_reboots import Volume
@@ -66,6 +68,52 @@ cases(
     "gluster/servers",
     [("overlay opens whose header names a silent server", backing_file_on_dead_server, True)],
 )
+
+
+@test(core=True)
+def relative_backing_file_is_found_beside_an_overlay(t):
+    """The first server is down, and the directory has characters that a URI must escape."""
+    directory = f"{t.id} #1"
+    t.gfapi("mkdir", f"/{directory}")
+    base, top = (t.gluster.url("plain", f"{t.id}%20%231/{name}") for name in ("base", "top"))
+    t.img("create", "-q", "-f", "raw", base, "1M")
+    t.io(base, "write -P 7 0 1M")
+    t.img("create", "-q", "-f", "qcow2", "-F", "raw", "-b", "base", top)
+    with socket.socket() as dead, Daemon(t.cell, t.work) as daemon:
+        dead.bind(("127.0.0.1", 0))
+        servers = [{**t.gluster.server(), "port": str(dead.getsockname()[1])}, t.gluster.server()]
+        file = t.gluster.node("plain", f"{directory}/top", server=servers)
+        daemon.add({"driver": "qcow2", "node-name": "disk", "file": file})
+        with Client(t.work, daemon.export("disk"), "disk") as client:
+            check(client.read_all() == b"\7" * MIB, "the bytes differ")
+        check("using the open connection" not in daemon.output(), daemon.output())
+
+
+@test(core=True)
+def server_is_reached_with_ipv6(t):
+    """By its address, whose last group could pass for a port; by a name; and after a dead server of IPv4."""
+    if os.environ.get("QBR_HOST_NETWORK", "container") == "container":
+        raise Skip("the tests have no network namespace of their own")
+    address = "fd00::5:7"
+    if subprocess.run(["ip", "address", "replace", address, "dev", "lo", "nodad"], check=False).returncode:
+        raise Skip("this kernel has no IPv6")
+    with open(t.path("hosts"), "w", encoding="ascii") as hosts:
+        hosts.write(f"{address} six\n")
+    named = t.cell.behind("unshare", "--mount", "sh", "-ec", 'mount --bind hosts /etc/hosts; exec "$@"', "-")
+    t.img("create", "-q", "-f", "raw", t.url(), "1M")
+    with Proxy(t.gluster.port, address) as proxy, socket.socket() as dead:
+        t.io(f"gluster://[{address}]:{proxy.port}/plain/{t.image()}", "write -P 7 0 1M")
+        done = named.run("qemu-img", "info", f"gluster://six:{proxy.port}/plain/{t.image()}", cwd=t.work)
+        check(done.status == 0 and not done.err, done)
+        dead.bind(("127.0.0.1", 0))
+        servers = [
+            {"type": "inet", "host": host, "port": str(port)}
+            for host, port in (dead.getsockname(), (address, proxy.port))
+        ]
+        with Daemon(t.cell, t.work) as daemon:
+            daemon.add(t.node(server=servers))
+            with Client(t.work, daemon.export()) as client:
+                check(client.read_all() == b"\7" * MIB, "the bytes differ")
 
 
 @test()

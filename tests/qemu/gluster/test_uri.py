@@ -3,6 +3,7 @@
 server."""
 
 import json
+import os
 
 from lib.harness import cases, check, test
 
@@ -54,9 +55,7 @@ cases(
         ("host and port", opens, "gluster://{hp}/plain/{id}-a.img"),
         ("transport tcp", opens, "gluster+tcp://{hp}/plain/{id}-a.img"),
         ("slashes around the volume", opens, "gluster://{hp}//plain///{id}-a.img"),
-        ("empty query", opens, "gluster://{hp}/plain/{id}-a.img?"),
         ("user is ignored", opens, "gluster://user@{hp}/plain/{id}-a.img"),
-        ("fragment is ignored", opens, "gluster://{hp}/plain/{id}-a.img#frag"),
         ("percent encoding of the path", opens, "gluster://{hp}/pl%61in/{id}%2da.img"),
         ("percent encoded space", opens, "gluster://{hp}/plain/{id}-a%20b", "a b"),
         ("raw space", opens, "gluster://{hp}/plain/{id}-a b", "a b"),
@@ -111,3 +110,28 @@ def refused_uri_comes_with_a_usage_hint(t):
 @test()
 def create_refuses_a_bad_uri(t):
     t.fails("qemu-img", "create", "-f", "raw", "gluster://h/vol", "1M", names=[INVALID, "gluster://h/vol"])
+
+
+@test(core=True)
+def name_with_a_separator_of_uris_never_leads_to_another_image(t):
+    t.img("create", "-q", "-f", "raw", t.url("web"), "1M")
+    t.io(t.url("web"), "write -P 7 0 1M")
+    for name, escape in (("web#2.qcow2", "%23"), ("web?", "%3F")):
+        t.fails("qemu-img", "create", "-f", "qcow2", t.url(name), "1M", names=[escape])
+    t.img("create", "-q", "-f", "qcow2", "-u", "-F", "raw", "-b", t.image("web#1.raw"), t.url(), "1M")
+    t.fails("qemu-img", "commit", t.url(), names=["%23"])
+    t.img("create", "-q", "-f", "raw", t.url("web%232"), "512")
+    check(t.gluster_bytes("web#2") == bytes(512), "the escaped name leads elsewhere")
+    check(t.gluster_bytes("web") == b"\7" * (1 << 20), "the other image has changed")
+
+
+@test(core=True)
+def mistyped_volume_is_called_so(t):
+    t.fails("qemu-img", "info", t.url(volume="plian"), names=["'plian'", "the servers have no such volume"])
+    t.fails("qemu-img", "info", t.url(volume="plain%20"), names=["'plain '", "only letters"])
+
+
+@test()
+def socket_may_have_a_colon_in_its_path(t):
+    os.symlink(t.gluster.socket, t.path("a:1"))
+    opens(t, "gluster+unix:///plain/{id}-a.img?socket=a:1")

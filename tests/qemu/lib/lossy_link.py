@@ -20,29 +20,49 @@ def _forward(source, target):
         target.shutdown(socket.SHUT_RDWR)
 
 
-class LossyLink:
-    """Leads to a Server; use as a context."""
+class Proxy:
+    """Leads from its `port` at the local address `host` to `target`, a port of loopback; use as a context."""
 
-    def __init__(self, server):
-        self._node = server.node()
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self._clients, self._upstreams, self._cut = [], [], {}
+    def __init__(self, target, host="127.0.0.1"):
+        self._target = target
+        self._listener = socket.create_server(
+            (host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET
+        )
+        self.port = self._listener.getsockname()[1]
+        self._clients, self._upstreams = [], []
         threading.Thread(target=self._serve, daemon=True).start()
 
     def _serve(self):
         with contextlib.suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
-                upstream = socket.create_connection(("127.0.0.1", int(self._node["server"]["port"])))
+                upstream = socket.create_connection(("127.0.0.1", self._target))
                 self._clients.append(client)
                 self._upstreams.append(upstream)
                 for pair in ((client, upstream), (upstream, client)):
                     threading.Thread(target=_forward, args=pair, daemon=True).start()
 
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for own in (self._listener, *self._clients, *self._upstreams):
+            with contextlib.suppress(OSError):
+                own.shutdown(socket.SHUT_RDWR)
+            own.close()
+
+
+class LossyLink(Proxy):
+    """Leads to a Server."""
+
+    def __init__(self, server):
+        self._node, self._cut = server.node(), {}
+        super().__init__(int(self._node["server"]["port"]))
+
     def node(self):
         return {
             **self._node,
-            "server": {**self._node["server"], "port": str(self._listener.getsockname()[1])},
+            "server": {**self._node["server"], "port": str(self.port)},
         }
 
     def cut(self):
@@ -57,16 +77,7 @@ class LossyLink:
 
     def unsent_bytes(self):
         """What the kernel still tries to send on the connections that were cut."""
-        ends = [(f":{port:04X}", f":{self._listener.getsockname()[1]:04X}") for port in self._cut.values()]
+        ends = [(f":{port:04X}", f":{self.port:04X}") for port in self._cut.values()]
         with open("/proc/net/tcp", encoding="ascii") as table:
             rows = [line.split() for line in table][1:]
         return sum(int(row[4].partition(":")[0], 16) for row in rows if (row[1][-5:], row[2][-5:]) in ends)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        for own in (self._listener, *self._clients, *self._upstreams):
-            with contextlib.suppress(OSError):
-                own.shutdown(socket.SHUT_RDWR)
-            own.close()
