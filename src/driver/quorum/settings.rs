@@ -31,7 +31,7 @@ impl Settings {
     /// If a variable has a value that is not allowed.
     pub fn from_environment(node: &str) -> Result<Self, OptionsError> {
         let value = |key| env::var_os(key).map(|value| value.to_string_lossy().into_owned());
-        let is_plain = value(PLAIN).is_some_and(|nodes| nodes.split(',').any(|name| name == node));
+        let is_plain = value(PLAIN).is_some_and(|nodes| nodes.split(',').any(|name| name.trim() == node));
         Ok(Self { is_plain, ..Self::parse(value(TIMEOUT))? })
     }
 
