@@ -35,6 +35,7 @@ pub mod graph;
 pub mod image;
 pub mod options;
 pub mod qemu;
+pub mod spare;
 pub mod stats;
 
 #[cfg(any(test, feature = "fuzzing"))]

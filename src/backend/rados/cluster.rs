@@ -121,25 +121,35 @@ impl Cluster {
         self.kept.insert(key, self.get(key));
     }
 
-    /// Whether [`Cluster::get`] would return `expected`. Does not allocate.
+    /// Whether [`Cluster::get`] would return `expected`. Allocates only for a long value.
     #[must_use]
     pub fn has_value(&self, key: &CStr, expected: Option<&CStr>) -> bool {
         self.with_value(key, |value| value == expected)
     }
 
     fn with_value<T>(&self, key: &CStr, look: impl FnOnce(Option<&CStr>) -> T) -> T {
-        /// Large enough for every setting that the driver reads.
+        /// Enough for usual values.
         const SIZE: usize = 512;
         if let Some(kept) = self.kept.get(key) {
             return look(kept.as_deref());
         }
-        let mut value = [0; SIZE];
-        let ret = with_thread_locals(|| {
-            let place: *mut c_char = value.as_mut_ptr().cast();
-            // SAFETY: the cluster is valid (type invariant), and the buffer has SIZE bytes.
-            unsafe { rados_conf_get(self.as_raw(), key.as_ptr(), place, SIZE) }
-        });
-        look(CStr::from_bytes_until_nul(&value).ok().filter(|_| ret.is_some_and(|ret| ret >= 0)))
+        let (mut short, mut long) = ([0; SIZE], Vec::new());
+        let mut value = short.as_mut_slice();
+        loop {
+            let ret = with_thread_locals(|| {
+                let place: *mut c_char = value.as_mut_ptr().cast();
+                // SAFETY: the cluster is valid (type invariant), and the buffer has that length.
+                unsafe { rados_conf_get(self.as_raw(), key.as_ptr(), place, value.len()) }
+            });
+            if ret != Some(-libc::ENAMETOOLONG) {
+                return look(
+                    CStr::from_bytes_until_nul(value).ok().filter(|_| ret.is_some_and(|ret| ret >= 0)),
+                );
+            }
+            let length = value.len().saturating_mul(2);
+            long.resize(length, 0);
+            value = &mut long;
+        }
     }
 
     /// The time after which the library gives up an operation that gets no answer; zero if the setting can't

@@ -7,13 +7,14 @@
 
 use std::ffi::{CStr, CString};
 
+use super::cluster::connect::text;
 use super::cluster::lookup::Lookup;
 use super::error::Error;
 use super::format::replies::Pairs;
 use super::options::Options;
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::errno::ToErrno;
-use crate::host::Request;
+use crate::host::{qemu, Request};
 
 /// A setting that a pool can't override.
 const FORMAT: &CStr = c"rbd_default_format";
@@ -62,11 +63,17 @@ impl<'a> Defaults<'a> {
         self.of_pool(key).or_else(|| self.cluster.get(key))
     }
 
-    /// A setting that is a number; `parse` is the parser for its type in Ceph.
+    /// A setting that is a number; `parse` is the parser for its type in Ceph. An invalid value is logged.
     pub(super) fn number<T: TryFrom<u64>>(&self, key: &CStr, parse: fn(&str) -> Option<u64>) -> Option<T> {
-        let parse = |text: &CStr| parse(text.to_str().ok()?);
-        // A pool's value that is not a number is ignored.
-        let of_pool = self.of_pool(key).and_then(|text| parse(&text));
-        T::try_from(of_pool.or_else(|| parse(&self.cluster.get(key)?))?).ok()
+        self.of_pool(key).into_iter().chain(self.cluster.get(key)).find_map(|value| {
+            let number = value.to_str().ok().and_then(parse).and_then(|number| T::try_from(number).ok());
+            if number.is_none() {
+                let (key, value) = (text(key), text(&value));
+                qemu::report_warning(&format!(
+                    "rbd: the setting {key}={value} is ignored, as the value is not valid"
+                ));
+            }
+            number
+        })
     }
 }

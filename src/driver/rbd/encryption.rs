@@ -13,6 +13,12 @@ pub enum EncryptionError {
     /// An error of the key, of the LUKS header, or of a cryptographic operation.
     #[error(transparent)]
     Crypto(#[from] CryptoError),
+    /// The secret with this id opens no key slot.
+    #[error(
+        "the passphrase is wrong. Each byte of the secret '{0}' counts, also a newline or a carriage return \
+         at the end of its file, and a byte order mark"
+    )]
+    Passphrase(String),
     /// An image without a LUKS header.
     #[error("the image is not encrypted; open it without 'encrypt'")]
     Plain,
@@ -60,6 +66,7 @@ impl ToErrno for EncryptionError {
     fn errno(&self) -> Errno {
         match self {
             Self::Crypto(error) => error.errno(),
+            Self::Passphrase(_) => CryptoError::Passphrase.errno(),
             Self::Plain
             | Self::Format { .. }
             | Self::Layers { .. }

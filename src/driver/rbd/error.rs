@@ -9,6 +9,7 @@ use super::options::OptionsError;
 use super::refusal::FeatureError;
 use super::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
+use crate::host::spare::Shortage;
 use crate::host::HostError;
 
 /// A failure, with what its user needs to know.
@@ -35,12 +36,14 @@ pub enum Error {
         source: EncryptionError,
     },
     /// The configuration file can't be used.
-    #[error("cannot read the configuration file '{file}': {errno}")]
+    #[error("cannot read the configuration file '{file}': {errno}{}", appended(*cause))]
     Conf {
         /// The file.
         file: String,
-        /// The library's answer.
+        /// The library's answer, or the system's.
         errno: Errno,
+        /// What the errno doesn't say.
+        cause: Option<&'static str>,
     },
     /// A setting that the library refuses.
     #[error("cannot set the Ceph option '{key}': {errno}")]
@@ -52,13 +55,24 @@ pub enum Error {
     },
     /// No connection to the cluster.
     // QEMU's own tests match the message of the case that they try.
-    #[error("error connecting{}: {errno}", as_user(user, *errno))]
+    #[error("error connecting{}: {errno}{}", as_user(user, *errno), appended(cause.as_deref()))]
     Connect {
         /// The Ceph user.
         user: String,
         /// The library's answer.
         errno: Errno,
+        /// What the errno doesn't say.
+        cause: Option<String>,
     },
+    /// The secret with this id has a key in base64 as its content.
+    #[error(
+        "the secret '{0}' holds the base64 text of a key, and not the key itself. Give the secret object \
+         format=base64; with libvirt, run 'virsh secret-set-value' without --plain"
+    )]
+    KeyIsText(String),
+    /// The process is at a limit.
+    #[error("cannot connect to Ceph: {0}")]
+    Shortage(#[from] Shortage),
     /// No such pool.
     #[error("cannot open pool '{pool}': {errno}")]
     Pool {
@@ -275,6 +289,7 @@ impl ToErrno for Error {
             Self::Format(error) => error.errno(),
             Self::Feature(error) => error.errno(),
             Self::Restart(restart) => restart.errno(),
+            Self::Shortage(shortage) => shortage.errno(),
             Self::Secret(_) => Errno::EIO,
             Self::Journal { .. } => Errno::from_code(libc::EBADMSG),
             Self::Encryption { source, .. } => source.errno(),
@@ -300,7 +315,7 @@ impl ToErrno for Error {
             Self::Blocklisted(_) | Self::Fenced { .. } => Errno::from_code(libc::ESHUTDOWN),
             Self::Full(_) => Errno::ENOSPC,
             Self::SnapshotIsReadOnly(_) => Errno::EACCES,
-            Self::SnapshotEncryption(_) => Errno::EINVAL,
+            Self::SnapshotEncryption(_) | Self::KeyIsText(_) => Errno::EINVAL,
         }
     }
 }
@@ -370,6 +385,11 @@ fn as_user(user: &str, errno: Errno) -> String {
     } else {
         format!(" to Ceph as '{user}'")
     }
+}
+
+/// A cause as the end of a message.
+fn appended(cause: Option<&str>) -> String {
+    cause.map(|cause| format!("; {cause}")).unwrap_or_default()
 }
 
 /// Drops the result of a best-effort step, whose failure changes nothing for the caller.
@@ -442,7 +462,8 @@ mod tests {
 
     #[test]
     fn failed_connection_says_what_to_look_at() {
-        let failed = |code| Error::Connect { user: "client.vm".into(), errno: Errno::from_code(code) };
+        let failed =
+            |code| Error::Connect { user: "client.vm".into(), errno: Errno::from_code(code), cause: None };
         assert!(failed(libc::ETIMEDOUT).hint().is_some());
         assert!(failed(libc::ENOENT).hint().is_none());
         let words = |code| failed(code).to_string();

@@ -5,7 +5,7 @@
 //! the next character.
 //!
 //! Only parses text. Parts are found from left to right, as in the C driver: the pool ends at the first `/`,
-//! the image at the first `@` if there is one anywhere, else at the first `:`.
+//! the image at the first `@` if there is one before the settings, else at the first `:`.
 
 use crate::errno::{Errno, ToErrno};
 
@@ -43,6 +43,9 @@ pub enum FileNameError {
     /// A setting without a value.
     #[error("the setting '{0}' has no value")]
     NoValue(String),
+    /// A setting whose value is no text.
+    #[error("the value of the setting '{0}' is not UTF-8")]
+    Encoding(String),
     /// A character that C can't take.
     #[error("there is a NUL in the file name")]
     Nul,
@@ -51,7 +54,7 @@ pub enum FileNameError {
 impl ToErrno for FileNameError {
     fn errno(&self) -> Errno {
         match self {
-            Self::Prefix | Self::NoPool | Self::NoValue(_) | Self::Nul => Errno::EINVAL,
+            Self::Prefix | Self::NoPool | Self::NoValue(_) | Self::Encoding(_) | Self::Nul => Errno::EINVAL,
         }
     }
 }
@@ -67,7 +70,10 @@ impl FileName {
         }
         let rest = text.strip_prefix(PREFIX).ok_or(FileNameError::Prefix)?;
         let (pool, rest) = split(rest, b'/').ok_or(FileNameError::NoPool)?;
-        let (image, snapshot, rest) = match split(rest, b'@') {
+        // DIVERGES: the C driver takes an `@` in a setting, as in a home directory, for a snapshot
+        // (`parse_leaves_an_at_sign_in_a_setting_alone`).
+        let has_setting = |text| split(text, b':').is_some_and(|(_, rest)| split(rest, b'=').is_some());
+        let (image, snapshot, rest) = match split(rest, b'@').filter(|(image, _)| !has_setting(image)) {
             Some((image, rest)) => {
                 let (snapshot, rest) = split_or_all(rest, b':');
                 (image, Some(unescape(snapshot)), rest)
@@ -90,19 +96,24 @@ impl FileName {
             let (key, value) =
                 split(text, b'=').ok_or_else(|| FileNameError::NoValue(shown_setting(&unescape(text))))?;
             let (value, next) = split_or_all(value, b':');
-            name.set(unescape(key), unescape(value));
+            name.set(unescape(key), unescape(value))?;
             rest = next;
         }
         Ok(name)
     }
 
     /// Adds a setting. If `id` or `conf` is given twice, the last value counts.
-    fn set(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    fn set(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), FileNameError> {
         match key.as_slice() {
             b"id" => self.user = Some(value),
             b"conf" => self.conf = Some(value),
+            // The other settings travel as JSON, which would change such a value.
+            _ if std::str::from_utf8(&value).is_err() => {
+                return Err(FileNameError::Encoding(shown_setting(&key)))
+            }
             _ => self.pairs.push((key, value)),
         }
+        Ok(())
     }
 
     /// The file name that stands for this.
@@ -300,16 +311,18 @@ mod tests {
     }
 
     #[test]
-    fn parse_of_an_at_sign_in_a_setting_ends_the_image_there() {
-        let found = parse("rbd:pool/img:keyring=/a@b:id=u").unwrap();
-        assert_eq!(
-            (found.namespace.as_slice(), found.image.as_slice()),
-            (b"img:keyring=".as_slice(), b"a".as_slice())
-        );
-        assert_eq!(
-            (found.snapshot.as_deref(), found.user.as_deref()),
-            (Some(b"b".as_slice()), Some(b"u".as_slice()))
-        );
+    fn parse_leaves_an_at_sign_in_a_setting_alone() {
+        let (user, conf) = (Some(b"vm".to_vec()), Some(b"/home/a@example.test/ceph.conf".to_vec()));
+        let image = FileName { user, conf, ..name("rbd", "", "a") };
+        assert_eq!(parse("rbd:rbd/a:id=vm:conf=/home/a@example.test/ceph.conf"), Ok(image.clone()));
+        let snapshot = FileName { snapshot: Some(b"s".to_vec()), ..image };
+        assert_eq!(parse("rbd:rbd/a@s:id=vm:conf=/home/a@example.test/ceph.conf"), Ok(snapshot));
+        assert_eq!(parse("rbd:rbd/a:b@s").unwrap().image, b"a:b");
+    }
+
+    #[test]
+    fn parse_refuses_a_setting_that_would_be_changed() {
+        assert_eq!(FileName::parse(b"rbd:p/i:keyring=/\xe9"), Err(FileNameError::Encoding("keyring".into())));
     }
 
     #[test]
@@ -389,7 +402,7 @@ mod tests {
                 ..FileName::default()
             };
             for (key, value) in settings {
-                wanted.set(key.into_bytes(), value.into_bytes());
+                wanted.set(key.into_bytes(), value.into_bytes()).unwrap();
             }
             prop_assert_eq!(FileName::parse(&wanted.to_text()), Ok(wanted));
         }

@@ -71,7 +71,13 @@ pub fn open(
         Err(error) if mode.access == Access::Write && is_read_only(error.errno()) => {
             // The first error is the one to report if the user wants no read-only node.
             let Ok(()) = allow_read_only("the image can only be read") else { return Err(error) };
-            connect_and_open(&options, key, &encryption, Mode { access: Access::Read, ..mode }, stats)
+            let node =
+                connect_and_open(&options, key, &encryption, Mode { access: Access::Read, ..mode }, stats)?;
+            let image = text(&options.image);
+            stats.warning(&format!(
+                "rbd image '{image}' is opened read-only, as it can't be written: {error}"
+            ));
+            Ok(node)
         }
         opened => opened,
     }?;
@@ -121,7 +127,7 @@ fn passphrases(
         |source: CryptoError| Error::Encryption { image: text(&options.image), source: source.into() };
     let open = |layer: &Encryption| {
         let passphrase = Secret::from_base64(secret(&layer.key_secret)?).map_err(failed)?;
-        Ok((layer.format, passphrase))
+        Ok((layer.clone(), passphrase))
     };
     options.encryption.iter().map(open).collect()
 }

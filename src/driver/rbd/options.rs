@@ -290,9 +290,12 @@ fn parse_servers(source: &mut OptionMap, list: &str) -> Result<Option<CString>, 
         // use.
         let mut member = |key: String| optional(source, &key)?.ok_or(OptionsError::Missing(key));
         let (host, port) = (member(format!("{server}.host"))?, member(format!("{server}.port"))?);
-        let is_ipv6 = host.to_bytes().contains(&b':');
-        let (open, close) =
-            if is_ipv6 { (b"[".as_slice(), b"]:".as_slice()) } else { (b"".as_slice(), b":".as_slice()) };
+        let needs_brackets = host.to_bytes().contains(&b':') && !host.to_bytes().starts_with(b"[");
+        let (open, close) = if needs_brackets {
+            (b"[".as_slice(), b"]:".as_slice())
+        } else {
+            (b"".as_slice(), b":".as_slice())
+        };
         Ok([open, host.to_bytes(), close, port.to_bytes()].concat())
     })?;
     joined(list, &servers)

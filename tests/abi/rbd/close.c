@@ -127,6 +127,10 @@ TEST(rbd_open_without_a_thread_fails_and_leaves_nothing)
 
     ceph_image(IMAGE, OBJECT, ORDER, 0);
     threads_run_out(true);
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, EAGAIN, "can't start 13 more threads");
+    CHECK_INT(ceph_count(CEPH_CONNECT), 0);
+    /* The threads run out after the trial. */
+    threads_run_out_after(13);
     rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, EAGAIN, "starting its threads");
     threads_run_out(false);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);

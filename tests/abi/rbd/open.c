@@ -45,6 +45,33 @@ TEST(rbd_open_without_a_configuration_file_goes_on)
     rbd_open_fails(IMAGE_OPTIONS ",conf=/no.conf", 0, ENOENT, "/no.conf");
 }
 
+TEST(rbd_open_with_a_default_configuration_that_is_refused_fails)
+{
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    ceph_fail(CEPH_CONF_READ, EINVAL);
+    rbd_open_fails(IMAGE_OPTIONS, 0, EINVAL, "no newline after the last line");
+    CHECK_INT(ceph_count(CEPH_CONNECT), 0);
+}
+
+TEST(rbd_open_leaves_out_monitors_without_an_address_unless_none_is_left)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    rbd_open_ok(&bs,
+                IMAGE_OPTIONS ",server.0.host=a.invalid,server.0.port=1,server.1.host=[::1],server.1.port=2,"
+                              "server.2.host=b,server.2.port=3",
+                0);
+    CHECK_CONTAINS(warning_take(), "monitor 'a.invalid' is left out");
+    CHECK_CONTAINS(ceph_client_log(), "set mon_host=[::1]:2;b:3\n");
+    rbd_close(&bs);
+    ceph_fail(CEPH_CONNECT, EINVAL);
+    rbd_open_fails(IMAGE_OPTIONS ",server.0.host=a.invalid,server.0.port=1,server.1.host=b.invalid,"
+                                 "server.1.port=2",
+                   0, EINVAL, "'a.invalid:1;b.invalid:2'");
+    warnings_take(2);
+}
+
 static void check_settings_are_kept(void (*set)(const char *key, const char *value))
 {
     static const char *const settings[][2] = {
@@ -370,6 +397,7 @@ TEST(rbd_client_without_the_right_to_write_opens_read_only_if_it_may)
     ceph_fail(CEPH_WATCH, EPERM);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(bs.auto_read_only_asked, 1);
+    CHECK_CONTAINS(warning_take(), "is opened read-only, as it can't be written");
     CHECK_INT(rbd_zero(&bs, 0, 4096, 0), -EROFS);
     rbd_close(&bs);
     CHECK_INT(rbd_open(&refused, IMAGE_OPTIONS, QBR_O_RDWR, &error), -EPERM);
@@ -393,7 +421,7 @@ TEST(rbd_unknown_setting_is_a_wrong_argument)
 TEST(rbd_mistyped_file_name_does_not_print_its_key)
 {
     static const char *const names[] = {
-        "rbd:rbd/a,key=AQSECRET==", "rbd:rbd:key=AQSECRET/x==",       "rbd:rbd/a:key=AQSECRET==:conf=/a@b",
+        "rbd:rbd/a,key=AQSECRET==", "rbd:rbd:key=AQSECRET/x==",       "rbd:rbd/a,key=AQSECRET==@b",
         "rbd:rbd/a:key:AQSECRET==", "rbd:rbd/a:AQSECRET==",           "rbd:rbd/a:AQSECRET",
         "rbd:rbd/a,key=AQSECRET:x", "rbd:rbd/a:id=vm,key=AQSECRET==",
     };

@@ -213,3 +213,24 @@ TEST(rbd_share_nodes_of_one_image_have_connections_of_their_own_also_after_a_ren
     CHECK_INT(ceph_clients(), 2);
     close_two(&a, &b);
 }
+
+TEST(rbd_share_takes_the_usual_words_for_yes)
+{
+    BlockDriverState a = { 0 }, b = { 0 };
+
+    share("True ");
+    open_two(&a, &b);
+    CHECK_INT(ceph_clients(), 1);
+    close_two(&a, &b);
+}
+
+TEST(rbd_share_logs_a_value_that_is_neither_yes_nor_no)
+{
+    BlockDriverState a = { 0 }, b = { 0 };
+
+    share("ture");
+    open_two(&a, &b);
+    CHECK_CONTAINS(warnings_take(2), "QBR_RBD_SHARE_CONNECTIONS=ture is ignored");
+    CHECK_INT(ceph_clients(), 2);
+    close_two(&a, &b);
+}

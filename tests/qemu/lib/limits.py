@@ -20,6 +20,11 @@ def limited_cell(cell):
     )
 
 
+def without_dac_override(cell):
+    """The cell, with processes for which the mode of a file counts, although they are root's."""
+    return cell.behind("setpriv", "--bounding-set=-dac_override,-dac_read_search")
+
+
 def set_limit(daemon, kind, limit):
     """Lowers a soft limit. The process's own user needs no capability for that."""
     with open(f"/proc/{daemon.pid}/status", encoding="utf-8") as status:

@@ -11,6 +11,7 @@ from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, test, wait_
 from lib.limits import leave_descriptors, leave_threads, limited_cell
 from lib.model import compare
 from lib.nbd import FLUSH, FUA, WRITE
+from lib.qmp import QmpError
 from lib.rbd import (
     LAZY_CACHE,
     MIB,
@@ -73,6 +74,40 @@ cases(
         )
         for count in counts
     ],
+)
+
+
+def disk_that_is_added_at_a_limit_is_refused(t, leave, limit):
+    """With each number to spare, until the disk opens."""
+    for name in "ab":
+        make(t, name, SIZE)
+    with Served(t, cell=limited_cell(t.cell)) as client:
+        for count in range(40):
+            leave(client.daemon, count)
+            try:
+                client.daemon.add(node(t, "b", "new"))
+                break
+            except QmpError as error:
+                check(limit in str(error) or "Too many open files" in str(error), error)
+            client.write(0, bytes([count]) * BLOCK)
+            client.flush()
+        else:
+            check(False, "the disk never opens")
+        t.note(f"the disk opens with {count} to spare")
+        check_equal(client.read(0, BLOCK), bytes([count - 1]) * BLOCK)
+
+
+cases(
+    "rbd/limits",
+    [
+        (
+            f"disk that is added at the limit of {what} is refused",
+            disk_that_is_added_at_a_limit_is_refused,
+            *row,
+        )
+        for what, *row in (("threads", leave_threads, "ulimit -u"), ("files", leave_descriptors, "ulimit -n"))
+    ],
+    core=True,
 )
 
 

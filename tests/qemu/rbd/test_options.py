@@ -367,7 +367,7 @@ def legacy_backing_string_of_old_images_opens(t):
 # --- monitors -----------------------------------------------------------------------------------------------
 
 
-def tried(t, host, family, *monitors):
+def tried(t, host, family, *monitors, spelling="{}"):
     """Whether a node that is to be opened connects to a listener of ours at `host`."""
     try:
         listener = socket.create_server((host, 0), family=family)
@@ -388,7 +388,7 @@ def tried(t, host, family, *monitors):
         thread = threading.Thread(target=accept)
         thread.start()
         conf = plain(t).with_settings(t.path("short.conf"), client_mount_timeout=2)
-        servers = [{"host": host, "port": str(listener.getsockname()[1])}, *monitors]
+        servers = [{"host": spelling.format(host), "port": str(listener.getsockname()[1])}, *monitors]
         done = t.cell.run("qemu-img", "info", image_json(base(t, conf=conf, server=servers)), cwd=t.work)
         thread.join()
     check(seen.is_set(), f"nobody connected to {host}: {done}")
@@ -396,9 +396,10 @@ def tried(t, host, family, *monitors):
 
 
 @test()
-def bare_ipv6_host_is_what_is_connected_to(t):
-    done = tried(t, "::1", socket.AF_INET6)
-    check(done.status == 1, done)
+def ipv6_host_with_or_without_brackets_is_what_is_connected_to(t):
+    for spelling in ("{}", "[{}]"):
+        done = tried(t, "::1", socket.AF_INET6, spelling=spelling)
+        check(done.status == 1, done)
 
 
 @test()

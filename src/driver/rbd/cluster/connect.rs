@@ -4,14 +4,16 @@
 //! Connecting to a cluster and opening a pool, as the options say. Blocks on the network.
 
 use std::ffi::{CStr, CString};
+use std::net::ToSocketAddrs;
 use std::sync::Arc;
 
+use super::causes;
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::error::{ignore, Error};
 use crate::driver::rbd::filename::{shown_name, shown_setting};
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
-use crate::host::qemu;
+use crate::host::{qemu, spare};
 
 /// The read length for a header, in bytes; far above the size of any real header.
 pub(crate) const HEADER_SIZE: usize = 1 << 20;
@@ -42,9 +44,15 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
 /// Connects a client from [`configure`].
 ///
 /// # Errors
-/// No monitor accepts this client.
+/// The process is at a limit, or no monitor accepts this client.
 pub(super) fn connect_configured(mut cluster: Cluster, options: &Options) -> Result<Cluster, Error> {
-    cluster.connect().map_err(|errno| Error::Connect { user: user_name(options.user.as_deref()), errno })?;
+    check_limits(&cluster)?;
+    leave_out_unknown_monitors(&cluster, options)?;
+    cluster.connect().map_err(|errno| Error::Connect {
+        user: user_name(options.user.as_deref()),
+        errno,
+        cause: causes::of_connect(&cluster, options, errno),
+    })?;
     // A protection that the monitors remove and set again would otherwise be lost.
     cluster.keep(MAP_OPTIONS);
     // Reads of headers, and the wait for writes that have timed out, rely on the order that only the primary
@@ -62,18 +70,57 @@ pub(super) fn connect_configured(mut cluster: Cluster, options: &Options) -> Res
     Ok(cluster)
 }
 
+/// Makes sure that the process has files and threads for another connection. librados aborts without them.
+// DIVERGES: with the C driver, a disk that is added at a limit of the process ends the VM
+// (`disk_that_is_added_at_a_limit_is_refused`).
+fn check_limits(cluster: &Cluster) -> Result<(), Error> {
+    /// For the monitors, the first OSDs, the log and the admin socket.
+    const OTHER_FILES: usize = 16;
+    /// For librados's timers, dispatchers and log, and for the image.
+    const OTHER_THREADS: usize = 13;
+    let number = |name| cluster.get(name).and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
+    let workers = number(c"ms_async_op_threads").unwrap_or(0);
+    let threads = workers.saturating_add(number(c"librados_thread_count").unwrap_or(0));
+    // Each worker has an epoll and the two ends of a pipe.
+    spare::check_files(workers.saturating_mul(3).saturating_add(OTHER_FILES))?;
+    Ok(spare::check_threads(threads.saturating_add(OTHER_THREADS))?)
+}
+
+/// Takes the names that have no address out of the option `server`. For one such name librados refuses all.
+// DIVERGES: the C driver fails then (`monitor_whose_name_is_gone_is_left_out`).
+fn leave_out_unknown_monitors(cluster: &Cluster, options: &Options) -> Result<(), Error> {
+    let list = options.mon_host.as_deref().and_then(|list| list.to_str().ok());
+    let Some(list) = list.filter(|list| list.contains(';')) else { return Ok(()) };
+    let is_known = |monitor: &&str| {
+        let host = monitor.split_once(':').map_or(*monitor, |(host, _)| host);
+        // librados judges all other forms.
+        let is_name = !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || "-._".contains(c));
+        let error = is_name.then(|| (host, 0).to_socket_addrs().err()).flatten();
+        error
+            .inspect(|error| qemu::report_warning(&format!("rbd: monitor '{host}' is left out: {error}")))
+            .is_none()
+    };
+    let known = list.split(';').filter(is_known).collect::<Vec<_>>().join(";");
+    // With an empty list, librados would look for the monitors of any cluster.
+    if known.is_empty() || known == list {
+        return Ok(());
+    }
+    let set =
+        CString::new(known).map_err(|_| Errno::EINVAL).and_then(|known| cluster.set(c"mon_host", &known));
+    set.map_err(|errno| Error::Setting { key: "mon_host".to_owned(), errno })
+}
+
 /// A client with the settings of the configuration file, then those of the options in their order.
 ///
 /// # Errors
 /// The library refuses the file, or a setting.
 pub(super) fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
     let user = options.user.as_deref();
-    let cluster = Cluster::new(user).map_err(|errno| Error::Connect { user: user_name(user), errno })?;
-    let read = cluster.read_conf(options.conf.as_deref());
-    // A missing default file is no error: the options may have all settings.
-    if let (Some(file), Err(errno)) = (&options.conf, read) {
-        return Err(Error::Conf { file: text(file), errno });
-    }
+    key.map_or(Ok(()), |key| causes::check_secret(options, key))?;
+    let cluster =
+        Cluster::new(user).map_err(|errno| Error::Connect { user: user_name(user), errno, cause: None })?;
+    let conf = options.conf.as_deref();
+    cluster.read_conf(conf).or_else(|errno| causes::excuse_configuration(conf, errno))?;
     // Ignore errors: librados only refuses a setting that it doesn't know.
     TUNED.iter().for_each(|(name, value)| ignore(cluster.set_default(name, value)));
     for (name, value) in options.settings(key) {

@@ -3,7 +3,9 @@
 
 //! Reaching the cluster: connections, images by their names, and the header object of one image.
 
+mod causes;
 pub(crate) mod connect;
+mod files;
 pub(crate) mod header;
 pub(crate) mod lookup;
 mod monitor;

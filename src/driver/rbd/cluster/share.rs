@@ -26,14 +26,15 @@ use sha2::{Digest, Sha256};
 
 use super::connect::{configure, connect, connect_configured, text, Key};
 use super::header::Header;
-use super::monitor;
+use super::{files, monitor};
 use crate::backend::rados::Cluster;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
 use crate::host::{qemu, Mutex};
+use crate::options::parse_bool;
 
-/// The environment variable that enables sharing, if it is "1".
+/// The environment variable that enables sharing.
 const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
 /// How long an open waits for the newest OSD map, before it makes a new connection. The wait of that
 /// connection obeys the user's timeouts, and may find a monitor that the old connection does not reach.
@@ -66,12 +67,10 @@ enum File {
 impl File {
     /// The configuration file. `None` in doubt.
     fn configuration(options: &Options) -> Option<Self> {
-        let named = options.conf.as_ref().map(|conf| OsStr::from_bytes(conf.to_bytes()).to_owned());
-        if let Some(list) = named.or_else(|| env::var_os("CEPH_CONF")) {
-            return Self::first_in_list(list.as_bytes());
+        match files::named_configuration(options.conf.as_deref()) {
+            Some(list) => Self::first_in_list(list.as_bytes()),
+            None => Self::first(files::usual_configuration()),
         }
-        let home = [env::var_os("HOME").unwrap_or_default().as_bytes(), b"/.ceph/ceph.conf"].concat();
-        Self::first([b"/etc/ceph/ceph.conf".as_slice(), &home, b"ceph.conf"])
     }
 
     /// As [`File::first`], for a list in Ceph's syntax. Also `None` if the list has a metavariable, or a
@@ -80,13 +79,14 @@ impl File {
         if list.iter().any(|byte| b"$= \t".contains(byte)) {
             return None;
         }
-        Self::first(list.split(|byte| b";,".contains(byte)))
+        Self::first(files::in_list(list))
     }
 
     /// The first file that can be read. `None` after an error that may pass, and for anything but a regular
     /// file: a pipe must keep its content for librados.
-    fn first<'a>(paths: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
-        for path in paths.into_iter().map(|path| Path::new(OsStr::from_bytes(path))) {
+    fn first(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<Self> {
+        for path in paths {
+            let path = path.as_ref();
             match fs::metadata(path).and_then(|file| file.is_file().then(|| fs::read(path)).transpose()) {
                 Ok(content) => return Some(Self::Found(path.to_owned(), Sha256::digest(content?).into())),
                 Err(error) if [NotFound, NotADirectory, PermissionDenied].contains(&error.kind()) => {}
@@ -143,6 +143,20 @@ pub(crate) struct NewClient {
     params: Option<ConnectParams>,
 }
 
+/// Whether the user enables sharing. Logs a value that is neither yes nor no.
+fn is_enabled() -> bool {
+    let value = env::var_os(VARIABLE).unwrap_or_default();
+    match value.as_bytes().trim_ascii().to_ascii_lowercase().as_slice() {
+        b"1" => true,
+        b"" | b"0" => false,
+        word => parse_bool(word).unwrap_or_else(|| {
+            let value = value.to_string_lossy();
+            qemu::report_warning(&format!("rbd: {VARIABLE}={value} is ignored, as the value is not 1 or 0"));
+            false
+        }),
+    }
+}
+
 fn name_of(options: &Options) -> Name {
     (options.pool.clone(), options.namespace.clone(), options.image.clone())
 }
@@ -153,7 +167,7 @@ impl NewClient {
     /// # Errors
     /// As [`configure`].
     pub(crate) fn configure(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
-        let is_enabled = env::var_os(VARIABLE).is_some_and(|value| value == "1");
+        let is_enabled = is_enabled();
         // Files are read before librados reads them, so the connection is never older than its parameters.
         let configuration = is_enabled.then(|| File::configuration(options)).flatten();
         let cluster = configure(options, key.map(|key| &key.0))?;
@@ -167,9 +181,9 @@ impl NewClient {
                 mon_host: options.mon_host.clone(),
                 auth: options.auth.clone(),
                 key: cluster.get(c"key")?,
-                keyfile: File::first([cluster.get(c"keyfile")?.to_bytes()])?,
+                keyfile: File::first([OsStr::from_bytes(cluster.get(c"keyfile")?.to_bytes())])?,
                 keyring: File::first_in_list(cluster.get(c"keyring")?.to_bytes())?,
-                monmap: File::first([cluster.get(c"monmap")?.to_bytes()])?,
+                monmap: File::first([OsStr::from_bytes(cluster.get(c"monmap")?.to_bytes())])?,
             })
         });
         if is_enabled && params.is_none() {

@@ -5,6 +5,7 @@
 //!
 //! [`Config`] has the effective values, and [`Settings`] keeps it up to date.
 
+mod map_options;
 mod qos;
 mod resolver;
 mod settings;

@@ -104,6 +104,11 @@ impl<'a> Resolver<'a> {
         self.warnings.push(not_followed(&found.origin, reason));
     }
 
+    /// Adds another warning about a setting.
+    pub(super) fn warn<T>(&mut self, found: &Found<T>, predicate: &str) {
+        self.warnings.push(format!("{} {predicate}", found.origin));
+    }
+
     /// Adds a warning for each override that nobody has looked up, unless `is_irrelevant` accepts its name.
     pub(super) fn refuse_the_rest(&mut self, is_irrelevant: impl Fn(&[u8]) -> bool) {
         for (level, pairs) in self.overrides {
@@ -132,10 +137,14 @@ fn can_be_overridden(key: &[u8]) -> bool {
     key.starts_with(b"rbd_")
 }
 
-/// A setting for a message. Whoever may change an image chooses these bytes, so they are escaped and cut.
+/// A setting for a message.
 fn describe(key: &[u8], text: &[u8], level: Level) -> String {
-    let shown = |bytes: &[u8]| bytes.get(..80).unwrap_or(bytes).escape_ascii().to_string();
     format!("the {level}'s setting {}={}", shown(key), shown(text))
+}
+
+/// Bytes for a message. Whoever may change an image chooses them, so they are escaped and cut.
+pub(super) fn shown(bytes: &[u8]) -> String {
+    bytes.get(..80).unwrap_or(bytes).escape_ascii().to_string()
 }
 
 fn not_followed(origin: &str, reason: &str) -> String {

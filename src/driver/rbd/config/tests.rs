@@ -214,3 +214,31 @@ fn policy_for_reads_wins_over_the_settings_for_snapshots_and_parents() {
     assert_eq!(policy(false, "rbd_localize_parent_reads=true"), ([Primary, Primary, Nearest], 0));
     assert_eq!(policy(false, "rbd_read_from_replica_policy=balance"), ([Primary; 3], 1));
 }
+
+/// The configuration and the warnings for an image with these map options.
+fn with_map_options(text: &str) -> (Config, Vec<String>) {
+    let (none, image) = (Pairs::new(), vec![(b"rbd_default_map_options".to_vec(), text.into())]);
+    let mut resolver = Resolver::new(&|_| None, &none, &image);
+    (Config::new(&mut resolver, Circumstances::default()), resolver.warnings)
+}
+
+#[test]
+fn case_and_spaces_of_map_options_do_not_matter() {
+    for text in [
+        "Exclusive,ABORT_ON_FULL",
+        "exclusive abort_on_full",
+        " queue_depth = 8 ,exclusive,\tabort_on_full\r",
+    ] {
+        let (config, warnings) = with_map_options(text);
+        assert!(config.is_exclusive && config.aborts_on_full && warnings.is_empty(), "{text}: {warnings:?}");
+    }
+}
+
+#[test]
+fn map_option_that_nobody_knows_gives_a_warning() {
+    for word in ["exlusive", "exclusive=false", "exclusive;rw"] {
+        let (config, warnings) = with_map_options(&format!("abort_on_full,{word},ms_mode=secure"));
+        assert!(config.aborts_on_full);
+        assert!(matches!(&warnings[..], [only] if only.contains(&format!("has '{word}'"))), "{warnings:?}");
+    }
+}

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::map_options;
 use super::qos::Qos;
-use super::resolver::{Found, Level, Resolver};
+use super::resolver::{Level, Resolver};
 use super::unsupported;
 use super::value::{boolean, one_of, positive, seconds, size, uint};
 use crate::backend::rados::{Compression, ReadMode, Replica};
-use crate::driver::rbd::cluster::connect::MAP_OPTIONS;
 use crate::range::as_len;
 
 const COMPRESSION_HINTS: [(&str, Option<Compression>); 3] = [
@@ -191,7 +191,7 @@ impl Config {
             is_exclusive: is_exclusive(resolver, circumstances.writes_without_lock),
             // DIVERGES: the map option `abort_on_full` makes writes to a full pool fail; librbd ignores it.
             // Test: `rbd_write_at_a_quota_fails_with_enospc_and_says_so_once`.
-            aborts_on_full: map_option(resolver, "abort_on_full").is_some(),
+            aborts_on_full: map_options::find(resolver, "abort_on_full").is_some(),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),
             quiesce_notification_attempts: resolver.get_at_most(
                 c"rbd_quiesce_notification_attempts",
@@ -203,6 +203,7 @@ impl Config {
                 .get(c"osd_op_complaint_time", seconds, Duration::from_secs(30))
                 .max(MIN_STALL),
         };
+        map_options::check(resolver);
         unsupported::check(resolver);
         config
     }
@@ -279,17 +280,10 @@ fn is_cache_allowed(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> boo
     found.value || !is_override
 }
 
-/// Finds out whether the options of the kernel's client have a word. librbd ignores this setting, and Ceph
-/// stores it at every level.
-fn map_option(resolver: &mut Resolver<'_>, word: &str) -> Option<Found<bool>> {
-    let has_word = |text: &str| Some(text.split(',').any(|option| option.trim() == word));
-    resolver.find(MAP_OPTIONS, has_word).filter(|found| found.value)
-}
-
 // DIVERGES: the map option `exclusive` keeps a second writer out; librbd ignores it.
 // Test: `second_qemu_does_not_start_and_names_the_owner_that_has_not_written_yet`.
 fn is_exclusive(resolver: &mut Resolver<'_>, writes_without_lock: bool) -> bool {
-    let found = map_option(resolver, "exclusive");
+    let found = map_options::find(resolver, "exclusive");
     if let Some(found) = found.as_ref().filter(|_| writes_without_lock) {
         resolver.refuse(
             found,

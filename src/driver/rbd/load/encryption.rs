@@ -17,13 +17,13 @@ use crate::driver::rbd::format::encryption::{
 };
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::image::{parent_error, read_raw, read_start, Parents, Walk};
-use crate::driver::rbd::options::Format;
+use crate::driver::rbd::options::Encryption;
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
 use crate::range::{as_len, ByteRange};
 
-/// The format that one image has to have, and the passphrase that opens it.
-pub(crate) type Passphrase = (Format, Secret);
+/// The options for one image, and the passphrase in their secret.
+pub(crate) type Passphrase = (Encryption, Secret);
 
 /// A LUKS header as it was read, and the cipher that it gives.
 type Loaded = (Vec<u8>, Arc<Crypto>);
@@ -100,7 +100,7 @@ impl<'a> RawChain<'a> {
     async fn load_one(
         self,
         depth: usize,
-        (wanted, passphrase): &Passphrase,
+        (Encryption { format: wanted, key_secret }, passphrase): &Passphrase,
         child: Option<&Loaded>,
     ) -> Result<Option<Loaded>, EncryptionError> {
         let Some((probe, header)) = self.read_header(depth).await? else { return Ok(None) };
@@ -110,7 +110,14 @@ impl<'a> RawChain<'a> {
         }
         let crypto = match child {
             Some((same, crypto)) if *same == header => Arc::clone(crypto),
-            _ => Arc::new(self.unlock(depth, &header, version, passphrase).await?),
+            _ => Arc::new(self.unlock(depth, &header, version, passphrase).await.map_err(
+                |error| match error {
+                    EncryptionError::Crypto(CryptoError::Passphrase) => {
+                        EncryptionError::Passphrase(key_secret.to_string_lossy().into_owned())
+                    }
+                    other => other,
+                },
+            )?),
         };
         let (data, size) = self.get(depth).ok_or(Errno::EINVAL)?;
         let (layout, offset) = (data.layout(), crypto.data_offset);
