@@ -11,7 +11,7 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 sys.path.insert(0, os.path.join(TOP, "tools"))
 sys.dont_write_bytecode = True
 
-from qemu_block_rs.check import command  # noqa: E402
+from qemu_block_rs.check import command, disks  # noqa: E402
 from qemu_block_rs.check.disks import Client, Disk, OnGluster  # noqa: E402
 from qemu_block_rs.privileges import Failure  # noqa: E402
 
@@ -34,8 +34,8 @@ def is_shared(running, shut_off):
     libvirt = mock.Mock(names=running, shut_off=shut_off, other_processes=list)
     libvirt.items = lambda vm: [DISK._replace(vm=vm)]
     with mock.patch.object(command, "Libvirt", return_value=libvirt):
-        disks = command.with_sharing(list(command.disks_of_vms(command.Report())))
-    return any(disk.is_shared for disk in disks)
+        found = command.with_sharing(list(command.disks_of_vms(command.Report())))
+    return any(disk.is_shared for disk in found)
 
 
 def report_of(item, gluster):
@@ -89,7 +89,40 @@ def host_without_gluster_disks_hears_nothing_of_the_fix():
         assert "gluster" not in report_of(DISK, gluster).lower()
 
 
+def configuration_is_tried_as_the_user_of_each_vm():
+    model = "<secmodel><model>dac</model><baselabel>+7:+7</baselabel></secmodel>"
+    host = f"<capabilities><host>{model}</host></capabilities>"
+    disk = "<devices><disk><source protocol='rbd' name='rbd/a'/><target dev='sda'/></disk></devices>"
+    labels = {"usual": "", "own": "<seclabel model='dac'><label>+8:+8</label></seclabel>"}
+
+    def virsh(verb, *words):
+        if verb == "dumpxml":
+            return f"<domain>{disk}{labels[words[1]]}</domain>"
+        return host if verb == "capabilities" else "usual\nown" * ("--inactive" in words)
+
+    def read_as(user, path):
+        if user == 7:
+            raise Failure(f"can't read {path}: Permission denied")
+
+    report = command.Report()
+    with (
+        mock.patch.object(disks, "virsh", virsh),
+        mock.patch.object(disks.processes, "running", return_value=([], [])),
+        mock.patch.object(command.privileges, "read_as", read_as),
+        mock.patch.object(command.ceph_keys, "default_conf", return_value="/etc/ceph/ceph.conf"),
+        mock.patch.object(os, "geteuid", return_value=0),
+        mock.patch.multiple(
+            command, drivers=mock.DEFAULT, check_libraries=list, check_configuration=mock.DEFAULT
+        ),
+    ):
+        command.check_all(command.parse(["--vms"]), report)
+    (finding,) = report.result()["findings"]
+    assert finding["kind"] == "configuration" and "/etc/ceph/ceph.conf" in finding["text"]
+    assert [subject["vm"] for subject in finding["subjects"]] == ["usual"]
+
+
 TESTS = [
+    configuration_is_tried_as_the_user_of_each_vm,
     image_that_librbd_misses_too_is_not_critical,
     refusal_is_critical_if_librbd_opens_the_image_or_fails_for_another_reason,
     refused_snapshot_is_critical_only_if_it_exists,

@@ -14,12 +14,14 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from . import privileges
-from .check.ceph import file_settings
+from .check.ceph import UNPARSABLE, file_settings
 from .check.disks import Client, secret_value
 from .privileges import Failure
 
 # Ceph's own list ends with a file of the working directory.
 DEFAULT_FILES = "/etc/ceph/ceph.conf,~/.ceph/ceph.conf"
+# How the Failure for a configuration begins that Ceph can't parse.
+BAD_CONFIGURATION = "no image opens with the configuration"
 CLIENT_OPTION = re.compile(r"(?<!\\):(id|conf|keyring|keyfile)=((?:\\.|[^:])*)")
 
 
@@ -77,31 +79,44 @@ def _settings(access: Access, user: str) -> dict[str, str]:
     try:
         return dict(privileges.call(ask, timeout=privileges.READ_SECONDS))
     except Failure as failure:
-        raise Failure(f"can't read {access.path}: {failure}") from None
+        what = BAD_CONFIGURATION if str(failure) == UNPARSABLE else "can't read"
+        raise Failure(f"{what} {access.path}: {failure}") from None
 
 
-def key_in(keyring: str, user: str) -> str | None:
-    """The key of a user in the text of a keyring, or None."""
-    sections = re.split(r"(?m)^\s*\[\s*(.*?)\s*\]", keyring)
-    body = "".join(text for name, text in zip(sections[1::2], sections[2::2]) if name == f"client.{user}")
-    return next(reversed(re.findall(r"""(?m)^[ \t]*key[ \t]*=[ \t]*["']?([\w+/=]+)""", body)), None)
+def _key_in(keyring: bytes, user: str) -> str:
+    """The key of a user in the text of a keyring, or nothing. Raises Failure.
+
+    librados has no call for this. But a keyring has the syntax of a configuration, in which `key` is a
+    setting. A stranger of its own runs librados, so no process that connects has the keys of other users.
+    """
+
+    def ask() -> str:
+        with open(os.memfd_create("keyring"), "wb") as file:
+            file.write(keyring)
+            file.flush()
+            return file_settings(f"/proc/self/fd/{file.fileno()}", user)["key"]
+
+    return str(privileges.call(ask, timeout=privileges.READ_SECONDS))
 
 
 def _key(access: Access, user: str, settings: dict[str, str], keyring: str | None) -> str | None:
     """The key that Ceph would use: `key`, else that of `keyfile`, else that in the first keyring that can be
-    read. Or None."""
+    read. Or None. Raises Failure."""
 
-    def read(paths: list[str]) -> str:
+    def readable(paths: list[str]) -> Iterator[tuple[str, bytes]]:
         for path in filter(os.path.isabs, paths):
             with contextlib.suppress(Failure):
-                return privileges.read_as(access.user, path).decode(errors="replace")
-        return ""
+                yield path, privileges.read_as(access.user, path)
 
-    return (
-        settings["key"]
-        or read([settings["keyfile"]]).strip()
-        or key_in(read([keyring] if keyring else paths_in(settings["keyring"])), user)
-    )
+    keyfile = (text.decode(errors="replace").strip() for _, text in readable([settings["keyfile"]]))
+    if key := settings["key"] or next(keyfile, ""):
+        return key
+    for path, text in readable([keyring] if keyring else paths_in(settings["keyring"])):
+        try:
+            return _key_in(text, user) or None
+        except Failure as failure:
+            raise Failure(f"can't read the keyring {path}: {failure}") from None
+    return None
 
 
 def collect(path: str | None, clients: Iterable[Client], keyring: str | None) -> Access:

@@ -17,6 +17,7 @@ from lib.load import Load
 from lib.rbd import DATA_POOL, MIB, Served, features, plain, some_bytes
 from lib.trap import Trap
 from .test_formats import KINDS
+from .test_input import SPOILED, write
 
 TOOLS = os.path.join(TOP, "tools")
 JOURNALED = ("layering", "exclusive-lock", "object-map", "fast-diff", "journaling")
@@ -506,6 +507,46 @@ def key_comes_from_a_keyfile_or_from_the_keyring_of_the_clusters_name(t):
         check_equal(
             pool.check(0, conf=pool.ceph.with_settings(t.path("backup.conf"), **settings))["images"], 1
         )
+
+
+@test()
+def files_that_ceph_cannot_parse_are_named(t):
+    pool = Pool(t, "spoiled")
+    with open(pool.ceph.conf, "rb") as file:
+        text = file.read()
+    keys = f"[client.vm]\nkey = {pool.ceph.key('vm')}\n".encode()
+    for spoil in SPOILED.values():
+        report = pool.check(2, conf=write(t, "spoiled.conf", spoil(text)))
+        check_texts(report, "configuration", {"client.vm": "spoiled.conf: Ceph can't parse it"})
+        report = pool.check(3, "--keyring", write(t, "ring", spoil(keys)), pool.name)
+        check_texts(report, "not-checked", {"client.vm": "ring: Ceph can't parse it"})
+
+
+@test()
+def default_configuration_that_qemus_user_may_not_read_is_found(t):
+    pool = Pool(t, "closed")
+    os.chmod(pool._folder, 0o755)
+    conf = shutil.copy(pool.ceph.conf, pool._folder)
+    write(t, "passwd", b"root:x:0:0::/root:/bin/sh\nlibvirt-qemu:x:64055:64055::/:/bin/false\n")
+    host = t.stock.behind(
+        "unshare", "--mount", "sh", "-ec", 'mount --bind passwd /etc/passwd; exec "$@"', "-"
+    )
+    words = "-B", f"{TOOLS}/main", "check", "--modules", t.cell.folder, "--id", "vm", "--json", pool.name
+    for mode, wanted in ((0o644, {}), (0o600, {os.uname().nodename: f"libvirt-qemu, who can't read {conf}"})):
+        os.chmod(conf, mode)
+        done = host.run("python3", *words, cwd=t.work, variables={"CEPH_CONF": conf})
+        check(done.status == len(wanted), done)
+        check_texts(json.loads(done.out), "configuration", wanted)
+
+
+@test()
+def map_options_count_in_any_spelling_and_a_mistyped_one_is_reported(t):
+    pool = Pool(t, "words")
+    for name, words in (("capital", "Exclusive"), ("space", "exclusive abort_on_full"), ("typo", "exlusive")):
+        pool.make(name, rbd_default_map_options=words)
+    report = pool.check(1)
+    check_texts(report, "map-options", {"capital": "count for VMs", "space": "count for VMs"})
+    check_texts(report, "setting", {"typo": "has 'exlusive'"})
 
 
 @test(alone=True)

@@ -35,6 +35,10 @@ CLIENT_ONLY = ("rados_osd_op_timeout", "rbd_default_format")
 TIMEOUTS = ("rados_osd_op_timeout", "rados_mon_op_timeout")
 # A check must not write to the log files of VMs, or take their admin socket.
 QUIET = {"admin_socket": "", "log_file": ""}
+UNPARSABLE = (
+    "Ceph can't parse it. Likely causes: no newline after the last line, a byte order mark, text that is not "
+    "UTF-8, or a line without '='"
+)
 # `profile rbd` allows addresses of this form. The monitor checks the permission first, and then finds that
 # this is no address.
 NO_ADDRESS = "qemu-block-rs-check/0"
@@ -84,7 +88,7 @@ def file_settings(conf: str, user: str) -> dict[str, str]:
             **{name: cluster.conf_get(name) or "" for name in ("key", "keyfile", "keyring")},
         }
     except rados.Error as error:
-        raise Failure(reason(error)) from None
+        raise Failure(UNPARSABLE if reason(error) == os.strerror(errno.EINVAL) else reason(error)) from None
 
 
 class Connection:
@@ -94,7 +98,8 @@ class Connection:
         settings = {**QUIET, "client_mount_timeout": str(timeout)}
         if client.monitors:
             settings["mon_host"] = ",".join(
-                (f"[{host}]" if ":" in host else host) + ("" if port == "0" else f":{port}")
+                (f"[{host}]" if ":" in host and "[" not in host else host)
+                + ("" if port == "0" else f":{port}")
                 for host, port in client.monitors
             )
         if client.key:

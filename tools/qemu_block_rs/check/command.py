@@ -27,7 +27,18 @@ from ..processes import escaped
 from . import drivers
 from . import findings as kinds
 from .ceph import Ceph, Connection, Properties, check_libraries
-from .disks import Client, Disk, Item, Libvirt, OnGluster, Subject, Unchecked, UnknownChain, with_sharing
+from .disks import (
+    Client,
+    Disk,
+    Item,
+    Libvirt,
+    OnGluster,
+    Subject,
+    Unchecked,
+    UnknownChain,
+    usual_user_id,
+    with_sharing,
+)
 from .findings import Finding
 
 # The exit statuses, the worst state first. An incomplete check must not pass for one with mere warnings.
@@ -150,6 +161,11 @@ class Check(contextlib.ExitStack):
                     hint = (
                         f"; {privileges.name_of(self._access.user)} can change {self._access.path}, so "
                         "keyrings were read with no more rights"
+                    )
+                if str(failure) == os.strerror(errno.EINVAL):
+                    hint = (
+                        "; likely causes: the name of a monitor has no address, or the key is none, as in a "
+                        "secret of libvirt that was set with --plain"
                     )
                 if not (client.monitors or self._access.path):
                     hint = f"; without /etc/ceph/ceph.conf, give --conf{hint}"
@@ -322,8 +338,21 @@ def check_configuration(
                 )
                 progress.show(100 * message["done"] / message["of"] if message["of"] else 100)
     except Failure as failure:
+        is_bad = str(failure).startswith(ceph_keys.BAD_CONFIGURATION)
         for subject in [disk.subject() for disk in disks] or [{"user": f"client.{options.id}"}]:
-            report.add(kinds.NOT_CHECKED, subject, failure)
+            report.add(kinds.BAD_CONFIGURATION if is_bad else kinds.NOT_CHECKED, subject, failure)
+
+
+def check_readable(report: Report, conf: str | None, uid: int | None, subjects: list[Subject]) -> None:
+    """Reports a configuration that root can read, but not the user `uid` of QEMU. Only root can try that."""
+    if not (conf and uid) or os.geteuid():
+        return
+    try:
+        privileges.read_as(uid, conf)
+    except Failure as failure:
+        for subject in subjects if str(failure).endswith(os.strerror(errno.EACCES)) else ():
+            text = f"QEMU runs as {privileges.name_of(uid)}, who {failure}"
+            report.add(kinds.CLOSED_CONFIGURATION, subject, text)
 
 
 def disks_of_vms(report: Report) -> Iterator[Disk]:
@@ -331,7 +360,9 @@ def disks_of_vms(report: Report) -> Iterator[Disk]:
     items: list[Item] = list(libvirt.other_processes())
     for vm in libvirt.names + libvirt.shut_off:
         try:
-            items += libvirt.items(vm)
+            found = libvirt.items(vm)
+            uid = libvirt.user_of(vm) if any(isinstance(item, Disk) for item in found) else None
+            items += [item._replace(uid=uid) if isinstance(item, Disk) else item for item in found]
         except Failure as failure:
             items.append(Unchecked({"vm": vm}, str(failure)))
     has_fix = any(isinstance(item, OnGluster) for item in items) and machine.has_gluster_fix()
@@ -354,11 +385,15 @@ def check_all(options: argparse.Namespace, report: Report) -> None:
     # Nothing that Ceph's configuration names may come from the working directory.
     os.chdir("/")
     if not options.vms:
+        if not options.conf:
+            check_readable(report, default, usual_user_id(), [{"host": os.uname().nodename}])
         check_configuration(options, modules, report, options.conf or default, [Client(options.id)], [])
         return
     for disk in with_sharing(list(disks_of_vms(report))):
         groups.setdefault(disk.client.conf or default, []).append(disk)
     for conf, disks in groups.items():
+        for uid in {disk.uid for disk in disks}:
+            check_readable(report, conf, uid, [disk.subject() for disk in disks if disk.uid == uid])
         check_configuration(options, modules, report, conf, {disk.client for disk in disks}, disks)
 
 

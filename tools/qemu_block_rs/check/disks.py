@@ -2,8 +2,11 @@
 """What `check` looks at: Ceph clients and their disks, and the disks of this host's VMs."""
 
 import collections
+import contextlib
+import functools
 import json
 import os
+import pwd
 import re
 import subprocess
 from collections.abc import Iterator
@@ -55,6 +58,8 @@ class Disk(NamedTuple):
     is_shared: bool = False
     # Whether its VM runs now.
     is_running: bool = False
+    # The user id of its QEMU, if that is known.
+    uid: int | None = None
 
     def subject(self) -> Subject:
         image = "/".join(filter(None, (self.pool, self.namespace, self.image))) + (
@@ -126,6 +131,19 @@ def secret_value(uuid: str, usage: str) -> str | None:
         return virsh("secret-get-value", "--secret", found).strip()
     except Failure:
         return None
+
+
+def user_id(label: str) -> int | None:
+    """The user in a label of libvirt's DAC driver: `+UID:+GID` or `USER:GROUP`."""
+    user = label.partition(":")[0]
+    with contextlib.suppress(KeyError, ValueError):
+        return int(user) if user.startswith("+") else pwd.getpwnam(user).pw_uid
+    return None
+
+
+def usual_user_id() -> int | None:
+    """The user that libvirt's packages create for QEMU, if this host has it."""
+    return user_id("libvirt-qemu") or user_id("qemu")
 
 
 def client_of(layer: Element) -> Client:
@@ -252,6 +270,17 @@ class Libvirt:
             for process in running
             if "rbd" in (process.modules or ()) and process.program not in SHORT_LIVED
         ]
+
+    @functools.cached_property
+    def _default_label(self) -> str:
+        return ElementTree.fromstring(virsh("capabilities")).findtext(
+            "host/secmodel[model='dac']/baselabel", ""
+        )
+
+    def user_of(self, vm: str) -> int | None:
+        """The user id of a domain's QEMU. Raises Failure."""
+        domain = ElementTree.fromstring(virsh("dumpxml", "--domain", vm))
+        return user_id(domain.findtext("seclabel[@model='dac']/label") or self._default_label)
 
     def items(self, vm: str) -> list[Item]:
         """What a domain has now, with hot-plugged disks, and what it gets at its next start. Raises

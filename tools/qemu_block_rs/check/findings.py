@@ -31,6 +31,20 @@ MISMATCH = Finding(
     "",
     "Don't switch, and report this. 'rbd object-map check' shows whether the snapshot's object map is wrong.",
 )
+BAD_CONFIGURATION = Finding(
+    "configuration",
+    "critical",
+    "",
+    "Correct the file. QEMU's driver ignores such a default file, so its settings, such as ms_client_mode, "
+    "take effect only afterwards.",
+)
+CLOSED_CONFIGURATION = Finding(
+    "configuration",
+    "warning",
+    "",
+    "Let QEMU's user read the file. With either driver a VM runs without the file's settings, such as "
+    "ms_client_mode, or doesn't start if its disk names the file.",
+)
 NOT_CHECKED = Finding("not-checked", "unknown", "", "Remove that cause, and check again.")
 READ_ONLY = Finding(
     "read-only",
@@ -84,9 +98,8 @@ class Case:
         return self.disk.is_writable and "exclusive_lock" in self.image.features
 
     def has_map_option(self, option: str) -> bool:
-        return self.disk.is_writable and option in map(
-            str.strip, value(self.image, "rbd_default_map_options").split(",")
-        )
+        text = re.sub(r"\s*=\s*", "=", value(self.image, "rbd_default_map_options").lower())
+        return self.disk.is_writable and option in text.replace(",", " ").split()
 
     def claims_lock(self) -> bool:
         """Whether the VM needs the lock for itself, from its start on. The check's node has no writer, so its
