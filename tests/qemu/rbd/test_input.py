@@ -12,6 +12,7 @@ from lib.harness import cases, check, test
 from lib.limits import without_dac_override
 from lib.qmp import Daemon, QmpError
 from lib.rbd import MIB, image_json, make, node, plain, spec, url
+
 from .test_options import base, secret, server
 
 SPOILED = {
