@@ -15,8 +15,8 @@ pub enum EncryptionError {
     Crypto(#[from] CryptoError),
     /// The secret with this id opens no key slot.
     #[error(
-        "the passphrase is wrong. Each byte of the secret '{0}' counts, also a newline or a carriage return \
-         at the end of its file, and a byte order mark"
+        "the passphrase is wrong. Each byte of the secret '{0}' counts, also a space or a newline at the \
+         end of its file, and a byte order mark"
     )]
     Passphrase(String),
     /// An image without a LUKS header.
