@@ -146,8 +146,8 @@ impl Volume {
             self.set_option(xlator, key, value)?;
         }
         if family == Family::Ipv6 {
-            // DIVERGES: the C driver leaves the library at IPv4, and reaches no server with IPv6
-            // (`server_is_reached_with_ipv6`).
+            // DIVERGES: the C driver leaves the library at IPv4, and reaches no server with IPv6.
+            // Test: `server_is_reached_with_ipv6`.
             self.set_option(c"gfapi", c"address-family", c"inet6")?;
         }
         // SAFETY: as above.

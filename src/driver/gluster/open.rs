@@ -37,7 +37,8 @@ pub fn open(
             let Ok(()) = allow_read_only("the image can only be read") else { return Err(error) };
             let access = Access { writable: false, ..access };
             let file = open_file(connection, &options, access)?;
-            // DIVERGES: the C driver falls back silently (`auto_read_only_opens_an_image_of_another_user`).
+            // DIVERGES: the C driver falls back silently.
+            // Test: `auto_read_only_opens_an_image_of_another_user`.
             qemu::report_warning(&format!(
                 "gluster: image '{path}' on volume '{}' is opened read-only, as it can't be written: {}",
                 options.volume.to_string_lossy(),
@@ -70,8 +71,8 @@ pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
 ///
 /// # Errors
 /// No URI can name the directory of the image.
-// DIVERGES: the C driver has no directory for a node without a URI
-// (`relative_backing_file_is_found_beside_an_overlay`).
+// DIVERGES: the C driver has no directory for a node without a URI.
+// Test: `relative_backing_file_is_found_beside_an_overlay`.
 pub fn directory(node: &Gluster) -> Result<&CStr, Error> {
     node.options.directory.as_deref().ok_or(Error::NoDirectory)
 }

@@ -80,7 +80,8 @@ impl Uri {
             _ => return Err(UriError::Scheme),
         };
         // DIVERGES: the C driver ignores a fragment and an empty query, so it creates `web#2` over the image
-        // `web` (`name_with_a_separator_of_uris_never_leads_to_another_image`).
+        // `web`.
+        // Test: `name_with_a_separator_of_uris_never_leads_to_another_image`.
         if rest.contains(&b'#') {
             return Err(UriError::Fragment);
         }

@@ -70,8 +70,8 @@ impl FileName {
         }
         let rest = text.strip_prefix(PREFIX).ok_or(FileNameError::Prefix)?;
         let (pool, rest) = split(rest, b'/').ok_or(FileNameError::NoPool)?;
-        // DIVERGES: the C driver takes an `@` in a setting, as in a home directory, for a snapshot
-        // (`parse_leaves_an_at_sign_in_a_setting_alone`).
+        // DIVERGES: the C driver takes an `@` in a setting, as in a home directory, for a snapshot.
+        // Test: `parse_leaves_an_at_sign_in_a_setting_alone`.
         let has_setting = |text| split(text, b':').is_some_and(|(_, rest)| split(rest, b'=').is_some());
         let (image, snapshot, rest) = match split(rest, b'@').filter(|(image, _)| !has_setting(image)) {
             Some((image, rest)) => {

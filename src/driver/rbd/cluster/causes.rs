@@ -23,8 +23,8 @@ const UNPARSABLE: &str = "Ceph can't parse it. Likely causes: no newline after t
 ///
 /// # Errors
 /// [`Error::Conf`].
-// DIVERGES: the C driver ignores each error of a default file, and connects without the file's protections
-// (`default_configuration_that_ceph_cannot_parse_is_refused`).
+// DIVERGES: the C driver ignores each error of a default file, and connects without the file's protections.
+// Test: `default_configuration_that_ceph_cannot_parse_is_refused`.
 pub(super) fn excuse_configuration(conf: Option<&CStr>, errno: Errno) -> Result<(), Error> {
     let named = files::named_configuration(conf);
     let paths =

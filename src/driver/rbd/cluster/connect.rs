@@ -71,8 +71,8 @@ pub(super) fn connect_configured(mut cluster: Cluster, options: &Options) -> Res
 }
 
 /// Makes sure that the process has files and threads for another connection. librados aborts without them.
-// DIVERGES: with the C driver, a disk that is added at a limit of the process ends the VM
-// (`disk_that_is_added_at_a_limit_is_refused`).
+// DIVERGES: with the C driver, a disk that is added at a limit of the process ends the VM.
+// Test: `disk_that_is_added_at_a_limit_is_refused`.
 fn check_limits(cluster: &Cluster) -> Result<(), Error> {
     /// For the monitors, the first OSDs, the log and the admin socket.
     const OTHER_FILES: usize = 16;
@@ -87,7 +87,8 @@ fn check_limits(cluster: &Cluster) -> Result<(), Error> {
 }
 
 /// Takes the names that have no address out of the option `server`. For one such name librados refuses all.
-// DIVERGES: the C driver fails then (`monitor_whose_name_is_gone_is_left_out`).
+// DIVERGES: the C driver fails then.
+// Test: `monitor_whose_name_is_gone_is_left_out`.
 fn leave_out_unknown_monitors(cluster: &Cluster, options: &Options) -> Result<(), Error> {
     let list = options.mon_host.as_deref().and_then(|list| list.to_str().ok());
     let Some(list) = list.filter(|list| list.contains(';')) else { return Ok(()) };
