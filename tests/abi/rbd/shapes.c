@@ -195,7 +195,7 @@ static void migrate_versions(const unsigned *masks, unsigned count)
     rbd_close(&bs);
     ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { .order = ORDER });
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(rbd_write_at(&bs, OBJECT - PAGE, PAGE, 0), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, PAGE, 0), 0);
     rbd_close(&bs);
     for (unsigned i = 0; i < count; i++) {
         snprintf(options, sizeof(options), IMAGE_OPTIONS ",snapshot=s%u", i);
@@ -221,8 +221,100 @@ TEST(rbd_deep_copy_of_a_version_that_zeroes_a_page_before_its_unchanged_end_has_
     migrate_versions((unsigned[]) { 0x0e, 0x0b }, 2);
 }
 
-TEST(rbd_deep_copy_of_a_shorter_version_with_new_data_truncates_in_another_operation)
+/* librbd would decrypt zeroes at the end of an object to garbage. */
+TEST(rbd_deep_copy_of_a_shorter_version_with_new_data_replaces_the_object)
 {
-    migrate_versions((unsigned[]) { 0x82, 0x03, 0x01 }, 3);
-    CHECK_INT(ceph_log_count("truncate "), 2);
+    size_t length = 0;
+
+    migrate_versions((unsigned[]) { 0x82, 0x03 }, 2);
+    CHECK(ceph_bytes(ceph_data(IMAGE, 0), &length));
+    CHECK_INT(length, 2 * PAGE);
+}
+
+/* Flushes two sectors in each of many objects. The second one is @distance bytes after the first. */
+static void flush_pairs_of_sectors(int64_t distance, unsigned operations)
+{
+    enum { WIDE = 100 };
+    BlockDriverState bs = { 0 };
+    struct rbd_request *flush;
+
+    ceph_image(IMAGE, WIDE * OBJECT, ORDER, CEPH_LAYERING);
+    open_cached(&bs);
+    for (unsigned i = 0; i < WIDE; i++) {
+        CHECK_INT(rbd_write_at(&bs, i * OBJECT, SECTOR, i), 0);
+        CHECK_INT(rbd_write_at(&bs, i * OBJECT + distance, SECTOR, i), 0);
+    }
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    flush = rbd_start(loop_default(), (struct rbd_request) { .op = R_FLUSH, .bs = &bs });
+    co_wait_parked(flush->co, 1);
+    co_run(nothing, NULL);
+    CHECK_INT(ceph_held(), WIDE * operations);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(flush), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_flush_of_sectors_in_different_pages_has_all_objects_in_flight_at_once)
+{
+    flush_pairs_of_sectors(PAGE, 1);
+}
+
+/* The flush detaches the operations of all but its first objects. */
+TEST(rbd_flush_writes_an_object_again_if_any_of_its_detached_operations_fails)
+{
+    enum { WIDE = 40 };
+
+    ceph_image(IMAGE, WIDE * OBJECT, ORDER, CEPH_LAYERING);
+    for (int failing = 0; failing < 2; failing++) {
+        BlockDriverState bs = { 0 };
+
+        open_cached(&bs);
+        for (unsigned i = 0; i < 2 * WIDE; i++) {
+            CHECK_INT(rbd_write_at(&bs, i / 2 * OBJECT + i % 2 * 2 * SECTOR, SECTOR, i + failing), 0);
+        }
+        ceph_fail_object(ceph_data(IMAGE, WIDE - 1), CEPH_WRITE_OP, failing, 1, EIO);
+        CHECK_INT(rbd_flush(&bs), 0);
+        rbd_close(&bs);
+        rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+        for (unsigned i = 0; i < 2 * WIDE; i++) {
+            check_image(&bs, i / 2 * OBJECT + i % 2 * 2 * SECTOR, SECTOR, i + failing);
+        }
+        rbd_close(&bs);
+    }
+}
+
+TEST(rbd_flush_of_sectors_in_one_page_has_all_objects_in_flight_at_once)
+{
+    flush_pairs_of_sectors(2 * SECTOR, 2);
+}
+
+/* Writes more sectors to one object than the cache holds, while the write-back of another object waits. */
+static void overfill_beside_a_stuck_object(int64_t distance)
+{
+    BlockDriverState bs = { 0 };
+
+    /* Eight pages; the first one is enough to begin writing. */
+    ceph_configure("rbd_cache_max_dirty", "32768");
+    ceph_image(IMAGE, 2 * OBJECT, ORDER, CEPH_LAYERING);
+    open_cached(&bs);
+    ceph_hold_object(ceph_data(IMAGE, 0));
+    CHECK_INT(rbd_write_at(&bs, 0, PAGE, 0), 0);
+    CHECK_INT(ceph_wait_for_held(1), 1);
+    for (unsigned i = 0; i < 8 * PAGE / SECTOR; i++) {
+        CHECK_INT(rbd_write_at(&bs, OBJECT + i * distance, SECTOR, i), 0);
+    }
+    ceph_hold_object("");
+    ceph_release_all();
+    rbd_close(&bs);
+}
+
+TEST(rbd_cache_full_of_adjacent_sectors_has_room_made_beside_a_stuck_object)
+{
+    overfill_beside_a_stuck_object(SECTOR);
+}
+
+TEST(rbd_cache_full_of_scattered_sectors_has_room_made_beside_a_stuck_object)
+{
+    overfill_beside_a_stuck_object(2 * SECTOR);
 }

@@ -32,7 +32,7 @@ pub(crate) enum Change<'a> {
     /// As [`Change::Extents`], with the bytes as they are to be stored.
     Stored(&'a [Arc<Extents>]),
     /// A step of a deep copy: gives an object that has the stored bytes `old`, or is missing, the bytes
-    /// `new`. See [`new_object::replace`].
+    /// `new`.
     Version { old: &'a [u8], new: &'a [u8] },
     /// Truncates the object if the range reaches its end, and zeroes the range otherwise.
     Discard,
@@ -245,14 +245,6 @@ impl Condition {
     }
 }
 
-/// The result of an operation with [`Condition::Version`] that is needless if the object has changed.
-pub(super) fn unless_changed(result: Result<(), Errno>) -> Result<(), Errno> {
-    match result {
-        Err(errno) if [libc::ERANGE, libc::EOVERFLOW, libc::ENOENT].contains(&errno.code()) => Ok(()),
-        result => result,
-    }
-}
-
 /// A change of a data object, with its condition.
 #[derive(Debug)]
 pub(super) struct Mutation<'a> {
@@ -291,12 +283,6 @@ impl Mutation<'_> {
         }
     }
 
-    /// How the extents are divided among operations, unless the mutation creates the object.
-    pub(super) fn partition(&self) -> Partition {
-        let extents = self.change.into_iter().flat_map(Change::extents);
-        Partition::new(extents.map(|(offset, bytes)| offset..offset.plus(as_u64(bytes.len()))))
-    }
-
     /// The operations of the library, which have a copy of all bytes: the first one, and any others. Only
     /// scattered extents of an existing object may need others.
     ///
@@ -307,13 +293,15 @@ impl Mutation<'_> {
         data: &DataObjects,
         hint: Option<AllocHint>,
     ) -> Result<(WriteOp, Vec<WriteOp>), Errno> {
-        let (partition, Self { range, condition, change }) = (self.partition(), self);
+        let Self { range, condition, change } = self;
         // After the condition, as a hint creates the object.
         let hinted = |op| hint.into_iter().fold(op, WriteOp::alloc_hint);
         if let Condition::Create(content) = condition {
             let (op, length) = content.finish();
             return Ok((create(hinted(op), length, change, data, &range)?, Vec::new()));
         }
+        let extents = change.into_iter().flat_map(Change::extents);
+        let partition = Partition::new(extents.map(|(at, bytes)| at..at.plus(as_u64(bytes.len()))));
         let op = |index| {
             let (op, is_its) =
                 (hinted(condition.begin(range.offset)?), |at| partition.operation_of(at) == index);

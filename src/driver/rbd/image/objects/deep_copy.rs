@@ -14,8 +14,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::change::{unless_changed, Change, Condition, Mutation};
-use super::new_object::{leaves_tail, trim_zeroes};
+use super::change::{Change, Condition, Mutation};
+use super::new_object::trim_zeroes;
 use super::sender::Sender;
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::{unless_gone, Error};
@@ -28,7 +28,7 @@ use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::Errno;
 use crate::host::{Buffer, RangeLock, Request, RwLock};
-use crate::range::{as_len, as_u64, ByteRange, Exact};
+use crate::range::{as_len, ByteRange};
 
 /// The deep copies of an image.
 #[derive(Debug)]
@@ -179,22 +179,10 @@ impl DeepCopy {
             let pool = self.state.data().pool.with_snapshots(version.seq, &older.collect::<Vec<_>>())?;
             let mutation =
                 Mutation { range, condition: Condition::OlderThan(version.seq), change: Some(change) };
-            match self.sender.send_for_version(rq, context, &pool, mutation).await? {
+            match self.sender.send(rq, context, &pool, mutation).await? {
                 // Another deep copy has made this step.
                 Err(errno) if errno == Errno::ERANGE || errno == Errno::ENOENT && !version.exists => {}
-                // librbd would decrypt the zeroes to garbage.
-                Ok(written) if version.exists && leaves_tail(&old, &new) => {
-                    let range =
-                        ObjectRange::of(object, as_u64(new.len()), as_u64(old.len().minus(new.len())));
-                    let trim = Mutation {
-                        range,
-                        condition: Condition::Version(written),
-                        change: Some(Change::Trim),
-                    };
-                    unless_changed(self.sender.send(rq, context, &pool, trim).await?)?;
-                }
-                Ok(_) => {}
-                Err(errno) => return Err(errno.into()),
+                result => result?,
             }
             old = new;
         }

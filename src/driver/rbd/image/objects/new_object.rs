@@ -79,11 +79,14 @@ impl NewObject {
 }
 
 /// Adds the steps that turn an object with the bytes `old` into one with the bytes `new`. Blocks that are
-/// equal stay shared with snapshots. A truncation can't share an operation with a write, so the object may
-/// [keep zeroes](leaves_tail) at its end.
+/// equal stay shared with snapshots, unless the object gets both shorter and new bytes.
 pub(super) fn replace(op: WriteOp, old: &[u8], new: &[u8]) -> Result<WriteOp, Errno> {
     if old.starts_with(new) {
         return Ok(op.create().truncate(as_u64(new.len())));
+    }
+    if new.len() < old.len() {
+        // A truncation can't share an operation with a write, and a crash could lose a second operation.
+        return Ok(op.write_full(new));
     }
     let differs = |range: &Range<usize>| {
         let old = old.get(range.start..range.end.min(old.len())).unwrap_or_default();
@@ -92,22 +95,14 @@ pub(super) fn replace(op: WriteOp, old: &[u8], new: &[u8]) -> Result<WriteOp, Er
     };
     let is_hole = |range: &Range<usize>| new.get(range.clone()).is_some_and(is_zero);
     let written = runs_of(0..new.len(), |range| differs(range) && !is_hole(range));
-    let mut holes = runs_of(0..new.len(), |range| differs(range) && is_hole(range));
-    let (mut op, last) = (op.create(), old.len().max(new.len()).minus(1));
+    let holes = runs_of(0..new.len(), |range| differs(range) && is_hole(range));
+    let mut op = op.create();
     // Each hole has to follow a write that ends later.
-    if old.len() > new.len() {
-        op = op.write(&[0], as_u64(last));
-        holes.extend(Some(new.len()..last).filter(|tail| !tail.is_empty()));
-    } else if holes.last().map(|run| run.end) > written.last().map(|run| run.end) {
-        op = write(op, new, last..new.len(), 0)?;
+    if holes.last().map(|run| run.end) > written.last().map(|run| run.end) {
+        op = write(op, new, new.len().minus(1)..new.len(), 0)?;
     }
     op = written.into_iter().rev().try_fold(op, |op, run| write(op, new, run, 0))?;
     Ok(holes.into_iter().fold(op, |op, run| op.zero(as_u64(run.start), as_u64(run.len()))))
-}
-
-/// Whether the object is longer than `new` after [`replace`].
-pub(super) fn leaves_tail(old: &[u8], new: &[u8]) -> bool {
-    old.len() > new.len() && !old.starts_with(new)
 }
 
 /// The bytes without the blocks of zeroes at their end.

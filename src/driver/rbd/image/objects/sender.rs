@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
-use super::started::Started;
+use super::started::{detach_all, Started};
 use crate::backend::rados::{AllocHint, Payload, PoolHandle, WriteOp};
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::{cancelled_as_full, is_full, is_object_or_pool_gone, Error};
@@ -210,30 +210,15 @@ impl Sender {
         pool: &PoolHandle,
         mutation: Mutation<'_>,
     ) -> Result<Result<(), Errno>, Error> {
-        Ok(self.send_for_version(rq, context, pool, mutation).await?.map(drop))
-    }
-
-    /// As [`Sender::send`], with the version that the object has after the operation.
-    ///
-    /// # Errors
-    /// As [`Sender::start`].
-    pub(super) async fn send_for_version(
-        &self,
-        rq: &Request,
-        context: &WriteContext,
-        pool: &PoolHandle,
-        mutation: Mutation<'_>,
-    ) -> Result<Result<u64, Errno>, Error> {
         let (object, footprint) = (mutation.range.object, mutation.footprint());
-        let mut started = self.start(rq, context, pool, mutation)?;
-        let ret = (&mut started).await?;
-        Ok(self.finish(object, || footprint, ret).map(|()| started.version()))
+        let ret = self.start(rq, context, pool, mutation)?.await?;
+        Ok(self.finish(object, || footprint, ret))
     }
 
     /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not
-    /// block. False if the object map does not allow the operation, or if the mutation needs several. Then,
-    /// and after an error, `ended` is dropped without a call. `payload` has the bytes of a mutation that is a
-    /// write without a condition, and is sent in their place.
+    /// block. False if the object map does not allow the operation. Then, and after an error, `ended` is
+    /// dropped without a call. `payload` has the bytes of a mutation that is a write without a condition, and
+    /// is sent in their place.
     ///
     /// # Errors
     /// Those of [`Mutation::into_ops`]; the library's.
@@ -244,9 +229,6 @@ impl Sender {
         payload: Option<Arc<Payload>>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
-        if mutation.partition().count() > 1 {
-            return Ok(false);
-        }
         let pool = context.pool(WhenFull::Wait);
         self.check_space(pool, mutation.range.object)?;
         let (object, footprint, listeners) =
@@ -265,8 +247,8 @@ impl Sender {
                 pool.write_detached(name, payload, offset, hint, ended)
             })
         } else {
-            let (op, _none) = mutation.into_ops(self.state.data(), hint)?;
-            self.submit(context, object, allowed, |name| pool.change_detached(name, op, ended))
+            let (first, others) = mutation.into_ops(self.state.data(), hint)?;
+            self.submit(context, object, allowed, |name| detach_all(pool, name, first, others, ended))
         };
         submitted.map_or(Ok(false), |started| started.map(|()| true))
     }

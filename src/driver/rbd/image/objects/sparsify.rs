@@ -9,7 +9,7 @@
 
 use std::iter;
 
-use super::change::{unless_changed, Change, Condition, Mutation};
+use super::change::{Change, Condition, Mutation};
 use super::discard::Discard;
 use super::unmark::Unmark;
 use crate::backend::rados::ReadMode;
@@ -89,5 +89,8 @@ async fn trim(discard: Discard<'_>, whole: ObjectRange, block: u64, remove_empty
     };
     let range = ObjectRange::of(whole.object, end, whole.length.saturating_sub(end));
     let mutation = Mutation { range, condition: Condition::Version(version), change: Some(change) };
-    Ok(unless_changed(objects.sender().send(rq, context, context.pool(WhenFull::Try), mutation).await?)?)
+    match objects.sender().send(rq, context, context.pool(WhenFull::Try), mutation).await? {
+        Err(errno) if [libc::ERANGE, libc::EOVERFLOW, libc::ENOENT].contains(&errno.code()) => Ok(()),
+        result => Ok(result?),
+    }
 }
