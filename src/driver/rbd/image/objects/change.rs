@@ -210,6 +210,9 @@ pub(super) enum Condition {
     None,
     /// The object exists: `ENOENT`.
     Exists,
+    /// As [`Condition::Exists`], and the object counts as changed since the last snapshot, as the object map
+    /// says. An OSD ignores zeroes past an object's end, and `rbd object-map check` would reject the map.
+    Touch,
     /// The object has this version: `ERANGE` or `EOVERFLOW`.
     Version(u64),
     /// The object has these stored bytes at the offset of the range: `EILSEQ`. With `is_guarded` the object
@@ -232,6 +235,7 @@ impl Condition {
         Ok(match self {
             Self::None => op,
             Self::Exists => op.assert_exists(),
+            Self::Touch => op.assert_exists().create(),
             Self::Version(version) => op.assert_version(*version),
             Self::Bytes { stored, is_guarded: true } => op.assert_exists().assert_bytes(stored, offset),
             Self::Bytes { stored, .. } => op.assert_bytes(stored, offset),
