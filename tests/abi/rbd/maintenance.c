@@ -726,3 +726,53 @@ TEST(rbd_metadata_is_set_and_removed)
     CHECK(!ceph_image_metadata(IMAGE, "key"));
     close_owner(&bs);
 }
+
+TEST(rbd_rename_succeeds_and_warns_if_the_old_name_cannot_be_removed)
+{
+    BlockDriverState bs = { 0 };
+
+    owner_of(&bs, FAST);
+    ceph_fail_object("rbd_id." IMAGE, CEPH_REMOVE, 0, 1, EPERM);
+    CHECK_INT(order_run(order_rename("new")), 0);
+    CHECK_CONTAINS(warning_take(), "until the object 'rbd_id.a' is removed");
+    close_owner(&bs);
+}
+
+static void fail_reads_after_detach(struct ceph_step *step)
+{
+    static bool is_detached;
+
+    is_detached |= !strcmp(step->method, "child_detach");
+    if (is_detached && !strcmp(step->method, "snapshot_get")) {
+        step->error = EIO;
+    }
+}
+
+TEST(rbd_flatten_ends_and_warns_if_the_parent_cannot_be_read_after_it_has_lost_the_clone)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(PARENT, SIZE, ORDER, CEPH_LAYERING);
+    ceph_image(IMAGE, SIZE, ORDER, FAST | CEPH_OPERATIONS);
+    ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), SIZE);
+    /* A clone of format 2. */
+    ceph_set_operations(IMAGE, 2);
+    ceph_children(PARENT, ceph_snapshot_id(PARENT, "one"), 1);
+    mapped_open(&bs);
+    ceph_forge(fail_reads_after_detach);
+    CHECK_INT(order_run(order_flatten()), 0);
+    CHECK_CONTAINS(warning_take(), "snapshot 1 of its former parent");
+    CHECK_INT(ceph_image_overlap(IMAGE), 0);
+    close_owner(&bs);
+}
+
+TEST(rbd_object_map_that_would_be_too_large_is_refused_before_any_change)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, 256000001 * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    mapped_open(&bs);
+    CHECK_INT(order_run(order_features(MAPS, true)), -EINVAL);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+    close_owner(&bs);
+}

@@ -84,6 +84,7 @@ TEST(rbd_snapshot_whose_map_cannot_be_kept_is_made_and_marked)
     mapped_node(&bs);
     ceph_fail_object(ceph_map_at(IMAGE, 1), CEPH_WRITE_OP, 0, 1, EIO);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    CHECK_CONTAINS(warning_take(), "the object map of the new snapshot 'one' is invalid");
     CHECK_INT(ceph_flags_at(IMAGE, 1), CEPH_INVALID);
     CHECK_INT(ceph_flags(IMAGE), 0);
     check_map_state(0, CEPH_CLEAN);
@@ -142,6 +143,7 @@ TEST(rbd_snapshot_whose_map_can_neither_be_kept_nor_marked_is_known)
     ceph_fail_object(ceph_map_at(IMAGE, 1), CEPH_WRITE_OP, 0, 1, EIO);
     ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 1, 1, EIO);
     CHECK_INT(rbd_snapshot(&bs, "one"), -EIO);
+    CHECK_CONTAINS(warning_take(), "the object map of the new snapshot 'one' is invalid");
     CHECK_INT(ceph_image_snapshots(IMAGE), 1);
     CHECK_INT(write_object(&bs, 1), 0);
     CHECK_CONTAINS(ceph_log(), "0+512 [1:1]");
@@ -285,15 +287,18 @@ TEST(rbd_delete_whose_changes_cannot_be_given_to_the_image_marks_it)
     rbd_close(&bs);
 }
 
-TEST(rbd_snapshot_map_that_cannot_be_removed_does_not_matter)
+TEST(rbd_snapshot_stays_in_the_trash_while_its_map_cannot_be_removed)
 {
     BlockDriverState bs = { 0 };
 
     mapped_node(&bs);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     ceph_fail_object(ceph_map_at(IMAGE, 1), CEPH_REMOVE, 0, 1, EIO);
+    CHECK_INT(delete(&bs, "one"), -EIO);
+    CHECK_INT(ceph_image_snapshots(IMAGE), 1);
     CHECK_INT(delete(&bs, "one"), 0);
     CHECK_INT(ceph_image_snapshots(IMAGE), 0);
+    CHECK_INT(ceph_map_state_at(IMAGE, 1, 0), -1);
     CHECK_INT(ceph_flags(IMAGE), 0);
     rbd_close(&bs);
 }

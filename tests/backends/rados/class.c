@@ -408,6 +408,18 @@ static int snapshot_remove(struct header *header, struct input *in)
     return 0;
 }
 
+/* Only the number of clones is kept. */
+static int child_detach(struct header *header, struct input *in)
+{
+    struct snapshot *snapshot = snapshot_of(header, take_u64(in));
+
+    if (!snapshot || !snapshot->children) {
+        return -ENOENT;
+    }
+    snapshot->children--;
+    return 0;
+}
+
 static int snapshot_trash_add(struct header *header, struct input *in)
 {
     struct snapshot *snapshot = snapshot_of(header, take_u64(in));
@@ -540,6 +552,7 @@ static const struct {
     { "set_size", set_size },
     { "set_features", set_features },
     { "parent_detach", parent_detach },
+    { "child_detach", child_detach },
     { "mirror_image_snapshot_set_copy_progress", set_copy_progress },
     { "set_flags", set_flags },
     { "set_stripe_unit_count", set_stripe_unit_count },
@@ -1019,7 +1032,8 @@ static bool is_reader(const char *method)
 {
     static const char *const others[] = { "get_all_features", "get_id",           "metadata_list",
                                           "namespace_list",   "dir_state_assert", "dir_get_name",
-                                          "trash_get",        "get_children",     "mirror_mode_get" };
+                                          "trash_get",        "get_children",     "mirror_mode_get",
+                                          "children_list" };
     unsigned i;
 
     for (i = 0; i < sizeof(others) / sizeof(others[0]); i++) {
@@ -1065,8 +1079,9 @@ static int read_method(struct object *object, const char *method, struct input *
     if (!strcmp(method, "dir_get_name")) {
         return dir_get_name(object, in, out);
     }
-    /* Only ceph_reply() gives a pool clones of format 1, or has it mirrored. */
-    if (!strcmp(method, "get_children") || !strcmp(method, "mirror_mode_get")) {
+    /* Only ceph_reply() gives a list of clones, or has a pool mirrored. */
+    if (!strcmp(method, "get_children") || !strcmp(method, "children_list") ||
+        !strcmp(method, "mirror_mode_get")) {
         return -ENOENT;
     }
     if (!strcmp(method, "trash_get")) {

@@ -56,6 +56,18 @@ impl ChildSpec {
         let members = |e: Encoder| e.i64(self.pool).bytes(&self.image_id).bytes(&self.namespace);
         encoder.versioned(CHILD_VERSION, 1, members)
     }
+
+    /// Decodes a child.
+    ///
+    /// # Errors
+    /// If it is damaged.
+    pub fn decode(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
+        decoder.versioned("ChildImageSpec", CHILD_VERSION, |version, d| {
+            let (pool, image_id) = (d.i64("pool")?, d.text("image_id")?.to_vec());
+            let namespace = if version >= CHILD_VERSION { d.text("namespace")?.to_vec() } else { Vec::new() };
+            Ok(Self { pool, image_id, namespace })
+        })
+    }
 }
 
 /// The namespace of a snapshot, which says what the snapshot is for.

@@ -5,7 +5,7 @@
 
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{is_object_or_pool_gone, unless_gone, Error};
+use crate::driver::rbd::error::{is_object_or_pool_gone, unless_gone, unless_object_or_pool_gone, Error};
 use crate::driver::rbd::format::features::OpFeatures;
 use crate::driver::rbd::format::records::{ChildSpec, ParentSpec};
 use crate::driver::rbd::format::{calls, clones, names, replies};
@@ -27,14 +27,27 @@ pub(super) async fn detach_child(
     }
     let child =
         ChildSpec { pool: pool.id(), image_id: id.to_vec(), namespace: pool.namespace().to_bytes().to_vec() };
-    let detach = async {
-        let parent = Header::of_parent(pool.cluster(), spec)?;
-        unless_gone(parent.call(rq, &clones::child_detach(spec.snapshot, &child)).await)?;
-        let replies = parent.ask(rq, &[calls::snapshot_get(spec.snapshot)]).await?;
-        Ok::<_, Error>(replies::snapshot(replies.bytes(0))?.is_orphan().then(|| spec.clone()))
+    let parent = match Header::of_parent(pool.cluster(), spec) {
+        Err(Error::Errno(errno)) if is_object_or_pool_gone(errno) => return Ok(None),
+        parent => parent?,
     };
-    match detach.await {
-        Err(Error::Errno(errno)) if is_object_or_pool_gone(errno) => Ok(None),
-        detached => detached,
+    unless_object_or_pool_gone(parent.call(rq, &clones::child_detach(spec.snapshot, &child)).await)?;
+    // The parent may be removed from here on, so no error must keep the clone attached to it.
+    let is_orphan = is_orphan(rq, &parent, spec.snapshot).await.unwrap_or_else(|error| {
+        header.stats.warning(&format!(
+            "rbd image '{}': if snapshot {1} of its former parent is in the trash, it stays there ('rbd snap \
+             rm --snap-id {1}' removes it), as it can't be read: {error}",
+            header.text(),
+            spec.snapshot
+        ));
+        false
+    });
+    Ok(is_orphan.then(|| spec.clone()))
+}
+
+async fn is_orphan(rq: &Request, parent: &Header, snapshot: u64) -> Result<bool, Error> {
+    match unless_object_or_pool_gone(parent.ask(rq, &[calls::snapshot_get(snapshot)]).await)? {
+        Some(replies) => Ok(replies::snapshot(replies.bytes(0))?.is_orphan()),
+        None => Ok(false),
     }
 }

@@ -14,7 +14,7 @@ use crate::driver::rbd::error::{unless_gone, Error};
 use crate::driver::rbd::format::features::{Features, Flags};
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::format::notify::Message;
-use crate::driver::rbd::format::object_map::{ObjectMap, State};
+use crate::driver::rbd::format::object_map::{ObjectMap, State, MAX_OBJECTS};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::{calls, mirror};
 use crate::driver::rbd::image::state::WriteContext;
@@ -47,6 +47,9 @@ pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> 
         (guard.features, if features.intersects(MAPS) { features.union(MAPS) } else { features });
     let new = if enable { old.union(features) } else { old.without(features) };
     if new.intersects(MUTABLE) && !new.contains(Features::EXCLUSIVE_LOCK) {
+        return Err(Errno::EINVAL.into());
+    }
+    if new.without(old).intersects(MAPS) && versions(task).iter().any(|(_, objects)| *objects > MAX_OBJECTS) {
         return Err(Errno::EINVAL.into());
     }
     if let Some(journal) = guard.journal.as_ref().filter(|_| !new.contains(Features::JOURNALING)) {
@@ -91,6 +94,16 @@ async fn check_not_mirrored(task: Task<'_>, image: &ImageId) -> Result<(), Error
     Err(if is_needed { Errno::EINVAL } else { Errno::ENOTSUP }.into())
 }
 
+/// The image and its snapshots, each with its number of objects.
+fn versions(task: Task<'_>) -> Vec<(Option<u64>, u64)> {
+    let (state, snapshots) = (task.state, task.state.snapshots());
+    let sizes = snapshots.iter().map(|snapshot| (Some(snapshot.info.id), snapshot.info.size));
+    iter::once((None, state.header_size().unsigned_abs()))
+        .chain(sizes)
+        .map(|(snapshot, size)| (snapshot, state.layout().object_count(size)))
+        .collect()
+}
+
 /// Flags the maps of the image and of its snapshots as invalid, and then creates empty ones, or removes them.
 async fn replace_maps(
     task: Task<'_>,
@@ -104,12 +117,10 @@ async fn replace_maps(
     if let Some(map) = context.map.take() {
         map.unlock(state.owner(), rq).await;
     }
-    let snapshots = state.snapshots();
-    let versions = snapshots.iter().map(|snapshot| (Some(snapshot.info.id), snapshot.info.size));
-    for (snapshot, size) in iter::once((None, state.header_size().unsigned_abs())).chain(versions) {
+    for (snapshot, objects) in versions(task) {
         let object = image.object_map(snapshot);
         let mut map = ObjectMap::default();
-        if create && !map.resize(state.layout().object_count(size), State::Absent) {
+        if create && !map.resize(objects, State::Absent) {
             return Err(Errno::EINVAL.into());
         }
         match snapshot {

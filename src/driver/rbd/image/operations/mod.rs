@@ -9,6 +9,7 @@
 //!
 //! A journal has an event before the first step that changes what a mirror has, and one after the last.
 
+mod children;
 mod detach;
 mod features;
 mod flatten;

@@ -4,22 +4,17 @@
 //! Protecting and unprotecting a snapshot. Other clients only ask for these if the image has a journal.
 //! Source: RBD format document, sections 18 and 19.2.
 
-use std::sync::Arc;
-
+use super::children::has_v1_clones;
 use super::snapshot;
 use super::task::Task;
-use crate::backend::rados::PoolHandle;
-use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
-use crate::driver::rbd::error::{unless_gone, unless_object_or_pool_gone, Error};
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
-use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::replies::Protection;
-use crate::driver::rbd::format::{calls, clones, names};
 use crate::driver::rbd::image::state::WriteContext;
 use crate::errno::Errno;
-use crate::host::spawn_blocking;
 
 /// See [`Operation::SnapProtect`]; `EBUSY` if the snapshot is protected already.
 pub(super) async fn protect(
@@ -52,8 +47,10 @@ pub(super) async fn unprotect(
     task.state.require_refresh();
     // From here on no new clone of format 1 succeeds.
     set(Protection::Unprotecting).await?;
-    if let Err(error) = check_no_clones(task, snapshot.info.id).await {
-        return set(Protection::Protected).await.map_err(Error::from).and(Err(error));
+    let has_clones = has_v1_clones(rq, header, snapshot.info.id).await;
+    if !matches!(has_clones, Ok(false)) {
+        set(Protection::Protected).await?;
+        return has_clones.and(Err(Errno::EBUSY.into()));
     }
     let call = calls::set_protection_status(snapshot.info.id, Protection::Unprotected.bits());
     task.call(context, Operation::SnapUnprotect(name.clone()), &call).await
@@ -64,30 +61,4 @@ fn find(task: Task<'_>, context: &WriteContext, name: &SnapshotName) -> Result<S
         return Err(Errno::from_code(libc::ENOSYS));
     }
     snapshot::find(task.state, name).ok_or(Errno::ENOENT)
-}
-
-/// Looks for clones of format 1, which are listed in their own pools.
-async fn check_no_clones(task: Task<'_>, snapshot: u64) -> Result<(), Error> {
-    let (rq, header) = (task.rq, task.state.header());
-    let Kind::Format2(id) = &header.kind else { return Ok(()) };
-    let parent =
-        ParentSpec { pool: header.pool.id(), namespace: Vec::new(), image_id: id.as_str().into(), snapshot };
-    let cluster = Arc::clone(header.pool.cluster());
-    let open_all = move || {
-        let names = cluster.pool_names()?;
-        names
-            .iter()
-            .map(|name| unless_gone(PoolHandle::open(&cluster, name)))
-            .collect::<Result<Vec<_>, Errno>>()
-    };
-    for pool in spawn_blocking(rq, open_all).await??.iter().flatten() {
-        if unless_object_or_pool_gone(
-            Lookup { rq, pool }.ask(names::CHILDREN, &[clones::get_children(&parent)]).await,
-        )?
-        .is_some()
-        {
-            return Err(Errno::EBUSY.into());
-        }
-    }
-    Ok(())
 }

@@ -40,6 +40,15 @@ async fn rename(rq: &Request, header: &Header, new: &[u8]) -> Result<(), Error> 
         }
         return Err(errno.into());
     }
-    unless_gone(header.remove_object(rq, &names::id_object(&old)?).await)?;
+    // The image has its new name, so the journal and the requester must hear of a success.
+    let stale = names::id_object(&old)?;
+    if let Err(errno) = unless_gone(header.remove_object(rq, &stale).await) {
+        header.stats.warning(&format!(
+            "rbd image '{}': it is renamed, but the old name stays taken until the object '{}' is removed: \
+             {errno}",
+            header.text(),
+            stale.to_bytes().escape_ascii()
+        ));
+    }
     Ok(())
 }

@@ -3,11 +3,12 @@
 
 //! Creating and removing snapshots. Source: RBD format document, section 18.
 
+use super::children::has_v2_clones;
 use super::detach::detach_child;
 use super::mirror;
 use super::task::Task;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{is_refusal, Error};
+use crate::driver::rbd::error::{is_refusal, unless_gone, unless_object_or_pool_gone, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::operation::{Operation, Quiesce, SnapshotName};
@@ -63,7 +64,7 @@ async fn add(
 ) -> Result<Result<u64, Error>, Error> {
     let Task { rq, state, .. } = task;
     let mut tries: u32 = 0;
-    let (id, has_map) = loop {
+    let (id, copied) = loop {
         // Ids belong to the data pool.
         let id = state.data().pool.create_snapshot_id(rq).await?;
         // The map is copied before any client knows the snapshot, so that no snapshot lacks its map while the
@@ -78,7 +79,7 @@ async fn add(
             Kind::Format1 { .. } => format1::snap_add(&name.name, id),
             Kind::Format2(_) => calls::snapshot_add(&name.name, id, &name.kind),
         };
-        let Err(errno) = state.header().call(rq, &call).await else { break (id, copied.is_ok()) };
+        let Err(errno) = state.header().call(rq, &call).await else { break (id, copied) };
         if !is_refusal(errno) {
             // The snapshot may exist, and then the next write has to know it.
             state.require_refresh();
@@ -90,9 +91,17 @@ async fn add(
         }
         tries = tries.saturating_add(1);
     };
+    if let Err(errno) = copied {
+        state.stats().warning(&format!(
+            "rbd image '{}': the object map of the new snapshot '{}' is invalid until 'rbd object-map \
+             rebuild', as it can't be written: {errno}",
+            state.header().text(),
+            name.name.escape_ascii()
+        ));
+    }
     let fast_diff = context.features.contains(Features::FAST_DIFF);
     let mapped = match &context.map {
-        Some(map) => map.snapshot(state.owner(), rq, id, has_map, fast_diff).await,
+        Some(map) => map.snapshot(state.owner(), rq, id, copied.is_ok(), fast_diff).await,
         None => Ok(()),
     };
     // The snapshot exists whatever has become of the map, and no write may go out before the refresh.
@@ -167,7 +176,10 @@ async fn remove(
     context: &mut WriteContext,
     snapshot: &Snapshot,
 ) -> Result<Option<ParentSpec>, Error> {
-    if snapshot.protection != Protection::Unprotected {
+    let is_in_trash = matches!(snapshot.info.kind, SnapshotKind::Trash { .. });
+    if snapshot.protection != Protection::Unprotected
+        || is_in_trash && has_v2_clones(task.rq, task.state.header(), snapshot.info.id).await?
+    {
         return Err(Errno::EBUSY.into());
     }
     let name = SnapshotName { kind: snapshot.info.kind.clone(), name: snapshot.info.name.clone() };
@@ -184,11 +196,13 @@ async fn remove_records(
     snapshot: &Snapshot,
 ) -> Result<Option<ParentSpec>, Error> {
     let (Task { rq, state, .. }, id) = (task, snapshot.info.id);
-    let (header, pool) = (state.header(), &state.data().pool);
+    let header = state.header();
+    // A pool that `rados cppool` has made doesn't know the id.
+    let free_id = async || unless_object_or_pool_gone(state.data().pool.remove_snapshot_id(rq, id).await);
     if let Kind::Format1 { .. } = header.kind {
         // Format 1 has no trash, and no client may open a snapshot whose data the OSDs are removing.
         header.call(rq, &format1::snap_remove(&snapshot.info.name)).await?;
-        return Ok(pool.remove_snapshot_id(rq, id).await.map(|()| None)?);
+        return Ok(free_id().await.map(|_| None)?);
     }
     if let SnapshotKind::Mirror(_) = snapshot.info.kind {
         // In the trash the snapshot would not be known as a mirror snapshot any more.
@@ -200,7 +214,7 @@ async fn remove_records(
         Err(errno) if errno != Errno::ENOTSUP && errno != Errno::EEXIST => return Err(errno.into()),
         _ => {}
     }
-    if replies::snapshot(header.ask(rq, &[calls::snapshot_get(id)]).await?.bytes(0))?.child_count > 0 {
+    if has_v2_clones(rq, header, id).await? {
         // It stays in the trash until its last clone goes.
         return Ok(None);
     }
@@ -210,11 +224,9 @@ async fn remove_records(
         && !state.snapshots().iter().any(|other| other.info.id != id && has_parent(other));
     let orphan = if is_last_with_parent { detach_child(rq, header, context).await? } else { None };
     remove_map(task, context, snapshot).await?;
-    pool.remove_snapshot_id(rq, id).await?;
-    match header.call(rq, &calls::snapshot_remove(id)).await {
-        Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
-        _ => Ok(orphan),
-    }
+    free_id().await?;
+    unless_gone(header.call(rq, &calls::snapshot_remove(id)).await)?;
+    Ok(orphan)
 }
 
 /// Removes the object map of a snapshot, after merging its record of changes into the next newer map.
@@ -241,6 +253,7 @@ async fn remove_map(task: Task<'_>, context: &WriteContext, snapshot: &Snapshot)
             (None, None) => {}
         }
     }
-    header.ignore("the removal of a snapshot's map", header.remove_object(rq, &object).await);
+    // Without the snapshot nobody would find its map any more.
+    unless_gone(header.remove_object(rq, &object).await)?;
     Ok(())
 }

@@ -35,13 +35,7 @@ pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> 
     if !image.state.is_serving() {
         return Err(Errno::ENOTSUP);
     }
-    let needs_key = image.state.data().crypto.is_some()
-        && match operation {
-            Operation::Flatten | Operation::Resize { .. } => true,
-            // Source and target have one key, but a parent may have another one.
-            Operation::Migrate => !image.crypto().parents.is_empty(),
-            _ => false,
-        };
+    let needs_key = needs_key(&image, &operation);
     let mut ticket = match image.state.owner().requests.admit(id, needs_key) {
         Admission::Serve(ticket) => ticket,
         Admission::Answer(result) => return result,
@@ -63,6 +57,17 @@ pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> 
     })
 }
 
+/// Whether a requester without the key would damage the image if it did the work itself.
+fn needs_key(image: &Image, operation: &Operation) -> bool {
+    image.state.data().crypto.is_some()
+        && match operation {
+            Operation::Flatten | Operation::Resize { .. } => true,
+            // Source and target have one key, but a parent may have another one.
+            Operation::Migrate => !image.crypto().parents.is_empty(),
+            _ => false,
+        }
+}
+
 fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
     let (header, request) = (image.state.header(), ticket.id());
     let mut result = Ok(());
@@ -77,8 +82,12 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
             }
             // A reader may have fewer permissions than the requester.
             let is_reader = image.state.access() == Access::Read && image.state.data().crypto.is_none();
+            // librbd can remove the snapshots of an image whose data pool is deleted, and then the image.
+            let lacks_pool =
+                || image.state.data().pool.check_not_deleted().is_err() && !needs_key(image, operation);
             match image.execute(rq, operation, Some(request)).await {
                 Err(error) if is_reader && error.errno().is_denied() => Err(Errno::ENOTSUP.into()),
+                Err(error) if error.errno() == Errno::ENODEV && lacks_pool() => Err(Errno::ENOTSUP.into()),
                 outcome => outcome,
             }
         });
@@ -103,7 +112,7 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
         }
     }
     let message = Message::AsyncComplete { request, result: result.map_or_else(Errno::to_ret, |()| 0) };
-    drop(run(async |rq| {
+    let notified = run(async |rq| {
         for _ in 0..COMPLETE_ATTEMPTS {
             let answers = header.notify(rq, &message, COMPLETE_TIMEOUT).await;
             if !Reply::decode(answers.bytes())?.timeouts.contains(&request.client) {
@@ -111,7 +120,9 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
             }
         }
         Ok(())
-    }));
+    });
+    // The requester asks again.
+    header.ignore("the notification of a request's result", notified);
 }
 
 /// The beginning of a line in the log about a request.
