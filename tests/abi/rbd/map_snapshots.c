@@ -315,6 +315,8 @@ TEST(rbd_delete_that_failed_behind_the_map_can_be_tried_again)
     ceph_pass_objects();
     CHECK_INT(delete(&bs, "one"), 0);
     CHECK_INT(ceph_image_snapshots(IMAGE), 0);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+    check_map_state(0, CEPH_EXISTS);
     CHECK_INT(write_object(&bs, 3), 0);
     rbd_close(&bs);
 }

@@ -117,6 +117,11 @@ pub(crate) async fn merge(
     invalidate(header, rq, next).await
 }
 
+/// Whether a map is known not to exist.
+pub(crate) async fn is_missing(header: &Header, rq: &Request, object: &CStr) -> bool {
+    header.ask_object(rq, object, &[object_map::load()]).await.is_err_and(|errno| errno == Errno::ENOENT)
+}
+
 /// Marks the map of a snapshot as invalid.
 async fn invalidate(header: &Header, rq: &Request, snapshot: u64) -> Result<(), Error> {
     Ok(header.call(rq, &calls::set_snapshot_flags(snapshot, INVALID, INVALID)).await?)

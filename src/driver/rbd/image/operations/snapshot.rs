@@ -239,7 +239,15 @@ async fn remove_map(task: Task<'_>, context: &WriteContext, snapshot: &Snapshot)
         return Ok(());
     };
     let (header, object) = (state.header(), image.object_map(Some(id)));
-    if context.features.contains(Features::FAST_DIFF) {
+    // An earlier attempt has moved the snapshot to the trash, and has merged the map before it removed it.
+    // DIVERGES: if the map of a snapshot outside the trash is missing, the next newer map is flagged as
+    // invalid. librbd leaves it valid, and a diff then omits changes.
+    // Test: `rbd_delete_of_a_snapshot_without_a_map_marks_the_next_one`.
+    let may_be_merged =
+        matches!(snapshot.info.kind, SnapshotKind::Trash { .. }) && snapshot.flags.fast_diff_is_valid();
+    if context.features.contains(Features::FAST_DIFF)
+        && !(may_be_merged && snapshot_maps::is_missing(header, rq, &object).await)
+    {
         let removed = if snapshot.flags.fast_diff_is_valid() {
             load_unlocked(header, rq, &object).await?
         } else {
