@@ -594,6 +594,38 @@ TEST(rbd_valid_map_is_invalid_while_it_is_rebuilt)
     close_owner(&bs);
 }
 
+TEST(rbd_rebuild_unmarks_missing_objects_that_are_pending_or_clean)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_map_set(IMAGE, 3, CEPH_PENDING);
+    ceph_map_set(IMAGE, 5, CEPH_CLEAN);
+    mapped_open(&bs);
+    CHECK_INT(order_run(order_rebuild()), 0);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+    check_map_state(0, CEPH_EXISTS);
+    check_map_state(3, CEPH_ABSENT);
+    check_map_state(5, CEPH_ABSENT);
+    close_owner(&bs);
+}
+
+TEST(rbd_rebuild_removes_the_objects_that_the_map_has_past_the_end)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_map_resize(IMAGE, OBJECTS + 2);
+    ceph_map_set(IMAGE, OBJECTS, CEPH_EXISTS);
+    fill_objects(IMAGE, OBJECTS, OBJECTS + 1, 0);
+    mapped_open(&bs);
+    CHECK_INT(order_run(order_rebuild()), 0);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+    CHECK_INT(ceph_map_count(IMAGE), OBJECTS);
+    CHECK(exists(0) && !exists(OBJECTS));
+    close_owner(&bs);
+}
+
 TEST(rbd_rebuild_that_fails_leaves_the_map_invalid)
 {
     BlockDriverState bs = { 0 };

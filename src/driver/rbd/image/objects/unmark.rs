@@ -58,7 +58,7 @@ impl Unmark<'_> {
     ///
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
-    pub(super) async fn if_missing(self, object: u64) -> Result<bool, Error> {
+    pub(crate) async fn if_missing(self, object: u64) -> Result<bool, Error> {
         let (rq, owner) = (self.rq, self.objects.state().owner());
         let Some(map) = self.context.map.as_ref().filter(|map| !map.is_absent(object)) else {
             return Ok(true);

@@ -4,11 +4,16 @@
 //! Rebuilding the object map while the guest runs. Source: RBD format document, section 20.3.
 //!
 //! The guest's writes update the map all the time, also an invalid one. So the rebuild only has to add the
-//! objects that exist already. It never marks an object as absent: a write may be about to create it.
+//! objects that exist already. A missing object that is marked as existing stays so: a write may be about to
+//! create it.
+
+use std::iter;
 
 use super::task::Task;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::object_map::State;
+use crate::driver::rbd::image::objects::Unmark;
 use crate::driver::rbd::image::state::WriteContext;
 use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
@@ -29,8 +34,9 @@ pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
     // stored one needs.
     map.invalidate(state.owner(), rq).await?;
     let invalidations = map.invalidations();
+    let count = state.object_count().max(map.states().len());
     drop(guard);
-    task.for_each_object(0..state.object_count(), verify).await?;
+    task.for_each_object(0..count, verify).await?;
     let mut guard = task.exclusive().await?;
     let map =
         guard.map.as_ref().filter(|map| map.invalidations() == invalidations).ok_or(Changed::ObjectMap)?;
@@ -43,7 +49,20 @@ pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
 async fn verify(task: Task<'_>, context: &WriteContext, object: u64) -> Result<(), Error> {
     let (rq, data) = (task.rq, task.state.data());
     let map = context.map.as_ref().ok_or(Changed::ObjectMap)?;
+    let marked = map.states().state(object).unwrap_or(State::Absent);
+    if object >= task.state.object_count() {
+        // The new map will not list the object, whose data would be back when the image grows.
+        if marked != State::Absent {
+            task.discard(context).remove(|| iter::once(object), 1).await?;
+        }
+        return Ok(());
+    }
     if !data.exists(rq, object).await? {
+        // `rbd object-map check` rejects a pending object, and a diff omits the removal of a clean one. A
+        // deep copy doesn't count as a write in flight, so its marks have to stay.
+        if matches!(marked, State::Pending | State::Clean) && !context.is_migrating {
+            Unmark { rq, objects: task.objects, context }.if_missing(object).await?;
+        }
         return Ok(());
     }
     let newest =
