@@ -770,6 +770,19 @@ TEST(rbd_rename_succeeds_and_warns_if_the_old_name_cannot_be_removed)
     close_owner(&bs);
 }
 
+/* Ceph 16 takes EINVAL for a success. */
+TEST(rbd_flatten_that_fails_does_not_answer_as_if_it_was_done)
+{
+    BlockDriverState bs = { 0 };
+
+    owner_of_clone(&bs, FAST);
+    ceph_fail_object(ceph_data(IMAGE, 3), CEPH_WRITE_OP, 0, 1, EINVAL);
+    CHECK_INT(order_run(order_flatten()), -EIO);
+    CHECK_INT(order_run(order_flatten()), 0);
+    CHECK_INT(order_run(order_flatten()), -EINVAL);
+    close_owner(&bs);
+}
+
 static void fail_reads_after_detach(struct ceph_step *step)
 {
     static bool is_detached;

@@ -324,6 +324,20 @@ TEST(rbd_migration_that_is_committed_without_a_notification_is_read_from_the_tar
     qiov_free(qiov);
 }
 
+/* Ceph 16 takes EINVAL for a success. */
+TEST(rbd_migration_that_fails_does_not_answer_as_if_it_was_done)
+{
+    BlockDriverState bs = { 0 };
+
+    prepare(FAST, false, (struct ceph_target) { 0 });
+    open_as_owner(&bs);
+    ceph_fail_object("rbd_data", CEPH_WRITE_OP, 0, 1, EINVAL);
+    CHECK_INT(order_run(order_migrate()), -EIO);
+    CHECK_INT(order_run(order_migrate()), 0);
+    rbd_close(&bs);
+    check_versions();
+}
+
 /* The lock protects a copy from a rollback. */
 TEST(rbd_migration_is_executed_by_a_reader_that_keeps_the_lock)
 {

@@ -68,6 +68,24 @@ fn needs_key(image: &Image, operation: &Operation) -> bool {
         }
 }
 
+/// The errno that the requester of a failed operation gets.
+// DIVERGES: a flatten or a migration that fails with `EINVAL` answers `EIO`; librbd passes it on. Ceph 16
+// takes `EINVAL` for "done already", and would let the user commit a migration that lacks data.
+// Test: `rbd_migration_that_fails_does_not_answer_as_if_it_was_done`.
+fn answer_for(image: &Image, operation: &Operation, error: &Error) -> Errno {
+    let (errno, ancestry) = (error.errno(), image.chain.ancestry());
+    let is_unfinished = match operation {
+        Operation::Migrate => ancestry.migration().is_some(),
+        Operation::Flatten => ancestry.parents.is_some() && ancestry.migration().is_none(),
+        _ => false,
+    };
+    if is_unfinished && errno == Errno::EINVAL {
+        Errno::EIO
+    } else {
+        errno
+    }
+}
+
 fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
     let (header, request) = (image.state.header(), ticket.id());
     let mut result = Ok(());
@@ -93,7 +111,8 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
         });
         // The operation may have changed the image's settings or features.
         claim::poll(image);
-        result = ticket.finish(outcome.as_ref().map(drop).map_err(ToErrno::errno));
+        result =
+            ticket.finish(outcome.as_ref().map(drop).map_err(|error| answer_for(image, operation, error)));
         match outcome {
             Ok(orphan) => {
                 if let Some(orphan) = orphan {
