@@ -31,6 +31,9 @@ pub struct ReadMode {
     /// have found holes lately. The memory gets zeroes for them; but a hole at the end of the range may count
     /// as the end of the object.
     pub is_sparse: bool,
+    /// Whether to avoid the library's plain call. That call is cheaper, but fails with `ERANGE` if the
+    /// connection is encrypted, and the length of the reply is no multiple of 16.
+    pub is_compound: bool,
 }
 
 /// What a sparse read has received.
@@ -73,7 +76,7 @@ impl Drop for SparseRead {
 }
 
 impl PoolHandle {
-    /// As [`PoolHandle::read`], in any mode. Allocates for a sparse read, and for one from a replica.
+    /// As [`PoolHandle::read`], in any mode. Allocates unless the mode is the default.
     pub fn read_with(
         &self,
         rq: &Request,
@@ -83,7 +86,7 @@ impl PoolHandle {
         offset: u64,
     ) -> Operation {
         let sparse = SparseRead::new(mode, &self.holes);
-        if sparse.is_none() && mode.replica == Replica::Primary || to.length() == 0 {
+        if sparse.is_none() && mode.replica == Replica::Primary && !mode.is_compound || to.length() == 0 {
             return self.read(rq, object, to, offset);
         }
         let result = rq.submit(|token| {

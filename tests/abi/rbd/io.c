@@ -337,3 +337,23 @@ TEST(rbd_image_with_data_in_another_pool_is_written_there)
     rbd_close(&bs);
     qiov_free(qiov);
 }
+
+/* librados fails so on an encrypted connection, if the length of the reply is no multiple of 16. */
+TEST(rbd_plain_reads_that_fail_with_erange_are_repeated_as_compound_reads)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(1001);
+
+    ceph_without_sparse_reads();
+    rbd_node(&bs);
+    fill_image();
+    ceph_fail_object(ceph_data(IMAGE, 1), CEPH_READ, 0, -1, ERANGE);
+    ceph_fail_object(ceph_data(IMAGE, 2), CEPH_READ, 0, -1, ERANGE);
+    check_image(&bs, OBJECT, 1001, OBJECT);
+    check_image(&bs, OBJECT - 1001, OBJECT + 2002, OBJECT - 1001);
+    ceph_fail_object(ceph_data(IMAGE, 1), CEPH_READ_OP, 0, -1, ERANGE);
+    CHECK_INT(rbd_read(&bs, OBJECT, qiov), -ERANGE);
+    ceph_pass_objects();
+    qiov_free(qiov);
+    rbd_close(&bs);
+}

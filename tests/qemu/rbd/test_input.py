@@ -11,7 +11,7 @@ from lib.ceph import quick_keys
 from lib.harness import cases, check, test
 from lib.limits import without_dac_override
 from lib.qmp import Daemon, QmpError
-from lib.rbd import MIB, image_json, make, node, plain, spec, url
+from lib.rbd import MIB, image_json, io, make, node, plain, spec, url
 
 from .test_options import base, secret, server
 
@@ -66,6 +66,16 @@ cases(
     ],
     core=True,
 )
+
+
+@test(core=True)
+def image_with_data_works_on_an_encrypted_connection(t):
+    """The object ends at an odd length, and so does the reply to a read."""
+    plain(t).load(spec(t), b"\7" * 1001 + bytes(23))
+    prefix = plain(t).rbd_json("info", spec(t))["block_name_prefix"]
+    plain(t).rados("-p", "rbd", "truncate", f"{prefix}.{0:016x}", "1001")
+    name = url(t, ms_client_mode="secure")
+    io(t, name, "read -P 7 -l 1001 0 1024", "write -P 8 512 512", "flush", "read -P 8 512 512")
 
 
 @test(core=True)

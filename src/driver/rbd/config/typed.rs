@@ -219,7 +219,7 @@ impl ReadPolicy {
         };
         let is_sparse =
             self.sparse_threshold.is_some_and(|least| length >= if least == 0 { object_size } else { least });
-        ReadMode { replica, is_sparse }
+        ReadMode { replica, is_sparse, is_compound: false }
     }
 
     fn new(resolver: &mut Resolver<'_>, has_replica_reads: bool) -> Self {

@@ -23,7 +23,7 @@ const MAX_LENGTH: u64 = 1 << 20;
 pub(super) type Member = (Part, ObjectRange);
 
 /// A range of one object, and the parts that get its bytes.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Extent {
     /// The range that covers all members.
     pub(super) range: ObjectRange,

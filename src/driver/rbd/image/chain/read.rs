@@ -14,7 +14,7 @@ use super::caches::{ReadCaches, Source, View};
 use super::extent::{Extent, Extents};
 use super::parent::Parents;
 use super::walk::{Part, Walk};
-use crate::backend::rados::Operation;
+use crate::backend::rados::{Operation, ReadMode};
 use crate::driver::rbd::cluster::window::{Window, WINDOW};
 use crate::driver::rbd::config::ReadPolicy;
 use crate::driver::rbd::error::Error;
@@ -124,13 +124,29 @@ pub(super) struct Reader<'a, O> {
     outcome: Outcome,
     /// Whether all holes could be filled with zeroes. [`Reader::run`] returns it.
     zeroed: Result<(), Errno>,
+    /// A plain read has failed as [`ReadMode::is_compound`] describes, and is repeated.
+    needs_compound: bool,
+    /// The reads of this round are compound, and bypass the caches.
+    is_compound: bool,
 }
 
 impl<'a, O: OwnObjects> Reader<'a, O> {
     /// A reader without a range.
     pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O, context: Option<Context<'a>>) -> Self {
         let (extents, outcome) = (Extents::default(), Outcome::default());
-        Self { walk, extents, unchecked: Vec::new(), memory, own, context, outcome, zeroed: Ok(()) }
+        let (unchecked, needs_compound, is_compound) = (Vec::new(), false, false);
+        Self {
+            walk,
+            extents,
+            unchecked,
+            memory,
+            own,
+            context,
+            outcome,
+            zeroed: Ok(()),
+            needs_compound,
+            is_compound,
+        }
     }
 
     /// Has the reader list the holes in [`Outcome::holes`], and leave their memory untouched.
@@ -168,6 +184,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         let mut window = Window::new();
         loop {
             let mut round = Round::default();
+            self.is_compound = self.needs_compound;
             if !window.fill(|| self.next_uncached(&mut round)) && round.cached.is_empty() {
                 if self.unchecked.is_empty() {
                     return Ok(self.zeroed?);
@@ -226,7 +243,10 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             let task = self.next_task(&mut round.bounced)?;
             round.deepest = round.deepest.max(task.extent.part.depth);
             let is_cached = |context| self.source(context, &task).is_cached(task.extent.range.length);
-            if matches!(task.target, Target::Nothing) || !self.context.is_some_and(is_cached) {
+            if matches!(task.target, Target::Nothing)
+                || self.is_compound
+                || !self.context.is_some_and(is_cached)
+            {
                 return Some(task);
             }
             round.cached.push(task);
@@ -328,6 +348,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         if let Target::Nothing = task.target {
             return data.stat_at(rq, mode.replica, stored.object);
         }
+        let mode = ReadMode { is_compound: self.is_compound, ..mode };
         Ok(data.read(rq, mode, &stored, self.span(task, &stored, lent).or_broken()?))
     }
 
@@ -345,6 +366,11 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     fn complete(&mut self, task: &Task, ret: i64, buffer: Option<&mut Buffer>) -> Result<(), Errno> {
         let Task { extent: extent @ Extent { part, range: object, .. }, target } = task;
         let result = Errno::check(ret);
+        if result == Err(Errno::ERANGE) && !self.is_compound && !matches!(target, Target::Nothing) {
+            self.needs_compound = true;
+            self.extents.put_back(extent.clone());
+            return Ok(());
+        }
         let is_missing = result == Err(Errno::ENOENT);
         match part.depth {
             0 => self.own.found(object.object, !is_missing),

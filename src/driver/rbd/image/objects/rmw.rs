@@ -94,8 +94,9 @@ async fn read_shared(
     copyup.deep_copy().complete(rq, context, sector.object).await?;
     let (generation, is_guarded) = (copyup.generation(), objects.chain().has_parent_data(sector.object));
     let lent = buffer.lend();
+    let mode = ReadMode { is_compound: true, ..ReadMode::default() };
     let read = match lent.span(0, length) {
-        Ok(span) => data.read(rq, ReadMode::default(), sector, span).await.and_then(Errno::check),
+        Ok(span) => data.read(rq, mode, sector, span).await.and_then(Errno::check),
         Err(errno) => Err(errno),
     };
     lent.returned(rq).await;

@@ -12,13 +12,12 @@ use std::iter;
 use super::change::{Change, Condition, Mutation};
 use super::discard::Discard;
 use super::unmark::Unmark;
-use crate::backend::rados::ReadMode;
+use crate::backend::rados::ReadOp;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::WhenFull;
 use crate::errno::Errno;
-use crate::host::Buffer;
 use crate::range::{as_len, as_u64};
 
 /// Frees the blocks of `block` bytes in an object that are zeroes. An object that is all zeroes is removed,
@@ -64,20 +63,12 @@ pub(crate) async fn sparsify(discard: Discard<'_>, object: u64, block: u64) -> R
 /// the end of an object. An object that changes between the read and the cut stays as it is.
 async fn trim(discard: Discard<'_>, whole: ObjectRange, block: u64, remove_empty: bool) -> Result<(), Error> {
     let Discard { rq, objects, context } = discard;
-    let mut buffer = Buffer::with_length(as_len(whole.length))?;
-    let lent = buffer.lend();
-    let read = async {
-        let mut read =
-            objects.state().data().read(rq, ReadMode::default(), &whole, lent.span(0, as_len(whole.length))?);
-        (&mut read).await.and_then(Errno::check).map(|length| (length, read.version()))
-    };
-    let read = read.await;
-    lent.returned(rq).await;
-    let (length, version) = match read {
+    let (data, read) = (objects.state().data(), ReadOp::new()?.read(as_len(whole.length)));
+    let replies = match data.pool.ask(rq, &data.object_name(whole.object), read).await {
         Err(errno) if errno == Errno::ENOENT => return Ok(()),
-        read => read?,
+        replies => replies?,
     };
-    let bytes = buffer.bytes(0, usize::try_from(length).map_err(|_| Errno::EIO)?)?;
+    let (bytes, version) = (replies.last(), replies.version());
     let end = bytes
         .iter()
         .rposition(|byte| *byte != 0)
