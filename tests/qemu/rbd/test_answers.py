@@ -147,6 +147,20 @@ def object_map_stays_valid_after_zeroes_past_the_end_of_an_object(t):
     check_map(t, plain(t), spec(t))
 
 
+@test()
+def object_map_stays_valid_after_zeroes_past_the_end_of_a_copyup(t):
+    make(t, "parent", wanted=DEFAULT)
+    with Served(t, "parent") as client:
+        client.write(0, BLOCK)
+    answers(t, 0, "snap", "create", spec(t, "parent@s"))
+    plain(t).rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent@s"), spec(t))
+    with Served(t) as client:
+        answers(t, 0, "snap", "create", f"{spec(t)}@s")
+        client.zero(MIB, 65536, NO_HOLE)
+        compare(BLOCK.ljust(2 * MIB, b"\0"), client.read(0, 2 * MIB), "the image")
+    check_map(t, plain(t), spec(t))
+
+
 def with_ours(t, case):
     case(t, t.cell)
 

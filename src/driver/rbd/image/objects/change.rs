@@ -14,6 +14,7 @@ use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::format::{calls, migration};
+use crate::driver::rbd::image::state::WriteContext;
 use crate::errno::Errno;
 use crate::invariant::{broken, OrBroken};
 use crate::iov::Span;
@@ -229,6 +230,16 @@ pub(super) enum Condition {
 }
 
 impl Condition {
+    /// The condition of a change that doesn't create its object from a parent. With `is_guarded` the object
+    /// has to exist.
+    pub(super) fn of(change: Change<'_>, context: &WriteContext, is_guarded: bool) -> Self {
+        match change {
+            Change::Discard | Change::Zero if context.map.is_some() && context.has_snapshots() => Self::Touch,
+            _ if is_guarded => Self::Exists,
+            _ => Self::None,
+        }
+    }
+
     /// An operation that checks the condition. `offset` is that of the range.
     fn begin(&self, offset: u64) -> Result<WriteOp, Errno> {
         let op = WriteOp::new()?;

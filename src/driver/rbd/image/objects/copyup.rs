@@ -367,10 +367,10 @@ impl Copyup {
         range: &ObjectRange,
         change: Option<Change<'_>>,
     ) -> Result<bool, Error> {
-        if change.is_none() {
+        let Some(condition) = change.map(|change| Condition::of(change, context, true)) else {
             return Ok(self.state.data().exists(rq, range.object).await?);
-        }
-        let mutation = Mutation { range: *range, condition: Condition::Exists, change };
+        };
+        let mutation = Mutation { range: *range, condition, change };
         Ok(unless(Errno::ENOENT, self.sender.send(rq, context, pool, mutation).await?)?)
     }
 

@@ -321,12 +321,7 @@ impl<C: Changes> Steps<'_, C> {
 
     fn start(&self, rq: &Request, (range, at): &Item, is_guarded: bool) -> Result<Started, Error> {
         let change = self.changes.change(range, *at)?;
-        let has_diffs = || self.context.map.is_some() && self.context.has_snapshots();
-        let condition = match change {
-            Change::Discard | Change::Zero if has_diffs() => Condition::Touch,
-            _ if is_guarded => Condition::Exists,
-            _ => Condition::None,
-        };
+        let condition = Condition::of(change, self.context, is_guarded);
         let mutation = Mutation { range: *range, condition, change: Some(change) };
         let pool = self.context.pool(self.options.when_full);
         let started = self.objects.sender.start(rq, self.context, pool, mutation);
