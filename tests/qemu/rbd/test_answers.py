@@ -7,7 +7,7 @@ import errno
 
 from lib.harness import cases, check, check_equal, test
 from lib.model import compare
-from lib.nbd import NO_HOLE
+from lib.nbd import NO_HOLE, READ
 from lib.rbd import MIB, POOL, SPACE, Served, c_cell, make, plain, spec
 from lib.rbd_lock import DEFAULT, check_map
 from lib.rbd_operator import Tool
@@ -128,6 +128,9 @@ def snapshots_of_a_deleted_data_pool(t, cell):
             for name in "12":
                 answers(t, 0, "snap", "create", f"{spec(t)}@{name}")
             delete_pool(t, pool)
+            # The owner learns of the deletion.
+            client.submit(READ, 0, len(BLOCK))
+            client.receive()
             for name in "12":
                 answers(t, 0, "snap", "rm", f"{spec(t)}@{name}")
             check_equal(kinds(t, spec(t)), [])

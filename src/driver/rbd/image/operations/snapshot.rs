@@ -18,7 +18,7 @@ use crate::driver::rbd::format::{calls, format1};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
 use crate::driver::rbd::owner::object_map::load_unlocked;
 use crate::driver::rbd::owner::snapshot_maps;
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::range::as_u64;
 
 /// How often another id is tried because another client has added a snapshot with a higher one.
@@ -187,7 +187,12 @@ async fn remove(
     // After an error only the header knows how far the removal has come.
     let removed = remove_records(task, context, snapshot).await.inspect_err(|_| task.state.require_refresh());
     let orphan = record.finish_steps(task.rq, removed).await?;
-    task.refresh.refresh(task.rq, context).await.map(|()| orphan)
+    match task.refresh.refresh(task.rq, context).await {
+        // The snapshot is gone, although no write context can be made for a data pool that was deleted.
+        Err(error) if error.errno() == Errno::ENODEV => task.state.require_refresh(),
+        refreshed => refreshed?,
+    }
+    Ok(orphan)
 }
 
 async fn remove_records(
