@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""An operator pastes the blocks of the manual's fence into bash, and replaces only HOST-IP.
+"""An operator pastes the blocks of the manual's fence into bash or dash, and replaces only HOST-IP.
 
 Each test has a cluster of its own, with IPv4 or IPv6. The old host and its neighbour run a VM each.
 """
@@ -25,7 +25,8 @@ from lib.rbd_lock import BLOCK, ESHUTDOWN
 from .test_quota import wait_for_osds
 
 # The blocks, in the order of the manual.
-FENCE, EXTEND, UNDO = range(3)
+FENCE, UNDO = range(2)
+BASH, DASH = ("bash", "--norc", "--noediting", "-i"), ("dash", "-i")
 NETWORKS = {"IPv4": "10.83.0.0/24", "IPv6": "fd83::/64"}
 # Seconds.
 HOUR, YEAR = 3600, 365 * 24 * 3600
@@ -42,11 +43,10 @@ def block_of_the_manual(number):
     return re.findall(r"```sh\n(.*?) *```", section_of_the_manual(), re.DOTALL)[number]
 
 
-def paste(ceph, block, address, before=""):
+def paste(ceph, block, address, before="", shell=BASH):
     """Types `before`, and pastes a block into a new interactive shell."""
-    shell = ["bash", "--norc", "--noediting", "-i"]
     done = subprocess.run(
-        Tree.get(ceph.suite).argv(BUILD, ceph.env | dict.fromkeys(("PS1", "PS2", "HISTFILE"), ""), shell),
+        Tree.get(ceph.suite).argv(BUILD, ceph.env | dict.fromkeys(("PS1", "PS2", "HISTFILE"), ""), [*shell]),
         input=f"{before}\n{block_of_the_manual(block).replace('HOST-IP', address)}",
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -54,7 +54,8 @@ def paste(ceph, block, address, before=""):
         timeout=TIMEOUT,
         start_new_session=True,
     )
-    return Terminal(done.returncode, done.stdout.removesuffix("exit\n").splitlines()[-1], done.stdout)
+    lines = done.stdout.removesuffix("exit\n").rstrip().splitlines()
+    return Terminal(done.returncode, lines[-1], done.stdout)
 
 
 def seconds_until(end):
@@ -148,9 +149,6 @@ class Site:
     def ranges(self):
         return self.ceph.command("osd dump")["range_blocklist"]
 
-    def remove_the_range(self):
-        self.ceph.cli("osd", "blocklist", "range", "rm", f"{self.old}/{self.network.max_prefixlen}")
-
 
 def fence_stops_only_the_old_host_until_it_is_undone(site):
     check_fenced(paste(site.ceph, FENCE, site.old), site.old, YEAR)
@@ -160,44 +158,40 @@ def fence_stops_only_the_old_host_until_it_is_undone(site):
     check(not site.is_shut_out(site.old), "the old host is still fenced")
 
 
-def older_entry_shows_its_end_and_is_replaced_without_a_gap(site):
-    site.add_older_entry()
-    first, second = (paste(site.ceph, block, site.old) for block in (FENCE, EXTEND))
-    check_equal(site.writers(), [site.neighbour])
-    check_fenced(first, site.old, HOUR)
-    check_fenced(second, site.old, YEAR)
-    # In the gap there is only the range.
-    check_equal(paste(site.ceph, UNDO, site.old).status, 0)
-    check_equal(blocklist(site.ceph), {})
-    check(site.is_shut_out(site.old), "the range does not fence the old host")
-    site.remove_the_range()
-    check(not site.is_shut_out(site.old), "the old host is still fenced")
+def older_entry_is_replaced_in_each_shell(site):
+    for shell in (BASH, DASH):
+        site.add_older_entry()
+        check_fenced(paste(site.ceph, FENCE, site.old, shell=shell), site.old, YEAR)
+        check_equal(site.ranges(), {})
+        check(site.is_shut_out(site.old), "a new VM of the old host writes")
+        check_equal(paste(site.ceph, UNDO, site.old, shell=shell).status, 0)
+        check(not site.is_shut_out(site.old), "the old host is still fenced")
 
 
 def address_with_a_prefix_length_or_a_space_fences_nobody_and_says_so(site):
     # Entries of other hosts must not pass the check.
     for other in (f"{site.old}1", f"1{site.old[1:]}" if ":" in site.old else f"1{site.old}"):
         site.ceph.blocklist("add", other)
-    for block, slip in itertools.product((FENCE, EXTEND), (f"{site.old}/24", f" {site.old}")):
-        check_not_fenced(paste(site.ceph, block, slip, before=f"ip={other}"), slip)
+    for shell, slip in itertools.product((BASH, DASH), (f"{site.old}/24", f" {site.old}")):
+        check_not_fenced(paste(site.ceph, FENCE, slip, f"ip={other}", shell), slip)
     check_equal(site.ranges(), {})
     check_equal(site.writers(), [site.old, site.neighbour])
 
 
 def failed_command_ends_its_block(site):
-    for block in (FENCE, EXTEND):
-        commands = re.findall(r"ceph (osd blocklist \w+)", block_of_the_manual(block))
-        for number, failing in enumerate(commands):
-            site.add_older_entry()
-            before = f"""ceph() {{
-                echo "runs $1 $2 $3" >&2
-                [[ "$1 $2 $3" != "{failing}" ]] && command ceph "$@"
-            }}"""
-            terminal = paste(site.ceph, block, site.old, before)
-            check(number or blocklist(site.ceph), f"the entry was removed: {terminal}")
-            check(site.is_shut_out(site.old), f"the fence has a gap: {terminal}")
-            check_equal(re.findall("^runs (.*)", terminal.text, re.MULTILINE), commands[: number + 1])
-            check_not_fenced(terminal, site.old)
+    pattern = r"(osd blocklist (?:range )?\w+)"
+    commands = re.findall(f"ceph {pattern}", block_of_the_manual(FENCE))
+    for number, failing in enumerate(commands):
+        site.add_older_entry()
+        before = f"""ceph() {{
+            echo "runs $*" >&2
+            [[ "$*" != "{failing}"* ]] && command ceph "$@"
+        }}"""
+        terminal = paste(site.ceph, FENCE, site.old, before)
+        check(number or blocklist(site.ceph), f"the entry was removed: {terminal}")
+        check(site.is_shut_out(site.old), f"the fence has a gap: {terminal}")
+        check_equal(re.findall(f"^runs {pattern}", terminal.text, re.MULTILINE), commands[: number + 1])
+        check_not_fenced(terminal, site.old)
 
 
 def at_a_site(t, function, network):
@@ -211,7 +205,7 @@ cases(
         (f"{function.__name__.replace('_', ' ')} [{family}]", at_a_site, function, network)
         for function in (
             fence_stops_only_the_old_host_until_it_is_undone,
-            older_entry_shows_its_end_and_is_replaced_without_a_gap,
+            older_entry_is_replaced_in_each_shell,
             address_with_a_prefix_length_or_a_space_fences_nobody_and_says_so,
             failed_command_ends_its_block,
         )
