@@ -555,6 +555,7 @@ TEST(rbd_dead_owner_is_shut_out_before_its_lock_is_broken)
     broken = strstr(ceph_log(), "break_lock");
     write = strstr(ceph_log(), "write rbd_data");
     CHECK(blocklist && broken && write && blocklist < broken && broken < write);
+    CHECK_INT(ceph_log_count("for 2592000 s"), 1);
     rbd_close(&bs);
 }
 

@@ -239,8 +239,10 @@ def late_host_overwrites_nothing_with_the_setting_of_the_manual(t):
 
 
 @test(alone=True)
-def late_host_overwrites_flushed_blocks_after_a_short_entry(t):
-    check_equal(Outage(t, SHORT).lost, {"ours": WRITES, "C": WRITES})
+def late_host_overwrites_nothing_after_the_default_time_of_the_monitors(t):
+    outage = Outage(t, SHORT)
+    check_equal(outage.lost, {"ours": 0, "C": WRITES})
+    check(outage.entries["ours"] > 29 * 24 * 3600, f"seconds left: {outage.entries}")
 
 
 @test(alone=True)

@@ -39,6 +39,10 @@ const RETRY: Duration = Duration::from_secs(1);
 // DIVERGES: a short refusal fails no write. A mistaken `rbd rm` refuses while it looks for watchers. With
 // librbd the write fails with EROFS. Test: `rbd_owner_that_refuses_for_a_moment_makes_no_write_fail`.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// For how long a dead owner is blocklisted by default. The entry names one process, and not its host.
+// DIVERGES: librbd leaves the time to the monitors, whose default is an hour. A host that returns later
+// overwrites flushed data. Test: `late_host_overwrites_nothing_after_the_default_time_of_the_monitors`.
+const BLOCKLIST_SECONDS: u32 = 30 * 24 * 3600;
 
 /// The next step after an attempt to acquire the lock.
 #[derive(Debug, PartialEq, Eq)]
@@ -335,7 +339,8 @@ impl Owner {
         // The blocklist fences the owner's writes that are still in flight.
         let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;
         let cluster = Arc::clone(self.header.pool.cluster());
-        let seconds = self.settings.config().blocklist_expire_seconds;
+        let configured = self.settings.config().blocklist_expire_seconds;
+        let seconds = if configured == 0 { BLOCKLIST_SECONDS } else { configured };
         let blocklisted = spawn_blocking(rq, move || cluster.blocklist(&address, seconds)).await?;
         blocklisted.map_err(|errno| Error::Blocklist {
             image: self.header.text(),
