@@ -837,8 +837,7 @@ int qbr_rbd_co_pwritev(BlockDriverState *bs,
 
 /*
  `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes at @offset, and deallocates their space. Coroutine. 0 or
- -errno; -ENOTSUP for an encrypted image, and for one that is mirrored by snapshots unless @flags has
- `QBR_REQ_MAY_UNMAP`.
+ -errno; -ENOTSUP for an encrypted image, and for one that is mirrored by snapshots.
 
  # Safety
  Pointers as the block layer passes them.
@@ -846,7 +845,7 @@ int qbr_rbd_co_pwritev(BlockDriverState *bs,
 int qbr_rbd_co_pwrite_zeroes(BlockDriverState *bs,
                              int64_t offset,
                              int64_t bytes,
-                             unsigned int flags);
+                             unsigned int _flags);
 
 /*
  `.bdrv_co_pdiscard`. Discards @bytes bytes at @offset. Coroutine. 0 or -errno.

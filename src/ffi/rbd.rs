@@ -400,8 +400,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
 }
 
 /// `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes at @offset, and deallocates their space. Coroutine. 0 or
-/// -errno; -ENOTSUP for an encrypted image, and for one that is mirrored by snapshots unless @flags has
-/// `QBR_REQ_MAY_UNMAP`.
+/// -errno; -ENOTSUP for an encrypted image, and for one that is mirrored by snapshots.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -410,13 +409,12 @@ pub unsafe extern "C" fn qbr_rbd_co_pwrite_zeroes(
     bs: *mut BlockDriverState,
     offset: i64,
     bytes: i64,
-    flags: c_uint,
+    _flags: c_uint,
 ) -> c_int {
-    let may_unmap = flags & QBR_REQ_MAY_UNMAP != 0;
     let body = async |rq: &_, state: &Rbd| -> Result<c_int, RbdError> {
         // SAFETY: the block layer passes a valid node.
         let node = unsafe { arg::bs(bs) }?;
-        state.write_zeroes(rq, node, ByteRange::new(offset, bytes)?, may_unmap).await.map(|()| 0)
+        state.write_zeroes(rq, node, ByteRange::new(offset, bytes)?).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::io(c"qbr_rbd_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }

@@ -231,20 +231,14 @@ impl Rbd {
     ///
     /// # Errors
     /// As [`Rbd::write`]; `ENOTSUP` makes the block layer write the zeroes as data. That is the answer for an
-    /// encrypted image, as librbd would decrypt unallocated zeroes to garbage, and without `may_unmap` for an
-    /// image that is mirrored by snapshots.
-    pub async fn write_zeroes(
-        &self,
-        rq: &Request,
-        node: Bs,
-        range: ByteRange,
-        may_unmap: bool,
-    ) -> Result<(), Error> {
+    /// encrypted image, as librbd would decrypt unallocated zeroes to garbage, and for an image that is
+    /// mirrored by snapshots.
+    pub async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
         self.check_writable()?;
         if self.is_decrypted() {
             return Err(Errno::ENOTSUP.into());
         }
-        self.end_request(&self.origin.last_write, self.image.write_zeroes(rq, node, range, may_unmap).await)
+        self.end_request(&self.origin.last_write, self.image.write_zeroes(rq, node, range).await)
     }
 
     /// Frees the whole blocks within a range. The content of the range is unspecified afterwards.

@@ -489,7 +489,7 @@ TEST(rbd_mirror_snapshot_comes_and_goes_with_the_state_of_the_image)
     close_owner(&bs);
 }
 
-TEST(rbd_zeroes_on_an_image_with_a_mirror_snapshot_deallocate_only_if_they_may_unmap)
+TEST(rbd_zeroes_on_an_image_with_a_mirror_snapshot_never_deallocate)
 {
     BlockDriverState bs = { 0 };
 
@@ -497,7 +497,8 @@ TEST(rbd_zeroes_on_an_image_with_a_mirror_snapshot_deallocate_only_if_they_may_u
     CHECK_INT(write_object(&bs, 0), 0);
     CHECK_INT(order_run(order_snap_create(".mirror.primary.x", 3, 0)), 0);
     CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), -ENOTSUP);
-    CHECK_INT(rbd_zero(&bs, 0, OBJECT, QBR_REQ_MAY_UNMAP), 0);
+    CHECK_INT(rbd_zero(&bs, 0, OBJECT, QBR_REQ_MAY_UNMAP), -ENOTSUP);
+    CHECK_INT(rbd_discard(&bs, 0, OBJECT), 0);
     check_hole(&bs, 0, OBJECT);
     CHECK_INT(order_run(order_snap_remove(".mirror.primary.x", 3)), 0);
     CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), 0);

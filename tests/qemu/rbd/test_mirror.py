@@ -10,7 +10,7 @@ import time
 from lib import nbd
 from lib.harness import LONG_PAUSE, Failure, cases, check, test, wait_for
 from lib.model import Load, Model, compare
-from lib.rbd import MIB, MIRRORED_POOL, Served, c_cell, make, spec, url
+from lib.rbd import MIB, MIRRORED_POOL, Served, c_cell, fill, make, spec, url
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import Tool, librbd
 from .test_crash import CRASHES, SEED, SIZE, Versions
@@ -157,7 +157,7 @@ cases(
 def mirror_by_snapshots_gets_zeroes_at_the_end_of_an_object_and_over_a_whole_one(t):
     with (
         Mirrored(t, "snapshot", 3 * MIB, "--object-size", "1M") as image,
-        image.serve(discard="ignore") as client,
+        image.serve(discard="unmap") as client,
     ):
         client.write(0, b"x" * 3 * MIB, nbd.FUA)
         image.rbd("mirror image enable IMAGE snapshot")
@@ -165,6 +165,17 @@ def mirror_by_snapshots_gets_zeroes_at_the_end_of_an_object_and_over_a_whole_one
         client.zero(MIB // 2, MIB // 2 + MIB, nbd.FUA)
         compare(b"x" * (MIB // 2) + bytes(MIB // 2 + MIB) + b"x" * MIB, client.read_all(), "the image")
         image.wait_equal("after the zeroes")
+
+
+@test()
+def mirror_by_snapshots_gets_the_zeroes_of_a_conversion(t):
+    near, _ = t.clusters.peers()
+    with Mirrored(t, "snapshot", 3 * MIB, "--object-size", "1M") as image:
+        fill(t, b"x" * 3 * MIB, pool=MIRRORED_POOL, ceph=near)
+        image.rbd("mirror image enable IMAGE snapshot")
+        image.wait_equal("at first")
+        fill(t, b"y" * (MIB // 2) + bytes(2 * MIB + MIB // 2), pool=MIRRORED_POOL, ceph=near)
+        image.wait_equal("after the conversion")
 
 
 @test()

@@ -250,19 +250,12 @@ impl Image {
     }
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
-    pub(crate) async fn write_zeroes(
-        &self,
-        rq: &Request,
-        node: Bs,
-        range: ByteRange,
-        may_unmap: bool,
-    ) -> Result<(), Error> {
-        // DIVERGES: zeroes on an image with mirror snapshots are data, unless the request may unmap. Between
-        // two snapshots rbd-mirror misses that an object was truncated or removed, and its copy keeps the old
-        // data. With the C driver zeroes always free space.
-        // Test: `rbd_zeroes_on_an_image_with_a_mirror_snapshot_deallocate_only_if_they_may_unmap`.
+    pub(crate) async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
+        // DIVERGES: zeroes on an image with mirror snapshots are data. Between two snapshots rbd-mirror
+        // misses that an object was truncated or removed, and its copy keeps the old data.
+        // Test: `rbd_zeroes_on_an_image_with_a_mirror_snapshot_never_deallocate`.
         let check_may_deallocate =
-            || if may_unmap || !self.state.has_mirror_snapshot() { Ok(()) } else { Err(Errno::ENOTSUP) };
+            || if self.state.has_mirror_snapshot() { Err(Errno::ENOTSUP) } else { Ok(()) };
         // Before the throttle, which will count the writes that the block layer sends instead.
         check_may_deallocate()?;
         let io = Io::new(Kind::WriteZeroes, range);
