@@ -55,7 +55,7 @@ fn main() {
 fn rbd(out: &std::path::Path) {
     let mut builder = builder()
         .header("src/backend/rados/cxx.h")
-        .allowlist_function("qbr_(sparse_read|payload|watchers)_.*");
+        .allowlist_function("qbr_(sparse_read|payload)_.*");
     for function in [
         "create",
         "shutdown",

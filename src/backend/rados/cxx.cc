@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-// Sparse reads, shared buffers and the list of watchers, which only the C++ API of librados has. That API may
-// change with a release of Ceph. So build.rs compiles this file twice: the second time QBR_IMPORTS lists the
-// C++ symbols that it needs. They are weak, and each *_new() checks that all are there.
+// Sparse reads and shared buffers, which only the C++ API of librados has. That API may change with a release
+// of Ceph. So build.rs compiles this file twice: the second time QBR_IMPORTS lists the C++ symbols that it
+// needs. They are weak, and each *_new() checks that all are there.
 
 #include <rados/librados.hpp>
 
@@ -17,11 +17,6 @@ struct qbr_sparse_read {
 
 struct qbr_payload {
     ceph::bufferlist data;
-};
-
-struct qbr_watchers {
-    std::list<obj_watch_t> list;
-    int result = 0;
 };
 
 // The C++ handle of a completion. It is never destroyed, as its destructor would release the caller's
@@ -145,38 +140,4 @@ void qbr_payload_copy(const qbr_payload *payload, size_t from, char *to, size_t 
 void qbr_payload_free(qbr_payload *payload)
 {
     delete payload;
-}
-
-qbr_watchers *qbr_watchers_new()
-{
-    return true QBR_IMPORTS ? new (std::nothrow) qbr_watchers : nullptr;
-}
-
-int qbr_watchers_submit(qbr_watchers *watchers, rados_ioctx_t io, rados_completion_t completion,
-                        const char *object)
-try {
-    librados::IoCtx pool;
-    librados::ObjectReadOperation op;
-    Completion handle(completion);
-
-    librados::IoCtx::from_rados_ioctx_t(io, pool);
-    op.list_watchers(&watchers->list, &watchers->result);
-    return pool.aio_operate(object, &handle.wrapped, &op, 0, nullptr);
-} catch (...) {
-    return -ENOMEM;
-}
-
-int qbr_watchers_contain(const qbr_watchers *watchers, uint64_t instance, uint64_t handle)
-{
-    for (const auto &watch : watchers->list) {
-        if (static_cast<uint64_t>(watch.watcher_id) == instance && watch.cookie == handle) {
-            return watchers->result == 0;
-        }
-    }
-    return 0;
-}
-
-void qbr_watchers_free(qbr_watchers *watchers)
-{
-    delete watchers;
 }

@@ -45,16 +45,4 @@ QBR_CXX_API int qbr_payload_submit(const struct qbr_payload *payload, rados_ioct
 QBR_CXX_API void qbr_payload_copy(const struct qbr_payload *payload, size_t from, char *to, size_t length);
 QBR_CXX_API void qbr_payload_free(struct qbr_payload *payload);
 
-/* The watchers of an object. */
-struct qbr_watchers;
-
-/* NULL if this librados can't list watchers, or memory is short. */
-QBR_CXX_API struct qbr_watchers *qbr_watchers_new(void);
-/* As rados_aio_read_op_operate(). @watchers must stay valid until the completion callback has run. */
-QBR_CXX_API int qbr_watchers_submit(struct qbr_watchers *watchers, rados_ioctx_t io,
-                                    rados_completion_t completion, const char *object);
-/* After a success: 1 if the client @instance has the watch @handle, else 0. */
-QBR_CXX_API int qbr_watchers_contain(const struct qbr_watchers *watchers, uint64_t instance, uint64_t handle);
-QBR_CXX_API void qbr_watchers_free(struct qbr_watchers *watchers);
-
 #endif

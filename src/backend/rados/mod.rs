@@ -25,7 +25,6 @@ mod read;
 mod shape;
 mod space;
 mod watch;
-mod watchers;
 mod write_op;
 
 pub use cancel::Canceller;
@@ -40,5 +39,4 @@ pub use read::ReadMode;
 pub use shape::Partition;
 pub use space::{Probe, Space};
 pub use watch::{Ack, Watch, Watcher};
-pub use watchers::Watchers;
 pub use write_op::{AllocHint, Compression, WriteOp};

@@ -60,19 +60,19 @@ TEST(rbd_write_with_abort_on_full_fails_instead_of_breaking_a_lock)
 TEST(rbd_owner_that_renews_its_watch_after_the_first_look_keeps_its_lock)
 {
     BlockDriverState bs = { 0 };
-    struct rbd_request *status;
-    int64_t pnum, map;
-    BlockDriverState *file;
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *growth;
     unsigned probes;
 
-    ceph_configure("rbd_atime_update_interval", "0");
+    ceph_configure("rbd_mtime_update_interval", "0");
     open_beside_an_absent_owner(&bs, "rw");
     probes = ceph_count(CEPH_WRITE_OP);
-    status = rbd_start(loop_default(), (struct rbd_request){ .op = R_STATUS, .bs = &bs, .bytes = OBJECT,
-                                                             .pnum = &pnum, .map = &map, .file = &file });
+    /* This write fails beside a live owner. */
+    growth = rbd_start_write(&bs, OBJECTS * OBJECT, qiov);
     ceph_wait_for(CEPH_WRITE_OP, probes + 1);
     ceph_stranger(ceph_header(IMAGE), HANDLE, "", 0);
-    CHECK(rbd_finish(status) >= 0);
+    CHECK_INT(rbd_finish(growth), -EROFS);
+    qiov_free(qiov);
     check_owner_is_untouched();
     ceph_stranger(NULL, 0, NULL, 0);
     rbd_close(&bs);

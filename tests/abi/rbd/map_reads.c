@@ -209,14 +209,15 @@ static void ask_for_status_beside_an_owner(BlockDriverState *bs)
     check_status(bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, OBJECTS * OBJECT);
 }
 
-TEST(rbd_status_breaks_the_lock_of_a_dead_owner)
+/* The owner may be a VM that is only frozen. */
+TEST(rbd_status_leaves_the_lock_to_an_owner_without_a_watch)
 {
     BlockDriverState bs = { 0 };
 
     mapped_image();
     ask_for_status_beside_an_owner(&bs);
-    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
-    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
     rbd_close(&bs);
 }
 
@@ -240,31 +241,7 @@ TEST(rbd_status_sends_no_notification_beside_an_owner)
     mapped_image();
     ceph_stranger(ceph_header(IMAGE), 1, NULL, 0);
     ask_for_status_beside_an_owner(&bs);
-    CHECK_INT(ceph_log_count("list_watchers"), 1);
     CHECK_INT(ceph_log_count("notify"), 0);
-    rbd_close(&bs);
-}
-
-TEST(rbd_status_breaks_no_lock_without_the_list_of_watchers)
-{
-    BlockDriverState bs = { 0 };
-
-    mapped_image();
-    ceph_without_sparse_reads();
-    ask_for_status_beside_an_owner(&bs);
-    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
-    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
-    rbd_close(&bs);
-}
-
-TEST(rbd_status_succeeds_beside_a_dead_owner_that_cannot_be_blocklisted)
-{
-    BlockDriverState bs = { 0 };
-
-    mapped_image();
-    ceph_fail(CEPH_BLOCKLIST, EACCES);
-    ask_for_status_beside_an_owner(&bs);
-    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
     rbd_close(&bs);
 }
 

@@ -570,44 +570,6 @@ void qbr_sparse_read_free(struct qbr_sparse_read *read)
     free(read);
 }
 
-struct qbr_watchers {
-    char *pairs;
-    size_t length;
-};
-
-struct qbr_watchers *qbr_watchers_new(void)
-{
-    return lacks_sparse_reads ? NULL : calloc(1, sizeof(struct qbr_watchers));
-}
-
-int qbr_watchers_submit(struct qbr_watchers *watchers, rados_ioctx_t io, rados_completion_t completion,
-                        const char *object)
-{
-    struct member member = {
-        .kind = LIST_WATCHERS, .reply = &watchers->pairs, .reply_length = &watchers->length
-    };
-
-    return submit(CEPH_STAT, io, completion, of_one(member, NULL, 0), object);
-}
-
-int qbr_watchers_contain(const struct qbr_watchers *watchers, uint64_t instance, uint64_t handle)
-{
-    const uint64_t pair[] = { instance, handle };
-
-    for (size_t at = 0; at < watchers->length; at += sizeof(pair)) {
-        if (!memcmp(watchers->pairs + at, pair, sizeof(pair))) {
-            return 1;
-        }
-    }
-    return 0;
-}
-
-void qbr_watchers_free(struct qbr_watchers *watchers)
-{
-    free(watchers->pairs);
-    free(watchers);
-}
-
 int rados_aio_read_op_operate(rados_read_op_t read_op, rados_ioctx_t io, rados_completion_t completion,
                               const char *oid, int flags)
 {

@@ -101,7 +101,7 @@ void ceph_pass_objects(void);
 void ceph_next_return(enum ceph_call call, int ret);
 /* No read brings more than that many bytes. */
 void ceph_most(size_t bytes);
-/* The library lacks the C++ API: sparse reads, shared buffers and the list of watchers. */
+/* The library lacks the C++ API: sparse reads and shared buffers. */
 void ceph_without_sparse_reads(void);
 /* How many reads were sparse. */
 unsigned ceph_sparse_reads(void);

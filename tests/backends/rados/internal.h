@@ -265,7 +265,6 @@ enum kind {
     READ,
     STAT,
     CHECKSUM,
-    LIST_WATCHERS,
     EXEC,
     CREATE,
     ASSERT_EXISTS,
@@ -458,8 +457,6 @@ void mirror_after_change(const struct op *op);
 
 /* Tells who watches; the operation ends when all have answered. */
 void watch_notify(struct op *op);
-/* The instance id and the handle of each watch of the operation's object, as two uint64_t. */
-struct bytes watch_list(const struct op *op);
 /* An object is gone, and those who watch it with it. */
 void watch_lose(int64_t pool, const char *namespace, const char *name, int error);
 unsigned watch_count(const struct client *client);

@@ -382,7 +382,6 @@ static const char *const kinds[] = {
     [REMOVE] = "remove",
     [ALLOC_HINT] = "hint",
     [CHECKSUM] = "checksum",
-    [LIST_WATCHERS] = "list_watchers",
     [APPEND] = "append",
     [ASSERT_BYTES] = "assert",
 };
@@ -538,11 +537,6 @@ static int read_member(const struct op *op, const struct member *member, struct 
         return forge(op, member, view->exists ? 0 : -ENOENT, &reply);
     case CHECKSUM:
         return do_checksum(member, view);
-    case LIST_WATCHERS:
-        reply = watch_list(op);
-        *member->reply = (char *)reply.data;
-        *member->reply_length = reply.length;
-        return view->exists ? 0 : -ENOENT;
     default:
         ret = class_call(object ? object : &nothing, member->class, member->method, op->client->number,
                          member->input, &reply, false);

@@ -252,23 +252,6 @@ void watch_notify(struct op *op)
     settle(notification);
 }
 
-struct bytes watch_list(const struct op *op)
-{
-    struct bytes list = { .length = 0 };
-
-    for (struct watch *watch = watches; watch; watch = watch->next) {
-        if (watches_this(watch, op->pool->id, op->namespace, op->name)) {
-            bytes_u64(&list, watch->client->number);
-            bytes_u64(&list, watch->cookie);
-        }
-    }
-    if (deaf || !strcmp(stranger.object, op->name)) {
-        bytes_u64(&list, CEPH_STRANGER);
-        bytes_u64(&list, stranger.handle);
-    }
-    return list;
-}
-
 int rados_notify_ack(rados_ioctx_t io, const char *o, uint64_t notify_id, uint64_t cookie, const char *buf,
                      int buf_len)
 {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::lookup::{Kind, Lookup};
 use super::readiness::{Readiness, Reason};
-use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, Space, Watchers, WriteOp};
+use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, Space, WriteOp};
 use crate::driver::rbd::error::{cancelled_as_full, is_full, Error};
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::features::{Features, OpFeatures};
@@ -243,11 +243,6 @@ impl Header {
     /// Who holds the exclusive lock.
     pub(crate) async fn lock_info(&self, rq: &Request) -> Result<Info, Error> {
         Ok(Info::decode(self.ask(rq, &[lock::get_info()]).await?.bytes(0))?)
-    }
-
-    /// The watchers of the image. `None` if librados can't list them.
-    pub(crate) async fn watchers(&self, rq: &Request) -> Result<Option<Watchers>, Errno> {
-        self.pool.list_watchers(rq, &self.object).await.map_err(|errno| self.check(errno))
     }
 
     /// Notifies all watchers of the image, and waits until each has acknowledged, at most for `timeout`

@@ -535,12 +535,7 @@ impl ExclusiveLock {
         owner.header.check_not_blocklisted()?;
         let Some(motive) = owner.policy().missed() else { return Ok(()) };
         guard.map = None;
-        let mut attempts = Attempts::new(motive);
-        let mut taken = owner.try_acquire(rq, watch, &mut cookie, &mut attempts).await;
-        if matches!(taken, Ok(Next::Again)) {
-            // An owner without a watch is dead only at the second look.
-            taken = owner.try_acquire(rq, watch, &mut cookie, &mut attempts).await;
-        }
+        let taken = owner.try_acquire(rq, watch, &mut cookie, &mut Attempts::new(motive)).await;
         drop(cookie);
         let taken = match taken {
             Ok(Next::Acquired) => self.post_acquire(rq, &mut guard).await,

@@ -161,7 +161,7 @@ impl Owner {
         let is_own = self.header.is_own(owner_id.instance);
         let motive =
             if share::is_of_this_process(owner_id.instance) { motive.within_process() } else { motive };
-        if motive.step(Holder::Dead) == Step::Skip || is_own && motive.is_optional() {
+        if motive.is_optional() {
             return Ok(Next::Wait(RETRY));
         }
         if !is_own {
@@ -171,36 +171,27 @@ impl Owner {
             return Ok(Next::Acquired);
         }
         let (client, requested) = (self.header.client(watch), Instant::now());
-        // Each list of watchers must have this client, too. Otherwise it proves nothing.
-        let holder = if motive.is_optional() {
-            // A notification would wait for each silent watcher.
-            match self.header.watchers(rq).await? {
-                Some(all) if !all.contain(client.instance, client.handle) => return Ok(Next::Wait(RETRY)),
-                Some(all) if !all.contain(owner_id.instance, owner_id.handle) => Holder::Dead,
-                _ => Holder::Live,
-            }
+        let is_request = motive.step(Holder::Live) == Step::Request;
+        // The reply to any notification lists the watchers, and says which are silent.
+        let (message, timeout) = if is_request {
+            self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
+            (Message::RequestLock(client), REQUEST_TIMEOUT)
         } else {
-            let is_request = motive.step(Holder::Live) == Step::Request;
-            // The reply to any notification lists the watchers, and says which are silent.
-            let (message, timeout) = if is_request {
-                self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
-                (Message::RequestLock(client), REQUEST_TIMEOUT)
-            } else {
-                (Message::RollCall, ROLL_CALL_TIMEOUT)
-            };
-            let answers = self.header.notify(rq, &message, timeout).await;
-            let reply = Reply::decode(answers.bytes())?;
-            if !reply.was_watching(client) {
-                return Ok(Next::Wait(RETRY));
-            }
-            if let Some(answer) = reply.owner_answer().filter(|_| is_request) {
-                return self.follow_answer(decode_response(answer)?.unwrap_or(0), owner, owner_id, attempts);
-            }
-            match reply.was_watching(owner_id) {
-                true if reply.timeouts.contains(&owner_id) => Holder::Silent,
-                true => Holder::Live,
-                false => Holder::Dead,
-            }
+            (Message::RollCall, ROLL_CALL_TIMEOUT)
+        };
+        let answers = self.header.notify(rq, &message, timeout).await;
+        let reply = Reply::decode(answers.bytes())?;
+        // A list of watchers without this client proves nothing.
+        if !reply.was_watching(client) {
+            return Ok(Next::Wait(RETRY));
+        }
+        if let Some(answer) = reply.owner_answer().filter(|_| is_request) {
+            return self.follow_answer(decode_response(answer)?.unwrap_or(0), owner, owner_id, attempts);
+        }
+        let holder = match reply.was_watching(owner_id) {
+            true if reply.timeouts.contains(&owner_id) => Holder::Silent,
+            true => Holder::Live,
+            false => Holder::Dead,
         };
         if holder == Holder::Dead && !is_own {
             if let Some(pause) = self.doubt_watchers(rq, requested, Some(owner_id), waits_for_space).await? {

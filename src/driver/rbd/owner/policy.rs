@@ -34,6 +34,8 @@ pub(crate) enum Motive {
     /// The client has released the lock for a migration that has failed, or for an earlier client.
     Return,
     /// Block status. The lock saves a round trip for each hole, and protects a running copy from a rollback.
+    // DIVERGES: block status breaks no lock. librbd blocklists a VM that is only frozen, for a reader.
+    // Test: `rbd_status_leaves_the_lock_to_an_owner_without_a_watch`.
     BlockStatus,
     /// A rollback, which would destroy the disk of a live owner.
     Rollback,
@@ -81,8 +83,7 @@ impl Motive {
     pub(super) fn step(self, holder: Holder) -> Step {
         use Step::{Break, Fail, Request, Skip, Wait};
         let [user, live, silent, dead] = match self {
-            Self::ReadAhead | Self::Flush | Self::Return => [Skip, Skip, Skip, Skip],
-            Self::BlockStatus => [Skip, Skip, Skip, Break],
+            Self::ReadAhead | Self::Flush | Self::Return | Self::BlockStatus => [Skip, Skip, Skip, Skip],
             Self::Rollback => [Fail, Fail, Fail, Break],
             Self::Growth => [Wait, Fail, Wait, Break],
             Self::Write | Self::Replay => [Wait, Request, Request, Break],
