@@ -487,6 +487,22 @@ TEST(rbd_encrypted_clone_that_was_flattened_and_shut_out_is_reopened)
     close_encrypted(&bs);
 }
 
+TEST(rbd_open_clone_that_is_flattened_without_its_key_reads_no_garbage)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+
+    encrypted_clone(&bs, 1, 0);
+    ceph_flatten(IMAGE);
+    CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), -EINVAL);
+    CHECK_INT(rbd_read(&bs, OBJECT, qiov), -EINVAL);
+    CHECK_CONTAINS(last_error_reported(), "flattened without its passphrase");
+    qiov_free(qiov);
+    rbd_close(&bs);
+    secrets_forget();
+}
+
 /* Without the exclusive lock, as for a disk that machines share. */
 TEST(rbd_parts_of_a_sector_that_two_clients_write_are_both_kept)
 {

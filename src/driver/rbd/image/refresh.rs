@@ -13,11 +13,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::cache::{Cache, WriteBack};
-use super::chain::{if_answered, Ancestry, Chain, ParentLink, Parents, Revalidation, Sources, PATIENCE};
+use super::chain::{
+    if_answered, read_start, Ancestry, Chain, ParentLink, Parents, Revalidation, Sources, Walk, PATIENCE,
+};
 use super::state::{ExclusiveGuard, ImageState, Purpose, WriteContext};
 use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
 use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::encryption::EncryptionError;
 use crate::driver::rbd::error::{is_object_or_pool_gone, Error};
+use crate::driver::rbd::format::calls::NO_SNAPSHOT;
+use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::{Snapshot, State};
 use crate::driver::rbd::format::notify::Message;
@@ -60,6 +65,8 @@ pub(super) struct Refresh {
     failed_reopens: AtomicU32,
     /// Whether the last attempt has failed because a header names a deleted pool.
     needs_deleted_pool: AtomicBool,
+    /// See [`Refresh::check_flatten`].
+    is_garbled: AtomicBool,
     /// How many `HeaderUpdate` notifications of this client are in flight.
     notifying: AtomicU32,
     /// How often the header may have been changed by another client.
@@ -81,6 +88,7 @@ impl Refresh {
             skipping: SharedAnswer::default(),
             failed_reopens: AtomicU32::new(0),
             needs_deleted_pool: AtomicBool::new(false),
+            is_garbled: AtomicBool::new(false),
             notifying: AtomicU32::new(0),
             announced: AtomicU64::new(0),
             applied: AtomicU64::new(0),
@@ -263,7 +271,10 @@ impl Refresh {
         state.settings().set_image_overrides(overrides);
         refusal::check_open(state.access(), &header)?;
         let link = self.parent_link(&header, &snapshots);
-        self.chain.set_ancestry(self.open_ancestry(rq, &header, link).await?);
+        let ancestry = self.open_ancestry(rq, &header, link).await?;
+        // On the heap, which keeps the futures of the callers small.
+        Box::pin(self.check_flatten(rq, &ancestry)).await?;
+        self.chain.set_ancestry(ancestry);
         if data.snapshot.is_none() && header.size < state.set_size(header.size) {
             // If the image grows again it has to read as zeroes there.
             self.cache.truncate(u64::try_from(header.size).unwrap_or(0));
@@ -293,6 +304,39 @@ impl Refresh {
         state.set_snapshots(snapshots);
         let has_lock = header.features.contains(Features::EXCLUSIVE_LOCK);
         state.owner().transition(if has_lock { Event::Enabled } else { Event::Disabled });
+        Ok(())
+    }
+
+    /// Checks the LUKS header of the image that has become the end of the chain, as an open does. A flatten
+    /// without the passphrase leaves the header of a clone, over data that has the key of its parent.
+    ///
+    /// # Errors
+    /// [`EncryptionError::Flattened`]; the librados error.
+    // DIVERGES: librbd reads garbage after such a flatten.
+    // Test: `rbd_open_clone_that_is_flattened_without_its_key_reads_no_garbage`.
+    async fn check_flatten(&self, rq: &Request, new: &Ancestry) -> Result<(), Error> {
+        let last = new.last(self.state.data());
+        let is_parent_gone = new.parents.as_ref().is_some_and(|parents| parents.is_empty());
+        if last.crypto.is_none() || is_parent_gone || new.depth() >= self.chain.ancestry().depth() {
+            return Ok(());
+        }
+        // A snapshot keeps its header, also after a flatten with the passphrase.
+        let head = last.at_snapshot(NO_SNAPSHOT)?;
+        let start = read_start(rq, Walk::new(&head, 0, None), 0, PROBE_SIZE).await?;
+        let is_garbled = start.first_chunk().and_then(Probe::new).is_some_and(|probe| probe.is_layer);
+        let was_garbled = self.is_garbled.swap(is_garbled, Ordering::AcqRel);
+        self.check_not_garbled().inspect_err(|error| {
+            if !was_garbled {
+                self.state.stats().error(&error.to_string());
+            }
+        })
+    }
+
+    fn check_not_garbled(&self) -> Result<(), Error> {
+        if self.is_garbled.load(Ordering::Acquire) {
+            let image = self.state.header().text();
+            return Err(Error::Encryption { image, source: EncryptionError::Flattened });
+        }
         Ok(())
     }
 
@@ -444,7 +488,7 @@ impl Refresh {
     ///
     /// # Errors
     /// `ENOENT` if the image or the snapshot was removed; [`Restart::Again`] if the image has another parent
-    /// now; the librados error.
+    /// now; as [`Refresh::check_flatten`].
     pub(super) async fn validate(&self, rq: &Request, sources: Sources) -> Result<(), Error> {
         // Rare branches are on the heap, which keeps the future of a read small.
         if sources.has_unconfirmed_hole {
@@ -456,7 +500,7 @@ impl Refresh {
                 return Err(Changed::Parents.into());
             }
         }
-        Ok(())
+        self.check_not_garbled()
     }
 
     /// Checks that the snapshot that is read, if there is one, still exists. The caller has no guard.

@@ -35,6 +35,16 @@ impl Ancestry {
             && self.parents.as_ref().map(Arc::as_ptr) == other.parents.as_ref().map(Arc::as_ptr)
     }
 
+    /// How many images are below this one.
+    pub(crate) fn depth(&self) -> usize {
+        (1..).map_while(|depth| self.parents.as_ref()?.get(depth)).count()
+    }
+
+    /// The objects of the last image of the chain that begins with `image`.
+    pub(crate) fn last<'a>(&'a self, image: &'a DataObjects) -> &'a DataObjects {
+        self.walk(image).data(self.depth())
+    }
+
     /// The image as the target of a migration, if its direct parent is the source.
     pub(crate) fn migration(&self) -> Option<&MigrationTarget> {
         self.parents.as_ref()?.get(1)?.target()
