@@ -53,9 +53,8 @@ fn main() {
 /// The part of librados that the rbd driver calls. It has no .pc file; its header and library are in the
 /// default places.
 fn rbd(out: &std::path::Path) {
-    let mut builder = builder()
-        .header("src/backend/rados/cxx.h")
-        .allowlist_function("qbr_(sparse_read|payload)_.*");
+    let mut builder =
+        builder().header("src/backend/rados/cxx.h").allowlist_function("qbr_(sparse_read|payload)_.*");
     for function in [
         "create",
         "shutdown",
@@ -101,6 +100,7 @@ fn rbd(out: &std::path::Path) {
         "pool_reverse_lookup",
         "mon_command",
         "watch3",
+        "watch_check",
         "watch_flush",
         "unwatch2",
         "notify_ack",

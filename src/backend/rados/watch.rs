@@ -6,11 +6,14 @@
 use std::ffi::{c_int, c_void, CStr, CString};
 use std::ptr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::pool::PoolHandle;
 use crate::errno::Errno;
 use crate::host::unwind;
-use crate::sys::rados::{rados_notify_ack, rados_unwatch2, rados_watch3, rados_watch_flush};
+use crate::sys::rados::{
+    rados_notify_ack, rados_unwatch2, rados_watch3, rados_watch_check, rados_watch_flush,
+};
 
 /// The callbacks of a watch. They must not block: the library's threads run one callback at a time for all
 /// watches of a connection.
@@ -116,6 +119,19 @@ impl Watch {
     #[must_use]
     pub fn handle(&self) -> u64 {
         self.handle
+    }
+
+    /// How long ago the OSD has last confirmed the watch. Does not block.
+    ///
+    /// # Errors
+    /// The one with which the watch has broken.
+    pub fn age(&self) -> Result<Duration, Errno> {
+        // SAFETY: the context is valid (type invariant).
+        let pool = unsafe { &(*self.context).pool };
+        // SAFETY: the pool's handle is valid, and so is that of the watch until this is dropped.
+        let milliseconds = unsafe { rados_watch_check(pool.as_raw(), self.handle) };
+        Errno::check(milliseconds.into())?;
+        Ok(Duration::from_millis(milliseconds.unsigned_abs().into()))
     }
 }
 

@@ -237,17 +237,17 @@ pub enum Error {
          ls' and 'rm'), and continue the VM"
     )]
     Blocklisted(String),
-    /// A blocklisting has ended, and another client may have written meanwhile.
+    /// A blocklisting has ended, or the lock was broken. Another client may have written meanwhile.
     #[error(
-        "rbd image '{image}': this client is no longer blocklisted, but stays down for writes: {reason}, so \
-         another client may have written meanwhile. Reads work again. To write, make sure that the VM runs \
-         on no other host; then shut it down and start it again, or reopen the node"
+        "rbd image '{image}': this client {cause}, so another client may have written meanwhile. Reads work \
+         again. To write, make sure that the VM runs on no other host; then shut it down and start it \
+         again, or reopen the node"
     )]
     Fenced {
         /// The image.
         image: String,
-        /// Why there is no proof of the opposite.
-        reason: &'static str,
+        /// What has happened.
+        cause: &'static str,
     },
     /// The pool has no space, and the user has chosen not to wait.
     #[error(

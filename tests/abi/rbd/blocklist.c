@@ -222,3 +222,95 @@ TEST(rbd_writable_node_without_a_lock_reads_again_when_its_blocklisting_ends)
 {
     reads_again(CEPH_LAYERING);
 }
+
+/* --- The lock is broken, and the entry expires before its owner notices anything ------------------------ */
+
+#define MINUTE (60 * 1000)
+
+static void open_owner(BlockDriverState *bs)
+{
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_set_dirty_age("1000");
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_write_at(bs, 0, BLOCK, 1), 0);
+    CHECK_INT(rbd_flush(bs), 0);
+}
+
+static void check_is_down(BlockDriverState *bs)
+{
+    ceph_log_clear();
+    CHECK_INT(rbd_write_at(bs, OBJECT, BLOCK, 2), -ESHUTDOWN);
+    CHECK_INT(rbd_discard(bs, 0, OBJECT), -ESHUTDOWN);
+    CHECK_INT(rbd_truncate(bs, 0), -ESHUTDOWN);
+    CHECK_CONTAINS(last_error_reported(), "has lost its exclusive lock, and stays down");
+    CHECK_INT(ceph_log_count("rbd_data."), 0);
+    check_image(bs, 0, BLOCK, 1);
+    rbd_close(bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+}
+
+TEST(rbd_writer_whose_lock_was_broken_with_its_watch_stays_down)
+{
+    BlockDriverState bs = { 0 };
+
+    open_owner(&bs);
+    ceph_lock_as(IMAGE, 0, "", "");
+    CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
+    WAIT_UNTIL(errors_reported());
+    check_is_down(&bs);
+}
+
+TEST(rbd_write_before_the_new_watch_finds_that_the_lock_was_broken)
+{
+    BlockDriverState bs = { 0 };
+
+    open_owner(&bs);
+    ceph_lock_as(IMAGE, 0, "", "");
+    ceph_close_gate(CEPH_WATCH);
+    CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, BLOCK, 2), -ESHUTDOWN);
+    ceph_open_gate(CEPH_WATCH);
+    check_is_down(&bs);
+}
+
+TEST(rbd_thawed_writer_whose_lock_was_broken_stays_down)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_blocklist_expire_seconds", "20");
+    open_owner(&bs);
+    ceph_lock_as(IMAGE, 0, "", "");
+    ceph_age_watches(MINUTE);
+    check_is_down(&bs);
+}
+
+TEST(rbd_thawed_writer_whose_lock_was_broken_writes_nothing_back)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_blocklist_expire_seconds", "20");
+    open_owner(&bs);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 2), 0);
+    ceph_lock_as(IMAGE, 0, "", "");
+    ceph_age_watches(MINUTE);
+    ceph_log_clear();
+    CHECK_INT(rbd_flush(&bs), -ESHUTDOWN);
+    rbd_close(&bs);
+    CHECK_INT(ceph_log_count("rbd_data."), 0);
+}
+
+TEST(rbd_thawed_writer_that_still_has_its_lock_asks_and_continues)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_blocklist_expire_seconds", "20");
+    open_owner(&bs);
+    ceph_age_watches(MINUTE);
+    ceph_age_watches(0);
+    ceph_log_clear();
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 2), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
+    CHECK_INT(ceph_log_count("get_info"), 1);
+    CHECK_INT(ceph_log_count("lock ["), 0);
+    rbd_close(&bs);
+}

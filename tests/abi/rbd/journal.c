@@ -714,7 +714,7 @@ TEST(rbd_journal_gets_no_entry_after_an_operation_has_lost_the_lock)
     journaled_node(&bs);
     ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, EBUSY);
     CHECK_INT(rbd_truncate(&bs, OBJECT), 0);
-    CHECK_CONTAINS(warning_take(), "has lost its exclusive lock");
+    CHECK_CONTAINS(warning_take(), "lost its exclusive lock");
     CHECK_CONTAINS(ceph_log(), "tag_create");
     CHECK(strstr(strstr(ceph_log(), "= -16"), "append " ENTRIES) > strstr(ceph_log(), "tag_create"));
     close_and_compare(&bs);

@@ -848,26 +848,6 @@ TEST(rbd_snapshot_gives_up_on_a_node_of_this_process_that_keeps_the_lock)
     qiov_free(qiov);
 }
 
-TEST(rbd_lock_that_was_lost_with_the_watch_is_taken_again_before_the_next_write)
-{
-    BlockDriverState bs = { 0 };
-
-    locked_node(&bs);
-    CHECK_INT(write_one(&bs), 0);
-    ceph_close_gate(CEPH_WATCH);
-    CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
-    /* Another client has taken it for dead, but could not shut it out. */
-    ceph_lock_as(IMAGE, 0, "", "");
-    ceph_open_gate(CEPH_WATCH);
-    ceph_wait_for_watches(ceph_header(IMAGE), 1);
-    WAIT_UNTIL(ceph_log_count("set_cookie"));
-    WAIT_UNTIL(warnings_reported());
-    CHECK_CONTAINS(warning_take(), "'a'");
-    CHECK_INT(write_one(&bs), 0);
-    CHECK_INT(ceph_log_count(" lock ["), 2);
-    rbd_close(&bs);
-}
-
 /*
  * Starts a write that takes the lock. When this returns the lock is taken, and the cluster doesn't say what
  * the last owner has left.
@@ -1024,8 +1004,8 @@ TEST(rbd_lock_that_was_lost_with_a_write_without_answer_is_promised_to_nobody)
     ceph_fail_object(ceph_data(IMAGE, 3), CEPH_READ_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
     ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
-    WAIT_UNTIL(warnings_reported());
-    CHECK_CONTAINS(warning_take(), "'a'");
+    WAIT_UNTIL(errors_reported());
+    CHECK_CONTAINS(last_error_reported(), "has lost its exclusive lock");
     CHECK_INT(rbd.inactivate(&bs), 0);
     CHECK_INT(tell(REQUEST), 1);
     CHECK(!ceph_was_answered());

@@ -315,21 +315,20 @@ TEST(rbd_removals_that_find_the_map_locked_by_another_client_take_the_lock_again
     check_has_lost(&bs);
 }
 
-TEST(rbd_write_that_finds_both_locks_taken_by_a_dead_client_shuts_it_out)
+TEST(rbd_write_that_finds_both_locks_taken_by_another_client_fails)
 {
     BlockDriverState bs = { 0 };
-    QEMUIOVector *qiov = qiov_bytes(512, 0);
 
     mapped_node(&bs);
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
     ceph_map_lock_as(IMAGE, CEPH_STRANGER);
     /* What it has written meanwhile. */
     ceph_fill(ceph_data(IMAGE, 7), 0, 512, 99);
-    CHECK_INT(rbd_write(&bs, 5 * OBJECT, qiov), 0);
-    check_order("blocklist 127.0.0.1:0/9999", "write rbd_data");
+    CHECK_INT(write_object(&bs, 5), -ESHUTDOWN);
+    CHECK_CONTAINS(warning_take(), "lost its exclusive lock");
     check_image(&bs, 7 * OBJECT, 512, 99);
-    check_has_lost(&bs);
-    qiov_free(qiov);
+    rbd_close(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
 }
 
 TEST(rbd_resize_that_finds_the_map_locked_by_another_client_takes_the_lock_again_first)

@@ -183,6 +183,8 @@ unsigned ceph_sent(const void *start, size_t length, void *rest, size_t size, un
  * were.
  */
 unsigned ceph_break_watches(const char *object, int error);
+/* No OSD has confirmed a watch for so long, as in a frozen process. Waits until a client has seen that. */
+void ceph_age_watches(int milliseconds);
 /* The next watches are lost before they are there: the error comes before the call returns. */
 void ceph_break_next_watches(unsigned count);
 /* Watches of an object. */

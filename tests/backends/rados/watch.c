@@ -361,6 +361,39 @@ int rados_unwatch2(rados_ioctx_t io, uint64_t cookie)
     return ret;
 }
 
+static int age;
+static unsigned checks;
+
+void ceph_age_watches(int milliseconds)
+{
+    ceph_acquire();
+    age = milliseconds;
+    /* A caller is done with one answer when it asks for the next. */
+    for (unsigned before = checks; checks < before + 2;) {
+        pthread_cond_wait(&ceph_changed, &ceph_lock);
+    }
+    ceph_release_lock();
+}
+
+int rados_watch_check(rados_ioctx_t io, uint64_t cookie)
+{
+    struct watch *watch;
+    int ret;
+
+    (void)io;
+    ceph_acquire();
+    for (watch = watches; watch && watch->cookie != cookie; watch = watch->next) {
+    }
+    if (!watch || !watch->client) {
+        ceph_violate("a watch was checked that there is not");
+    }
+    ret = !watch || watch->lost ? -ENOTCONN : 1 + age;
+    checks++;
+    pthread_cond_broadcast(&ceph_changed);
+    ceph_release_lock();
+    return ret;
+}
+
 int rados_watch_flush(rados_t cluster)
 {
     struct watch *watch;

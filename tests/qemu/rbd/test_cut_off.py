@@ -6,10 +6,13 @@ driver. An entry of one second stands for the default of an hour.
 """
 
 import contextlib
+import os
 import re
+import signal
 import subprocess
+import time
 
-from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.hosts import Namespace
 from lib.nbd import WRITE
 from lib.qmp import QmpError
@@ -24,6 +27,8 @@ OFFSETS = range(0, WRITES * OBJECT, OBJECT)
 FIRST, LATE, FLUSHED = b"1" * BLOCK, b"l" * BLOCK, b"f" * BLOCK
 # Seconds.
 SHORT = 1
+# For how long our driver trusts a lock that nobody has confirmed, if entries are that short.
+TRUST = 5
 EXPIRE = "mon_osd_blocklist_default_expire"
 HOST_IP = "10.0.1.2"
 
@@ -87,9 +92,14 @@ def outlast_short_entries(ceph):
     wait_for_osds(ceph)
 
 
-def submit(vm, data):
-    for offset in OFFSETS:
+def submit(vm, data, offsets=OFFSETS):
+    for offset in offsets:
         vm.submit(WRITE, offset, data=data)
+
+
+def send_signal(vms, number):
+    for vm in vms.values():
+        os.kill(vm.daemon.pid, number)
 
 
 def errors(vm):
@@ -101,15 +111,27 @@ class Outage:
     """Runs the scenario with `expire` as the monitors' setting. `settings` are those of the restarted VMs.
 
     `wanted`: the images' features. `has_written`: the old VMs write before the outage; otherwise they only
-    read. `is_fenced`: the operator follows the manual's procedure, to its end.
+    read. `is_fenced`: the operator follows the manual's procedure, to its end. `removes_lock`: the failover
+    begins with `rbd lock rm`. `state`: the old VMs are "busy", with writes in flight; or they are "idle" or
+    "frozen", and write at their return.
 
     Each result has a value for each driver. `entries`: the seconds that were left of the old VM's blocklist
     entry at the host's return. `errors`: of the old writes. `lost`: how many flushed blocks.
     """
 
     def __init__(
-        self, t, expire, drivers=("ours", "C"), wanted=DEFAULT, has_written=True, is_fenced=False, **settings
+        self,
+        t,
+        expire,
+        drivers=("ours", "C"),
+        wanted=DEFAULT,
+        has_written=True,
+        is_fenced=False,
+        removes_lock=False,
+        state="busy",
+        **settings,
     ):
+        self._removes_lock, self._state = removes_lock, state
         self._t, self._ceph = t, plain(t)
         self._cells = {driver: c_cell(t) if driver == "C" else t.cell for driver in drivers}
         with contextlib.ExitStack() as self._stack:
@@ -125,29 +147,48 @@ class Outage:
         # This stack ends after the VMs have been killed.
         entries_to_remove = self._stack.enter_context(contextlib.ExitStack())
         host = RemoteHost(self._stack)
-        old = self._start_vms(FIRST if has_written else None, host.prefix, ms_max_backoff=0.5)
+        # With this setting the old VM knows that an entry is not one of an hour.
+        short = {"rbd_blocklist_expire_seconds": SHORT} if self._removes_lock else {}
+        old = self._start_vms(FIRST if has_written else None, host.prefix, ms_max_backoff=0.5, **short)
         addresses = {driver: lock["address"] for driver in old for lock in self._rbd(driver, "lock", "ls")}
         check(has_written or not addresses, f"a reader has the lock: {addresses}")
         for address in (*addresses.values(), HOST_IP):
             entries_to_remove.callback(self._ceph.blocklist, "rm", address)
 
-        host.cut_off()
-        for vm in old.values():
-            submit(vm, LATE)
-        # The writes of a reader wait for the lock.
-        if has_written:
-            wait_for(lambda: host.unsent_bytes() >= len(old) * WRITES * BLOCK, 60, "the writes being sent")
-        host.time_out_connections()
+        if self._state == "frozen":
+            send_signal(old, signal.SIGSTOP)
+        else:
+            host.cut_off()
+        begun = time.monotonic()
+        if self._state == "busy":
+            for vm in old.values():
+                submit(vm, LATE)
+            # The writes of a reader wait for the lock.
+            if has_written:
+                size = len(old) * WRITES * BLOCK
+                wait_for(lambda: host.unsent_bytes() >= size, 60, "the writes being sent")
+            host.time_out_connections()
         for driver in old:
             wait_for(lambda: not self._rbd(driver, "status")["watchers"], 60, "the watch's end", LONG_PAUSE)
 
         if is_fenced:
             check_equal(paste(self._ceph, FENCE, HOST_IP).status, 0)
+        for driver in old if self._removes_lock else ():
+            (lock,) = self._rbd(driver, "lock", "ls")
+            self._ceph.rbd("lock", "rm", spec(self._t, driver), lock["id"], lock["locker"])
         self._start_vms(FLUSHED, (), **settings)
         outlast_short_entries(self._ceph)
         entries = blocklist(self._ceph)
         check_equal(self._lost_blocks(), dict.fromkeys(old, 0))
 
+        if self._state != "busy":
+            wait_for(lambda: time.monotonic() - begun > TRUST + 1, 60, "the length of the outage")
+            # The socket of a frozen VM has no room for all writes.
+            for vm in old.values():
+                submit(vm, LATE, OFFSETS[:1])
+            send_signal(old, signal.SIGCONT)
+            for vm in old.values():
+                submit(vm, LATE, OFFSETS[1:])
         host.connect()
         self.entries = {driver: entries.get(address, 0) for driver, address in addresses.items()}
         self.errors = {driver: errors(vm) for driver, vm in old.items()}
@@ -250,3 +291,19 @@ def short_entry_of_a_client_overrides_the_setting_of_the_manual(t):
     """With that setting librbd 18.2 breaks no lock: the monitor rejects its command."""
     outage = Outage(t, advice_of_the_manual(), ("ours",), rbd_blocklist_expire_seconds=SHORT)
     check_equal(outage.lost, {"ours": WRITES})
+
+
+def late_vm_stays_down(t, state):
+    outage = Outage(t, SHORT, ("ours",), removes_lock=True, state=state)
+    check_equal((outage.entries, outage.lost), ({"ours": 0}, {"ours": 0}))
+    check_equal(outage.errors, {"ours": {ESHUTDOWN}})
+
+
+cases(
+    "rbd/cut_off",
+    [
+        (f"{state} vm overwrites nothing after rbd lock rm and its entry", late_vm_stays_down, state)
+        for state in ("idle", "frozen")
+    ],
+    alone=True,
+)

@@ -21,6 +21,9 @@ pub(crate) enum Reason {
     /// The image has a journal that may have entries which are not applied. Whoever abandons the journal or
     /// finds the feature sets this. Only the replay clears it, and a refresh that finds the feature gone.
     NeedsReplay = 16,
+    /// Another client may have written since a blocklisting, or since the lock was broken. This is final, and
+    /// comes with [`Reason::Blocklisted`].
+    Down = 32,
 }
 
 /// The bits of the word that stand for reasons.

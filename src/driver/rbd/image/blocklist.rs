@@ -11,8 +11,6 @@
 //! Recovery starts only with a request (for a paused VM, after `cont`), or with a write-back for a client
 //! that asks for the lock.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use super::exclusive_lock::ExclusiveLock;
 use super::state::ImageState;
 use crate::driver::rbd::cluster::readiness::Reason;
@@ -26,8 +24,6 @@ use crate::host::{RangeLock, Request};
 pub(super) struct Recovery {
     /// Lets one request at a time recover.
     running: RangeLock,
-    /// There is no proof, and there never will be.
-    is_down: AtomicBool,
 }
 
 impl Recovery {
@@ -47,7 +43,7 @@ impl Recovery {
         lock: &ExclusiveLock,
         needs: Access,
     ) -> Result<(), Error> {
-        let is_down = || self.is_down.load(Ordering::Acquire);
+        let is_down = || state.header().readiness.has(Reason::Down);
         if !is_down() {
             self.attempt(rq, state, lock).await?;
         }
@@ -60,7 +56,7 @@ impl Recovery {
     /// Decides whether the node continues or stays down, unless another request has done so.
     async fn attempt(&self, rq: &Request, state: &ImageState, lock: &ExclusiveLock) -> Result<(), Error> {
         let (header, _range_guard) = (state.header(), self.running.lock(rq, 0..1).await?);
-        if !header.readiness.has(Reason::Blocklisted) || self.is_down.load(Ordering::Acquire) {
+        if !header.readiness.has(Reason::Blocklisted) || header.readiness.has(Reason::Down) {
             return Ok(());
         }
         // This fails while the entry exists.
@@ -77,7 +73,14 @@ impl Recovery {
         } else if is_owner && lock.resume(rq).await? {
             "no other client has had its exclusive lock"
         } else {
-            self.stay_down(state);
+            state.owner().stay_down(match state.owner().transition(Event::Free) {
+                Lock::Disabled => {
+                    "is no longer blocklisted, but stays down for writes: the image has no exclusive lock"
+                }
+                _ => {
+                    "is no longer blocklisted, but stays down for writes: it does not own the exclusive lock"
+                }
+            });
             return Ok(());
         };
         state.stats().warning(&format!(
@@ -85,14 +88,5 @@ impl Recovery {
             header.text()
         ));
         Ok(())
-    }
-
-    fn stay_down(&self, state: &ImageState) {
-        self.is_down.store(true, Ordering::Release);
-        let reason = match state.owner().transition(Event::Free) {
-            Lock::Disabled => "the image has no exclusive lock",
-            _ => "it does not own the exclusive lock",
-        };
-        state.stats().error(&Error::Fenced { image: state.header().text(), reason }.to_string());
     }
 }

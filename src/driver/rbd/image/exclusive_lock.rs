@@ -9,6 +9,7 @@
 //! gets guards; others get [`Restart::ReplayDue`]. The lock order is: the write context, then the cookie of
 //! the exclusive lock.
 
+use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +33,7 @@ use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::{Count, Wait};
-use crate::host::{Mutex, Request, RwLock};
+use crate::host::{clock, Mutex, Request, RwLock};
 use crate::invariant::OrBroken;
 
 /// How long the main loop waits for another client to release the lock. The time that the cluster takes to
@@ -177,6 +178,7 @@ impl ExclusiveLock {
                 allowed.into_iter().filter_map(|(is_allowed, reason)| is_allowed.then_some(reason)),
             ) || purpose == Purpose::Discard && self.refresh.can_be_skipped(rq, &guard).await
             {
+                self.renew_trust(rq, came).await?;
                 return Ok(Some(guard));
             }
             drop(guard);
@@ -191,7 +193,7 @@ impl ExclusiveLock {
                 }
                 // An earlier request in the queue may have done the work.
                 if !readiness.is_ready_but_for(Reason::WatchLost) {
-                    self.make_ready_unless_timed_out(rq, &mut guard, purpose, came).await?;
+                    self.unless_timed_out(came, Box::pin(self.make_ready(rq, &mut guard, purpose))).await?;
                 }
             }
             has_refreshed = true;
@@ -199,19 +201,26 @@ impl ExclusiveLock {
         Ok(None)
     }
 
-    /// As [`ExclusiveLock::make_ready`], for a request that `came` at that time. It shares the timeout of an
-    /// attempt that began later, so that queued requests don't time out one after the other.
-    async fn make_ready_unless_timed_out(
+    /// See [`Owner::renew_trust`]. Concurrent requests share the answer.
+    async fn renew_trust(&self, rq: &Request, came: Instant) -> Result<(), Error> {
+        if self.owner().trust.is_valid() {
+            return self.state.header().check_not_blocklisted();
+        }
+        let _cookie = self.owner().cookie.write(rq).await?;
+        self.unless_timed_out(came, Box::pin(self.owner().renew_trust(rq))).await
+    }
+
+    /// Makes an attempt for a request that `came` at that time. The request shares the timeout of an attempt
+    /// that began later, so that queued requests don't time out one after the other.
+    async fn unless_timed_out(
         &self,
-        rq: &Request,
-        context: &mut WriteContext,
-        purpose: Purpose,
         came: Instant,
+        attempt: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Error> {
         if self.timed_out.lock().is_some_and(|begun| begun > came) {
             return Err(Errno::ETIMEDOUT.into());
         }
-        let (begun, result) = (Instant::now(), self.make_ready(rq, context, purpose).await);
+        let (begun, result) = (Instant::now(), attempt.await);
         if result.as_ref().is_err_and(|error| error.errno() == Errno::ETIMEDOUT) {
             *self.timed_out.lock() = Some(begun);
         }
@@ -246,6 +255,7 @@ impl ExclusiveLock {
         while self.owner().policy().is_for_reads() && !self.confirm(rq, motive_of(purpose)).await? {
             self.make_ready(rq, &mut guard, purpose).await?;
         }
+        self.renew_trust(rq, Instant::now()).await?;
         // Dirty bytes are newer than all entries of the journal.
         if purpose != Purpose::Replay {
             refusal::check_maintenance(guard.op_features)?;
@@ -265,7 +275,7 @@ impl ExclusiveLock {
     pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         while self.cache.is_dirty() {
             // The entry may have expired, and the state of the lock is outdated.
-            self.state.header().check_not_blocklisted()?;
+            self.renew_trust(rq, Instant::now()).await?;
             // Unless this client owns the lock, another one may have shrunk the image.
             if self.owner().lock.state() != State::Locked {
                 self.make_ready(rq, context, Purpose::Write).await?;
@@ -459,16 +469,23 @@ impl ExclusiveLock {
             // handle.
             return Ok(Next::Again);
         }
+        let asked = clock::coarse();
         let taken = self.owner().try_acquire(rq, watch, &mut cookie, attempts).await;
         drop(cookie);
         match taken? {
-            Next::Acquired => self.post_acquire(rq, context).await,
+            Next::Acquired => self.post_acquire(rq, context, asked).await,
             next => Ok(next),
         }
     }
 
-    /// Reads the header and the object map as the last owner has left them, and then allows writes.
-    async fn post_acquire(&self, rq: &Request, context: &mut WriteContext) -> Result<Next, Error> {
+    /// Reads the header and the object map as the last owner has left them, and then allows writes. The
+    /// cluster has granted the lock after the time `asked`.
+    async fn post_acquire(
+        &self,
+        rq: &Request,
+        context: &mut WriteContext,
+        asked: u64,
+    ) -> Result<Next, Error> {
         self.ownership.fetch_add(1, Ordering::AcqRel);
         self.state.stats().add(Count::LockAcquisitions, 1);
         context.journal.iter().for_each(|journal| journal.abandon());
@@ -484,6 +501,7 @@ impl ExclusiveLock {
         }
         if loaded.is_ok() && cookie.is_some() && *cookie == owner.watcher.working_handle() {
             // The cookie is still locked, so the next renewal of the watch finds the lock held.
+            owner.trust_lock(asked);
             owner.transition(Event::Acquired);
             drop(cookie);
             owner.jobs.add(Job::NotifyAcquired);
@@ -535,10 +553,11 @@ impl ExclusiveLock {
         owner.header.check_not_blocklisted()?;
         let Some(motive) = owner.policy().missed() else { return Ok(()) };
         guard.map = None;
+        let asked = clock::coarse();
         let taken = owner.try_acquire(rq, watch, &mut cookie, &mut Attempts::new(motive)).await;
         drop(cookie);
         let taken = match taken {
-            Ok(Next::Acquired) => self.post_acquire(rq, &mut guard).await,
+            Ok(Next::Acquired) => self.post_acquire(rq, &mut guard, asked).await,
             other => other,
         };
         if !matches!(taken, Ok(Next::Acquired)) {
@@ -617,8 +636,8 @@ impl ExclusiveLock {
     /// worker tries again.
     pub(super) async fn unlock(&self, rq: &Request, context: &mut WriteContext) -> bool {
         let owner = self.owner();
-        let was_owner =
-            owner.transition(Event::Release) == State::Locked && owner.header.check_not_blocklisted().is_ok();
+        let is_trusted = self.renew_trust(rq, Instant::now()).await.is_ok();
+        let was_owner = owner.transition(Event::Release) == State::Locked && is_trusted;
         owner.complete_requests_with_key(rq).await;
         let mut timed_out = self.objects.sender().wait_for_timed_out(rq).await;
         if was_owner {

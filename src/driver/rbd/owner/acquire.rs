@@ -14,16 +14,18 @@ use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
 use super::policy::{Holder, Motive, Refusal, Step};
-use super::Owner;
+use super::{trust, Owner};
 use crate::backend::rados::{Canceller, ReadOp};
+use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::share;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
 use crate::driver::rbd::jobs::{self, Job};
+use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, Request};
+use crate::host::{clock, spawn_blocking, Request};
 
 /// How long the other clients have to answer `RequestLock`, in milliseconds.
 const REQUEST_TIMEOUT: u64 = 5000;
@@ -93,6 +95,8 @@ impl Owner {
         }
         if after == State::Locked {
             *self.refused.lock() = None;
+        } else if after == State::Disabled {
+            self.trust.end();
         }
         if after.is_stale() && !before.is_stale() {
             if before == State::Releasing {
@@ -105,13 +109,65 @@ impl Owner {
         before
     }
 
-    /// Records that another client owns the lock, or claims to. This client writes nothing until it has
-    /// acquired the lock again.
+    /// Records that the cluster has named this client as the owner, in answer to a query of the time `asked`.
+    pub(crate) fn trust_lock(&self, asked: u64) {
+        self.trust.begin(trust::deadline(asked, self.settings.config().blocklist_expire_seconds));
+    }
+
+    /// Has the trust in the lock follow the watch, which a blocklisting ends. Does not block.
+    pub(crate) fn follow_watch(&self) {
+        let entry = self.settings.config().blocklist_expire_seconds;
+        self.trust.set(self.watcher.confirmed().map_or(0, |at| trust::deadline(at, entry)));
+    }
+
+    /// Asks the cluster whether the lock is still this client's, unless it is trusted. The caller has locked
+    /// the cookie.
+    ///
+    /// # Errors
+    /// [`Error::Blocklisted`] if the lock was broken, or [`Restart::LockLost`] for a reader; the librados
+    /// error.
+    pub(crate) async fn renew_trust(&self, rq: &Request) -> Result<(), Error> {
+        let asked = clock::coarse();
+        if !self.trust.is_valid() {
+            if self.find_own_cookie(rq).await?.is_none() {
+                self.notice_loss(self.trust.end());
+                return self.header.check_not_blocklisted().and(Err(Restart::LockLost.into()));
+            }
+            self.trust_lock(asked);
+        }
+        self.header.check_not_blocklisted()
+    }
+
+    /// Records that the cluster doesn't list this client as the owner. If the lock `was_held`, it was broken.
+    // DIVERGES: a writer whose lock was broken stays down. librbd takes the lock again, and overwrites the
+    // data of the VM's successor. Test: `rbd_writer_whose_lock_was_broken_with_its_watch_stays_down`.
+    fn notice_loss(&self, was_held: bool) {
+        if !was_held {
+            return;
+        }
+        self.transition(Event::Contest);
+        let readiness = &self.header.readiness;
+        if !self.policy().is_read_only() && !readiness.has(Reason::Blocklisted) {
+            self.stay_down("has lost its exclusive lock, and stays down for writes: the lock was broken");
+        }
+    }
+
+    /// Refuses all further changes, as during a blocklisting.
+    pub(crate) fn stay_down(&self, cause: &'static str) {
+        let was_down = self.header.readiness.set(Reason::Down, true);
+        self.header.readiness.set(Reason::Blocklisted, true);
+        if !was_down {
+            self.header.stats.error(&Error::Fenced { image: self.header.text(), cause }.to_string());
+        }
+    }
+
+    /// Records that another client has the lock of the object map, and so may own that of the image. This
+    /// client writes nothing until the cluster has confirmed its lock.
     pub(crate) fn lose_lock(&self) {
         if self.transition(Event::Contest) == State::Locked {
             self.header.stats.warning(&format!(
-                "rbd image '{}' has lost its exclusive lock to another client, and takes it again before the \
-                 next write",
+                "rbd image '{}' may have lost its exclusive lock to another client, and checks that before \
+                 the next write",
                 self.header.text()
             ));
         }
@@ -144,6 +200,11 @@ impl Owner {
         let may_wait = !motive.is_optional() || withholds_lock;
         let info = self.header.lock_info(rq).await?;
         *self.other_owner.lock() = info.lockers.first().map(describe);
+        if self.own_cookie(&info).is_none() && self.trust.end() {
+            *cookie = None;
+            self.notice_loss(true);
+            self.header.check_not_blocklisted()?;
+        }
         if info.lockers.is_empty() {
             *cookie = None;
             return self.acquire_if_free(rq, watch, cookie, may_wait).await;
@@ -349,10 +410,14 @@ impl Owner {
     /// # Errors
     /// If the cluster may still list this client as the owner.
     pub(crate) async fn unlock(&self, rq: &Request, cookie: &mut Cookie) -> Result<bool, Errno> {
-        let Some(watch) = *cookie else { return Ok(false) };
+        let was_held = self.trust.end();
+        let Some(watch) = *cookie else {
+            self.notice_loss(was_held);
+            return Ok(false);
+        };
         let unlocked = match self.header.call(rq, &lock::unlock(&lock::auto_cookie(watch))).await {
             // A cookie update whose reply was lost may or may not have changed the cookie.
-            Err(errno) if errno == Errno::ENOENT => self.unlock_any_cookie(rq).await,
+            Err(errno) if errno == Errno::ENOENT => self.unlock_any_cookie(rq, was_held).await,
             done => done,
         };
         match unlocked {
@@ -366,8 +431,11 @@ impl Owner {
     }
 
     /// Releases a lock that this client holds under the cookie of any other watch.
-    async fn unlock_any_cookie(&self, rq: &Request) -> Result<(), Errno> {
-        let Some(cookie) = self.find_own_cookie(rq).await? else { return Ok(()) };
+    async fn unlock_any_cookie(&self, rq: &Request, was_held: bool) -> Result<(), Errno> {
+        let Some(cookie) = self.find_own_cookie(rq).await? else {
+            self.notice_loss(was_held);
+            return Ok(());
+        };
         match self.header.call(rq, &lock::unlock(&lock::auto_cookie(cookie))).await {
             Err(errno) if errno != Errno::ENOENT => Err(errno),
             _ => Ok(()),
@@ -381,9 +449,11 @@ impl Owner {
     /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
     /// blocklisting.
     pub(crate) async fn find_own_cookie(&self, rq: &Request) -> Result<Cookie, Errno> {
-        let info = self.header.lock_info(rq).await.map_err(|error| error.errno())?;
-        let is_own = |owner: &Locker| self.header.is_own(u64::try_from(owner.entity.number).unwrap_or(0));
-        Ok(info.auto_owner().filter(|(owner, _)| is_own(owner)).map(|(_, watch)| watch))
+        Ok(self.own_cookie(&self.header.lock_info(rq).await.map_err(|error| error.errno())?))
+    }
+
+    fn own_cookie(&self, info: &Info) -> Cookie {
+        info.auto_owner().map(client_of).filter(|id| self.header.is_own(id.instance)).map(|id| id.handle)
     }
 
     /// Replaces the cookie `old` by that of `watch`. False if this client has no lock with that cookie.
@@ -435,15 +505,22 @@ impl Owner {
             self.transition(Event::Doubt);
             return;
         };
-        let Some(old) = cookie.filter(|old| *old != watch) else { return };
-        match self.set_cookie(rq, &lock::auto_cookie(old), watch).await {
-            Ok(true) => *cookie = Some(watch),
-            // The cookie differs: another client owns the lock, or this client still does and the reply to an
-            // earlier update was lost.
-            Ok(false) => self.lose_lock(),
-            Err(_) => {
-                self.transition(Event::Doubt);
+        let Some(old) = *cookie else { return };
+        let asked = clock::coarse();
+        // A new watch may have the handle of the old one.
+        let renewed = if old == watch {
+            self.find_own_cookie(rq).await.map(|own| own == Some(watch))
+        } else {
+            self.set_cookie(rq, &lock::auto_cookie(old), watch).await
+        };
+        if renewed == Ok(true) {
+            *cookie = Some(watch);
+            if self.trust.is_held() {
+                self.trust_lock(asked);
             }
+        } else {
+            // If the cookie differs, the lock was broken, or the reply to an earlier update was lost.
+            self.transition(if renewed.is_ok() { Event::Contest } else { Event::Doubt });
         }
     }
 

@@ -15,6 +15,7 @@ mod read_lock;
 pub(super) mod requests;
 mod roll_call;
 pub(super) mod snapshot_maps;
+mod trust;
 mod turns;
 pub(super) mod watch;
 
@@ -26,6 +27,7 @@ use std::time::Instant;
 use lock::{Cookie, ManagedLock};
 use policy::{Facts, Policy};
 use requests::Requests;
+use trust::Trust;
 use turns::Turns;
 use watch::ImageWatcher;
 
@@ -52,6 +54,7 @@ pub(super) struct Owner {
     pub(super) header: Header,
     pub(super) settings: Settings,
     pub(super) lock: ManagedLock,
+    pub(super) trust: Trust,
     /// Held during every lock operation in the cluster. Lock order: first the write context, then the cookie.
     pub(super) cookie: RwLock<Cookie>,
     pub(super) watcher: ImageWatcher,
@@ -78,6 +81,7 @@ impl Owner {
             header,
             settings,
             lock: ManagedLock::default(),
+            trust: Trust::new(),
             cookie: RwLock::new(None),
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),

@@ -14,7 +14,7 @@ use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::is_object_or_pool_gone;
 use crate::errno::Errno;
-use crate::host::{Alarm, Condvar, Mutex, Request};
+use crate::host::{clock, Alarm, Condvar, Mutex, Request};
 
 /// The pause after a failed attempt to register the watch.
 const RETRY: Duration = Duration::from_secs(1);
@@ -197,6 +197,13 @@ impl ImageWatcher {
     /// The handle of the watch, unless the watch is lost.
     pub(crate) fn working_handle(&self) -> Option<u64> {
         self.state.lock().working_handle()
+    }
+
+    /// When the cluster has last confirmed the watch, by [`clock::coarse`]; `None` if the watch is lost.
+    pub(super) fn confirmed(&self) -> Option<u64> {
+        let (now, state) = (clock::coarse(), self.state.lock());
+        let age = state.watch.as_ref().filter(|_| !state.is_lost)?.age().ok()?;
+        Some(now.saturating_sub(age.as_nanos().try_into().ok()?))
     }
 
     /// Waits for a working watch and returns its handle, though the watch may be lost again by then. `None`

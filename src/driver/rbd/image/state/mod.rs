@@ -119,7 +119,9 @@ impl ImageState {
     /// Takes a shared guard for a write, if a write may go out at once: the header is current, and this
     /// client owns the exclusive lock.
     pub(crate) fn try_shared(&self) -> Option<SharedGuard<'_>> {
-        self.context.try_shared().filter(|_| self.header().readiness.is_ready())
+        self.context
+            .try_shared()
+            .filter(|_| self.header().readiness.is_ready() && self.owner.trust.is_valid())
     }
 
     /// As [`ImageState::try_shared`], for a background job. The pair has to be dropped as a whole, which
@@ -137,6 +139,7 @@ impl ImageState {
             .readiness
             .is_ready_but_for_any([Reason::NeedsReplay].into_iter())
             .then_some((guard, gate))
+            .filter(|_| self.owner.trust.is_valid())
     }
 
     /// Waits until no background job has a guard, and keeps these jobs from taking one. Unlike a request they

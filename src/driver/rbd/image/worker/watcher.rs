@@ -128,6 +128,7 @@ impl Watcher for Notifications {
         let Some(image) = self.0.upgrade() else { return };
         let owner = image.state.owner();
         owner.header.stats.event(format_args!("the watch is lost: {errno}"));
+        owner.trust.set(0);
         owner.watcher.lose(&owner.header);
         image.refresh.invalidate();
         owner.header.check(errno);
