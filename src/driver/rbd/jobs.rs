@@ -49,9 +49,10 @@ pub(crate) enum Job {
     Refresh,
     /// Try to acquire the exclusive lock, if this client wants it and can do without.
     AcquireOptional,
-    /// Follow changes of the client's settings, add the background jobs that are due, and release a lock that
-    /// reads no longer use.
+    /// Follow changes of the client's settings and of the watch, and add the background jobs that are due.
     Poll,
+    /// In the background: look at the other clients, as the node has got a writer. Then try the lock.
+    Arrive,
     /// In the background: read the pool's overrides of settings.
     ReadPoolSettings,
     /// In the background: update the times of access and modification.
@@ -71,7 +72,7 @@ pub(crate) enum Job {
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -81,6 +82,7 @@ impl Job {
         Self::Refresh,
         Self::AcquireOptional,
         Self::Poll,
+        Self::Arrive,
         Self::ReadPoolSettings,
         Self::StoreTimestamps,
         Self::CommitJournal,

@@ -474,7 +474,7 @@ static void check_is_not_taken_again(BlockDriverState *bs)
     CHECK_INT(ceph_log_count(" lock ["), before);
 }
 
-TEST(rbd_lock_that_was_handed_over_is_taken_again_only_by_a_write)
+TEST(rbd_node_without_a_writer_does_not_take_the_lock_back)
 {
     BlockDriverState bs = { 0 };
 
@@ -648,22 +648,6 @@ TEST(rbd_flush_that_waits_for_a_hand_over_does_not_take_the_lock_back)
     CHECK_INT(rbd_finish(flush), 0);
     CHECK_INT(ceph_log_count(" lock ["), 1);
     rbd_close(&bs);
-}
-
-/* Without the lock, another client could roll the image back under the guest. */
-TEST(rbd_flush_of_a_guest_takes_a_free_lock_back)
-{
-    BlockDriverState bs = { 0 };
-
-    locked_node(&bs);
-    rbd.set_perm(&bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, 0);
-    CHECK_INT(write_one(&bs), 0);
-    CHECK_INT(tell(REQUEST), 1);
-    wait_until_free();
-    /* The cluster knows of the release a moment before the node does. */
-    WAIT_UNTIL(!rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }) && ceph_lock_holder(IMAGE));
-    rbd_close(&bs);
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
 }
 
 /* An owner that lives is waited for, whether it answers or not. */

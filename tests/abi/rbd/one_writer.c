@@ -420,9 +420,9 @@ TEST(rbd_running_vm_follows_the_setting_of_one_writer)
 
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
     start_vm(&bs);
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
     ceph_image_setting(IMAGE, SETTING, "exclusive");
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    WAIT_UNTIL(stats_has_event("were there first"));
     CHECK_INT(answer_to_a_request(), -EROFS);
     CHECK_INT(order_run(order_metadata("conf_" SETTING, "rw")), 0);
     CHECK_INT(answer_to_a_request(), 0);

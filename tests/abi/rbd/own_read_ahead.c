@@ -395,7 +395,7 @@ TEST(rbd_object_is_not_read_ahead_while_a_write_that_has_timed_out_may_arrive)
     rbd_close(&bs);
 }
 
-/* --- The lock for reads --------------------------------------------------------------------------------- */
+/* --- Before the first write ----------------------------------------------------------------------------- */
 
 /* Opens a node as for a guest that may write to it. Returns the number of its client. */
 static uint64_t open_for_guest(BlockDriverState *bs)
@@ -403,24 +403,6 @@ static uint64_t open_for_guest(BlockDriverState *bs)
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
     rbd.set_perm(bs, QBR_PERM_WRITE, 0);
     return ceph_last_client();
-}
-
-/*
- * QEMU drops the permission to write first. With a writer, the flush of the close may try the lock. The close
- * waits for the node's worker, so the log is complete afterwards.
- */
-static void close_for_guest(BlockDriverState *bs)
-{
-    rbd.set_perm(bs, 0, 0);
-    rbd.close(bs);
-    CHECK(!bs->state);
-}
-
-static void check_closes_without_having_locked(BlockDriverState *bs)
-{
-    check_reads_nothing_ahead(bs, 1);
-    close_for_guest(bs);
-    CHECK_INT(ceph_log_count(" lock ["), 0);
 }
 
 TEST(rbd_guest_that_has_not_written_acquires_a_free_lock_and_reads_ahead)
@@ -436,29 +418,6 @@ TEST(rbd_guest_that_has_not_written_acquires_a_free_lock_and_reads_ahead)
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
 }
 
-TEST(rbd_guest_that_has_only_read_leaves_maintenance_to_the_requester)
-{
-    BlockDriverState bs = { 0 };
-
-    make_image();
-    open_for_guest(&bs);
-    read_ahead(&bs, 1);
-    CHECK_INT(order_run(order_resize(OBJECT, true)), -EOPNOTSUPP);
-    CHECK_INT(ceph_image_size(IMAGE), OBJECTS * OBJECT);
-    rbd_close(&bs);
-}
-
-TEST(rbd_idle_guest_that_has_only_read_releases_the_lock)
-{
-    BlockDriverState bs = { 0 };
-
-    make_image();
-    open_for_guest(&bs);
-    read_ahead(&bs, 1);
-    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
-    rbd_close(&bs);
-}
-
 TEST(rbd_guest_that_has_only_read_does_not_trust_its_map_after_the_lock_was_broken_silently)
 {
     BlockDriverState bs = { 0 };
@@ -466,73 +425,17 @@ TEST(rbd_guest_that_has_only_read_does_not_trust_its_map_after_the_lock_was_brok
     ceph_configure("rbd_readahead_max_bytes", "49152");
     mapped_image();
     open_for_guest(&bs);
-    ceph_log_clear();
-    do {
+    ceph_wait_for(CEPH_NOTIFY, 1);
+    for (unsigned i = 0; i < 10; i++) {
         check_hole(&bs, OBJECT, 512);
-    } while (!ceph_log_count("notify"));
+    }
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
     ceph_map_set(IMAGE, 5, CEPH_EXISTS);
     fill_objects(IMAGE, 5, 6, NEW);
-    /* Longer than a lease of this cluster, and shorter than the lock is kept. */
+    /* Longer than a lease. */
     clock_pass(1);
     check_image(&bs, 5 * OBJECT, 512, 5 * OBJECT + NEW);
     rbd_close(&bs);
-}
-
-TEST(rbd_guest_that_reads_in_a_full_pool_does_not_wait_for_the_lock_at_its_close)
-{
-    BlockDriverState bs = { 0 };
-
-    make_image();
-    open_for_guest(&bs);
-    ceph_full(EDQUOT);
-    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EDQUOT);
-    while (!ceph_log_count("get_info")) {
-        check_reads_nothing_ahead(&bs, 1);
-    }
-    rbd_close(&bs);
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
-}
-
-TEST(rbd_large_reads_acquire_no_lock)
-{
-    BlockDriverState bs = { 0 };
-
-    make_image();
-    open_for_guest(&bs);
-    for (unsigned i = 0; i < 10; i++) {
-        check_image(&bs, 0, OBJECT, 0);
-    }
-    close_for_guest(&bs);
-    ceph_wait_for_no_client();
-    CHECK_INT(ceph_log_count(" lock ["), 0);
-}
-
-TEST(rbd_reads_of_an_inactive_node_acquire_no_lock)
-{
-    BlockDriverState bs = { 0 };
-
-    make_image();
-    open_for_guest(&bs);
-    CHECK_INT(rbd.inactivate(&bs), 0);
-    check_closes_without_having_locked(&bs);
-}
-
-TEST(rbd_reads_ask_no_owner_for_the_lock_and_query_it_once)
-{
-    BlockDriverState bs = { 0 }, other = { .name = "other" };
-
-    make_image();
-    open_for_guest(&bs);
-    open_owner(&other, QBR_O_NOCACHE);
-    while (!ceph_log_count("get_info")) {
-        check_reads_nothing_ahead(&bs, 1);
-    }
-    check_reads_nothing_ahead(&bs, 1);
-    check_closes_without_having_locked(&bs);
-    CHECK_INT(ceph_log_count("get_info"), 1);
-    CHECK_INT(ceph_log_count(" unlock ["), 0);
-    rbd_close(&other);
 }
 
 TEST(rbd_reads_do_not_wait_for_the_lock)
@@ -540,8 +443,9 @@ TEST(rbd_reads_do_not_wait_for_the_lock)
     BlockDriverState bs = { 0 };
 
     make_image();
-    open_for_guest(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
     ceph_hold_object(ceph_header(IMAGE));
+    rbd.set_perm(&bs, QBR_PERM_WRITE, 0);
     while (!ceph_held()) {
         check_reads_nothing_ahead(&bs, 1);
     }
@@ -552,7 +456,7 @@ TEST(rbd_reads_do_not_wait_for_the_lock)
     rbd_close(&bs);
 }
 
-TEST(rbd_guest_that_has_only_read_hands_the_lock_over_and_takes_it_back_only_for_more_reads)
+TEST(rbd_guest_that_has_only_read_hands_the_lock_over_and_takes_it_back)
 {
     BlockDriverState bs = { 0 }, other = { .name = "other" };
     uint64_t client;
@@ -564,23 +468,8 @@ TEST(rbd_guest_that_has_only_read_hands_the_lock_over_and_takes_it_back_only_for
     CHECK_INT(write_new(&other, OBJECT + BLOCK, 512), 0);
     check_image(&bs, OBJECT + BLOCK, 512, NEW);
     rbd.close(&other);
-    /* Three times as long as a writer would leave the lock to others. */
-    clock_pass(0.6);
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
     read_ahead(&bs, 2);
     CHECK_INT(ceph_lock_holder(IMAGE), client);
-    rbd_close(&bs);
-}
-
-TEST(rbd_guest_that_has_written_under_the_lock_of_its_reads_does_maintenance)
-{
-    BlockDriverState bs = { 0 };
-
-    make_image();
-    open_for_guest(&bs);
-    read_ahead(&bs, 1);
-    CHECK_INT(write_object(&bs, LAST), 0);
-    CHECK_INT(order_run(order_snap_create("s", 0, 0)), 0);
     rbd_close(&bs);
 }
 

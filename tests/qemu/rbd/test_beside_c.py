@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 from lib.costs import operations
 from lib.harness import (
-    LONG_PAUSE,
     Environment,
     cases,
     check,
@@ -46,7 +45,7 @@ def lockers(t, name):
 
 
 def boot(t, cell, name, guest):
-    """Small reads without a pause, until our driver has acquired the lock for them."""
+    """Small reads without a pause, until our driver has acquired the lock."""
 
     def read():
         for number in range(16):
@@ -125,11 +124,9 @@ def idle_source_of_a_copy_is_not_rolled_back(t, cell, name):
     """Also after a backup script's snapshot."""
     image = make(t, name, SIZE, wanted=DEFAULT)
     plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@old")
-    with Served(t, name, cell=cell, **DIRECT) as guest:
+    with Served(t, name, cell=cell, export={"writable": False}, **DIRECT) as guest:
         with status_client(t, guest) as client:
             client.status(0, MIB)
-        # Longer than a lock for the read-ahead stays.
-        time.sleep(5)
         plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@nightly")
         done = cell.run("qemu-img", "snapshot", "-a", "old", image, cwd=t.work)
         check(done.status == 1 and "Read-only file system" in done.err, done)
@@ -168,8 +165,8 @@ def status_comes_beside_a_frozen_owner(t, cell, name):
 
 def user_holds_a_lock(t, cell, name):
     make(t, name, SIZE, wanted=DEFAULT)
+    plain(t).rbd("lock", "add", spec(t, name), "script")
     with Served(t, name, cell=cell, **DIRECT) as guest:
-        plain(t).rbd("lock", "add", spec(t, name), "script")
         (holder,) = lockers(t, name)
         guest.submit(WRITE, 0, data=b"w" * BLOCK)
         check(not guest.has_reply(1.5), "the write does not wait")
@@ -181,13 +178,11 @@ def user_holds_a_lock(t, cell, name):
 def idle_reader_is_frozen(t, cell, name):
     """The snapshot waits until the reader's watch has expired."""
     make(t, name, SIZE, wanted=DEFAULT)
-    with Served(t, name, cell=cell, **DIRECT) as guest:
-        boot(t, cell, name, guest)
-        wait_for(lambda: not lockers(t, name), 15, "the release of the lock", LONG_PAUSE)
+    with Served(t, name, cell=cell, export={"writable": False}, **DIRECT) as guest:
+        guest.read(0, BLOCK)
         with frozen(guest.daemon.pid):
             plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@s")
         guest.read(0, BLOCK)
-        guest.write(0, b"w" * BLOCK)
 
 
 def reader_is_cut_off(t, cell, name, tries_a_write):

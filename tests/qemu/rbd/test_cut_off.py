@@ -113,7 +113,7 @@ class Outage:
     `wanted`: the images' features. `has_written`: the old VMs write before the outage; otherwise they only
     read. `is_fenced`: the operator follows the manual's procedure, to its end. `removes_lock`: the failover
     begins with `rbd lock rm`. `state`: the old VMs are "busy", with writes in flight; or they are "idle" or
-    "frozen", and write at their return.
+    "frozen", and write at their return. `lends_lock`: a tool has had the lock before the outage.
 
     Each result has a value for each driver. `entries`: the seconds that were left of the old VM's blocklist
     entry at the host's return. `errors`: of the old writes. `lost`: how many flushed blocks.
@@ -129,9 +129,12 @@ class Outage:
         is_fenced=False,
         removes_lock=False,
         state="busy",
+        lends_lock=False,
+        new_vm_writes=True,
         **settings,
     ):
-        self._removes_lock, self._state = removes_lock, state
+        self._removes_lock, self._state, self._wanted = removes_lock, state, wanted
+        self._lends_lock, self._new_data = lends_lock, FLUSHED if new_vm_writes else None
         self._t, self._ceph = t, plain(t)
         self._cells = {driver: c_cell(t) if driver == "C" else t.cell for driver in drivers}
         with contextlib.ExitStack() as self._stack:
@@ -150,8 +153,10 @@ class Outage:
         # With this setting the old VM knows that an entry is not one of an hour.
         short = {"rbd_blocklist_expire_seconds": SHORT} if self._removes_lock else {}
         old = self._start_vms(FIRST if has_written else None, host.prefix, ms_max_backoff=0.5, **short)
+        if self._lends_lock:
+            self._ceph.rbd("object-map", "check", "--no-progress", spec(self._t, "ours"))
+        wait_for(lambda: self._wanted != DEFAULT or self._rbd("ours", "lock", "ls"), 60, "the lock")
         addresses = {driver: lock["address"] for driver in old for lock in self._rbd(driver, "lock", "ls")}
-        check(has_written or not addresses, f"a reader has the lock: {addresses}")
         for address in (*addresses.values(), HOST_IP):
             entries_to_remove.callback(self._ceph.blocklist, "rm", address)
 
@@ -176,7 +181,9 @@ class Outage:
         for driver in old if self._removes_lock else ():
             (lock,) = self._rbd(driver, "lock", "ls")
             self._ceph.rbd("lock", "rm", spec(self._t, driver), lock["id"], lock["locker"])
-        self._start_vms(FLUSHED, (), **settings)
+        self._start_vms(self._new_data, (), **settings)
+        if not self._new_data:
+            wait_for(lambda: addresses["ours"] in blocklist(self._ceph), 60, "the blocklisting", LONG_PAUSE)
         outlast_short_entries(self._ceph)
         entries = blocklist(self._ceph)
         check_equal(self._lost_blocks(), dict.fromkeys(old, 0))
@@ -244,7 +251,7 @@ class Outage:
     def _lost_blocks(self):
         images = {driver: exported(self._t, driver) for driver in self._cells}
         return {
-            driver: sum(image[offset : offset + BLOCK] != FLUSHED for offset in OFFSETS)
+            driver: sum(image[offset : offset + BLOCK] != (self._new_data or FIRST) for offset in OFFSETS)
             for driver, image in images.items()
         }
 
@@ -265,8 +272,18 @@ def fenced_host_overwrites_nothing_on_a_disk_without_exclusive_lock(t):
 
 
 @test(alone=True)
-def unfenced_host_overwrites_a_disk_that_it_had_only_read_despite_the_setting_of_the_manual(t):
-    check_equal(Outage(t, advice_of_the_manual(), has_written=False).lost, {"ours": WRITES, "C": WRITES})
+def late_host_overwrites_nothing_on_a_disk_that_it_had_only_read(t):
+    check_equal(Outage(t, advice_of_the_manual(), has_written=False).lost, {"ours": 0, "C": WRITES})
+
+
+@test(alone=True)
+def late_host_overwrites_nothing_after_a_tool_has_had_its_lock(t):
+    check_equal(Outage(t, SHORT, ("ours",), lends_lock=True).lost, {"ours": 0})
+
+
+@test(alone=True)
+def late_host_overwrites_nothing_on_a_disk_that_the_new_vm_has_only_read(t):
+    check_equal(Outage(t, SHORT, ("ours",), new_vm_writes=False).lost, {"ours": 0})
 
 
 @test(alone=True)

@@ -100,9 +100,7 @@ def two_nodes_of_one_daemon_pass_the_lock_on(t):
 def lock_is_given_back_at_the_end(t):
     with Scene(t) as scene:
         ours = scene.ours()
-        check(scene.lockers() == [], "the lock is taken without a write")
-        ours.client.read(0, BLOCK)
-        check(scene.lockers() == [], "the lock is taken for a read")
+        wait_for(scene.lockers, 60, "the lock")
         ours.write().wait_writes(3)
         check(scene.owner()[1].startswith("auto "), scene.owner())
         ours.quit()

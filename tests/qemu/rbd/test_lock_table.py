@@ -9,11 +9,10 @@ import contextlib
 import errno
 import os
 import re
-import threading
 
 from lib.cell import TOP
 from lib.ceph import quick_keys
-from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, wait_for
+from lib.harness import Skip, cases, check, check_equal, wait_for
 from lib.nbd import StatusClient
 from lib.rbd import MIB, Served, c_cell, features, info, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
@@ -26,7 +25,7 @@ CORE = {
     (PLAIN, "written", "resize, rollback"),
     (PLAIN, "written", "qcow2"),
     (PLAIN, "backing", "snapshot, rollback"),
-    (NO_KEY, "reading", "shrink"),
+    (NO_KEY, "opened", "shrink"),
     (KEY, "backing", "shrink without passphrase"),
 }
 
@@ -38,8 +37,8 @@ class Scene:
         self.t, self.is_ours, self.kind, self.stack = t, is_ours, kind, stack
         self.cell = t.cell if is_ours else c_cell(t)
         self.ceph, self.spec, self.url = plain(t), spec(t), url(t)
-        # Brings the first client to rest after the command.
-        self.settle = lambda: None
+        # Whether the first client has a writer, and our driver.
+        self.takes_lock_back = False
 
     def create(self, is_qcow2):
         content = (some_bytes(BLOCK) + bytes(15 * BLOCK)) * 4
@@ -68,7 +67,7 @@ class Scene:
             options["encrypt"] = {"format": "luks", "key-secret": "k"}
         served = Served(self.t, cell=self.cell, writable=writable, **options)
         self.stack.enter_context(served.daemon)
-        served.client.daemon = served.daemon
+        served.client.daemon, self.takes_lock_back = served.daemon, self.is_ours and writable
         return self.stack.enter_context(served.client)
 
     def locks(self):
@@ -94,32 +93,14 @@ class Scene:
         return "refused"
 
 
-def reading(scene):
-    guest, stop = scene.serve(), threading.Event()
-
-    def read():
-        while not stop.wait(0.05):
-            for number in range(16):
-                guest.read(number * BLOCK, BLOCK)
-
-    def end():
-        stop.set()
-        thread.join()
-
-    def settle():
-        check(thread.is_alive(), "a read has failed")
-        end()
-        wait_for(lambda: not scene.locks(), 30, "the release of the lock", LONG_PAUSE)
-
-    thread = threading.Thread(target=read)
-    thread.start()
-    scene.stack.callback(end)
-    scene.settle = settle
+def opened(scene):
+    guest = scene.serve()
     scene.wait_for_lock()
+    return guest
 
 
 def read(scene):
-    scene.serve().read(0, BLOCK)
+    opened(scene).read(0, BLOCK)
 
 
 def status(scene):
@@ -154,7 +135,6 @@ def flushed(scene):
     guest = scene.serve()
     guest.write(scene.unused, bytes(BLOCK))
     scene.rbd("object-map", "check", scene.spec)
-    check_equal(scene.locks(), [])
     guest.flush()
     scene.wait_for_lock()
 
@@ -163,40 +143,42 @@ def backing(scene):
     guest = written(scene)
     scene.t.img("create", "-q", "-f", "qcow2", "top", str(guest.size))
     guest.daemon.unexport("r")
+    scene.takes_lock_back = False
     file = {"driver": "file", "filename": scene.t.path("top")}
     guest.daemon.add({"driver": "qcow2", "node-name": "top", "backing": None, "file": file})
     guest.daemon.command("blockdev-snapshot", node="r", overlay="top")
 
 
-def set_active(guest, *values):
+def set_active(scene, guest, *values):
     if guest.daemon.cell.version < (10, 0):
         raise Skip("this QEMU has no blockdev-set-active")
     guest.daemon.unexport("r")
+    scene.takes_lock_back = False
     for active in values:
         guest.daemon.command("blockdev-set-active", node_name="r", active=active)
 
 
 def inactive(scene):
-    set_active(written(scene), False)
+    set_active(scene, written(scene), False)
     wait_for(lambda: not scene.is_ours or not scene.locks(), 60, "the release of the lock")
 
 
 def reactivated(scene, before):
-    set_active(before(scene), False, True)
+    set_active(scene, before(scene), False, True)
     scene.wait_for_lock()
 
 
 def dead(scene):
     """The OSD drops the watch of a blocklisted client at once, and otherwise after 30 s."""
     written(scene).daemon.kill()
+    scene.takes_lock_back = False
     scene.ceph.blocklist("add", scene.locks()[0]["address"])
     wait_for(lambda: not scene.ceph.rbd_json("status", scene.spec)["watchers"], 60, "the end of the watch")
 
 
 ROWS = {
-    "opened": Scene.serve,
+    "opened": opened,
     "read": read,
-    "reading": reading,
     "status": status,
     "copying": copying,
     "written": written,
@@ -239,7 +221,8 @@ def measure(t, is_ours, kind, row, column, expected):
         ROWS[row](scene)
         results = [COMMANDS[command](scene) for command in column.split(", ")]
         check_equal(set(results[:-1]) - {"ok"}, set())
-        scene.settle()
+        if scene.takes_lock_back:
+            scene.wait_for_lock()
         # The second client has exited, so a lock is the first client's.
         check_equal(results[-1] + ("+" if scene.locks() else ""), expected)
 

@@ -310,12 +310,18 @@ def source_killed_before_the_switch_over_keeps_the_lock_until_it_is_shut_out(t):
         heir.wait_writes()
 
 
+def has_passed_on(scene):
+    """Whether the later of the image's two clients has the lock."""
+    target = max(one["client"] for one in scene.ceph.rbd_json("status", scene.spec)["watchers"])
+    return [locker for locker, _, _ in scene.lockers()] == [f"client.{target}"]
+
+
 @test()
 def source_killed_after_the_switch_over_is_not_missed(t):
     with moving(t) as scene:
         source, target = moved(scene)
-        # It had writes in flight, and gives the lock back when they have ended.
-        wait_for(lambda: scene.lockers() == [], SOON, "the source giving the lock back")
+        # The source had writes in flight, and gives the lock back when they have ended.
+        wait_for(lambda: has_passed_on(scene), SOON, "the target taking the lock")
         source.kill()
         begin = time.monotonic()
         target.write().wait_writes(1, SOON)
@@ -339,9 +345,10 @@ def guest_whose_source_is_killed_at_once_leaves_no_lock(t):
         disk, mix = here.disk("r", queues=1), Mix(7, 128, place=free_place)
         disk.plug_into(there)
         storm({disk: mix}, 20)
+        owner = scene.owner()
         Move(here, there).finish()
         here.kill()
-        check_equal(scene.lockers(), [])
+        check(owner not in scene.lockers(), "the source has left its lock")
         disk.move_to(there)
         begin = time.monotonic()
         storm({disk: mix}, 20)
@@ -412,17 +419,6 @@ def go_back(scene, source, target):
     target.kill()
     source.daemon.command("cont")
     source.write()
-
-
-@test()
-def target_killed_before_its_first_write_has_no_lock(t):
-    with moving(t) as scene:
-        source, target = moved(scene)
-        begin = time.monotonic()
-        go_back(scene, source, target)
-        source.wait_writes(1, SOON)
-        t.note(f"the source writes again after {time.monotonic() - begin:.2f} s")
-        source.wait_writes()
 
 
 @test()

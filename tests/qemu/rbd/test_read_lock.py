@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The exclusive lock that a guest's reads acquire before its first write, beside a writer, a live
-migration and a full pool."""
+"""The exclusive lock of a guest that has only read, beside a writer, a live migration and a full pool."""
 
 import time
 
@@ -107,10 +106,8 @@ def guest_migrates_during_its_boot_and_the_lock_follows(t):
         Move(source, target).finish()
         target.take_over(source)
         wait_for(lambda: target.status() == "running", 60, "the target")
-        check_equal(lockers(t), [])
-        check(
-            wait_for(lambda: scan_as_guest(target) or lockers(t), 60, "the target's lock") != before, before
-        )
+        check(wait_for(lambda: lockers(t), 60, "the target's lock") != before, before)
+        scan_as_guest(target)
         compare(bytes(target.works().content), exported(t), "the image")
 
 

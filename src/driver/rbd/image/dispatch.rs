@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use super::cache::{Admission, WriteBack};
-use super::chain::{read_start, BlockStatus, Reading};
+use super::chain::{read_start, BlockStatus};
 use super::objects::Journaled;
 use super::operations::{find_snapshot, Progress, Task};
 use super::state::{Purpose, SharedGuard};
@@ -157,10 +157,7 @@ impl Image {
                 self.refresh.validate(rq, sources).await
             };
             let needs = if dirty.is_empty() { Access::Read } else { Access::Write };
-            let reading = chain.read_ahead().begin_read();
-            if self.state.header().readiness.has(Reason::NotLocked) {
-                self.lock_for_read_ahead(range, &config, &reading);
-            }
+            let _reading = chain.read_ahead().begin_read();
             self.restart(rq, needs, attempt).await?;
             self.refresh.validate_snapshot(rq).await?;
         }
@@ -192,19 +189,6 @@ impl Image {
             return Err(Errno::EINVAL.into());
         }
         Ok(())
-    }
-
-    /// Has the worker acquire a free lock, if the read-ahead could have served a read with it. Does not wait.
-    // DIVERGES: quick small reads of a writable disk acquire a free lock. A boot makes most of its reads
-    // before its first write. With librbd only a write acquires the lock.
-    // Test: `rbd_guest_that_has_not_written_acquires_a_free_lock_and_reads_ahead`.
-    fn lock_for_read_ahead(&self, range: ByteRange, config: &Config, reading: &Reading<'_>) {
-        let owner = self.state.owner();
-        let would_help =
-            config.reads_own_data_ahead && range.bytes().unsigned_abs() <= config.read_ahead_block;
-        if would_help && owner.policy().want_for_reads(|| reading.pay()) {
-            owner.jobs.add(Job::AcquireOptional);
-        }
     }
 
     /// See [`Rbd::write`](crate::driver::rbd::Rbd::write).
@@ -332,13 +316,6 @@ impl Image {
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
         let _tracked = self.state.requests().track(Io::FLUSH);
         self.cache.saw_flush();
-        let owner = self.state.owner();
-        // DIVERGES: a flush acquires only a free lock. A request for it would take the lock from a VM after
-        // `qemu-img resize`. librbd requests the lock, and waits for it.
-        // Test: `rbd_flush_of_a_guest_takes_a_free_lock_back`.
-        if owner.header.readiness.has(Reason::NotLocked) && owner.policy().want_for_flush() {
-            owner.jobs.add(Job::AcquireOptional);
-        }
         self.make_durable(rq).await
     }
 
@@ -419,9 +396,7 @@ impl Image {
         }
         self.state.check_not_removed()?;
         let owner = self.state.owner();
-        if self.state.data().snapshot.is_none()
-            && (owner.header.readiness.has(Reason::NotLocked) || owner.policy().is_for_reads())
-        {
+        if self.state.data().snapshot.is_none() && owner.header.readiness.has(Reason::NotLocked) {
             let acquired = Box::pin(self.lock.acquire_for_status(rq, self.chain.may_have_valid_map())).await;
             owner.header.ignore("the lock for block status", acquired);
         }

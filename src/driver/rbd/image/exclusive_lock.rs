@@ -102,30 +102,13 @@ impl ExclusiveLock {
     /// # Errors
     /// Why nothing can be written.
     pub(super) async fn shared(&self, rq: &Request, purpose: Purpose) -> Result<SharedGuard<'_>, Error> {
-        loop {
-            let guard = match self.state.try_shared() {
-                Some(guard) => guard,
-                // On the heap, which keeps the future of a write small.
-                None => Box::pin(self.shared_if(rq, purpose, || true)).await?.or_broken()?,
-            };
-            // Under the guard, as reads may have acquired the lock while this request waited.
-            if self.owner().begin_write() {
-                return Ok(guard);
-            }
-            Box::pin(self.confirm(rq, Motive::Write)).await?;
-        }
-    }
-
-    /// Gives a lock for reads another motive, if the cluster confirms the lock: from now on it counts without
-    /// a lease. False if another client has broken the lock.
-    async fn confirm(&self, rq: &Request, motive: Motive) -> Result<bool, Error> {
-        let owner = self.owner();
-        if owner.lock.state() == State::Locked && owner.find_own_cookie(rq).await?.is_none() {
-            owner.transition(Event::Doubt);
-            return Ok(false);
-        }
-        owner.policy().want(motive);
-        Ok(true)
+        let guard = match self.state.try_shared() {
+            Some(guard) => guard,
+            // On the heap, which keeps the future of a write small.
+            None => Box::pin(self.shared_if(rq, purpose, || true)).await?.or_broken()?,
+        };
+        self.owner().begin_write();
+        Ok(guard)
     }
 
     /// Tries to acquire the lock for block status, which `has_map` if it would use the owner's object map.
@@ -136,13 +119,10 @@ impl ExclusiveLock {
     pub(super) async fn acquire_for_status(&self, rq: &Request, has_map: bool) -> Result<(), Error> {
         let (owner, _attempt) = (self.owner(), self.status_attempt.write(rq).await?);
         let features = self.state.context().peek(|context| context.features);
-        if !features.is_some_and(|features| owner.policy().want_for_status(features, has_map)) {
-            Ok(())
-        } else if owner.lock.state() == State::Locked {
-            self.confirm(rq, Motive::BlockStatus).await.map(drop)
-        } else {
-            self.acquire_optional(rq).await
+        if features.is_some_and(|features| owner.policy().want_for_status(features, has_map)) {
+            self.acquire_optional(rq).await?;
         }
+        Ok(())
     }
 
     /// As [`ExclusiveLock::shared`], for work that another request may do meanwhile. `None` as soon as
@@ -252,9 +232,6 @@ impl ExclusiveLock {
             self.state.require_refresh();
         }
         self.make_ready(rq, &mut guard, purpose).await?;
-        while self.owner().policy().is_for_reads() && !self.confirm(rq, motive_of(purpose)).await? {
-            self.make_ready(rq, &mut guard, purpose).await?;
-        }
         self.renew_trust(rq, Instant::now()).await?;
         // Dirty bytes are newer than all entries of the journal.
         if purpose != Purpose::Replay {
@@ -539,22 +516,26 @@ impl ExclusiveLock {
     /// blocklisting.
     pub(super) async fn acquire_optional(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
-        if owner.policy().missed().is_none() {
+        if !owner.policy().misses() {
             return Ok(());
         }
-        // The image may have been demoted while the node was inactive.
+        let mut guard = self.state.context().block_writes(rq).await?;
+        // The last owner may have demoted the image.
+        self.refresh.refresh_if_required(rq, &mut guard).await?;
         if self.state.needs_replay() {
             journal::check_primary(rq, self.state.header()).await?;
         }
-        let mut guard = self.state.context().block_writes(rq).await?;
         let mut cookie = owner.cookie.write(rq).await?;
         let Some(watch) = owner.watcher.working_handle() else { return Ok(()) };
         // A new lock would pass for the proof that no other client has had it.
         owner.header.check_not_blocklisted()?;
-        let Some(motive) = owner.policy().missed() else { return Ok(()) };
+        if !owner.policy().misses() {
+            return Ok(());
+        }
+        owner.policy().want(Motive::Use);
         guard.map = None;
         let asked = clock::coarse();
-        let taken = owner.try_acquire(rq, watch, &mut cookie, &mut Attempts::new(motive)).await;
+        let taken = owner.try_acquire(rq, watch, &mut cookie, &mut Attempts::new(Motive::Use)).await;
         drop(cookie);
         let taken = match taken {
             Ok(Next::Acquired) => self.post_acquire(rq, &mut guard, asked).await,

@@ -95,6 +95,7 @@ impl Owner {
         self.header.stats.event("other clients get time to renew their watches");
         for _ in 0..RENEWAL_SECONDS {
             rq.sleep(Duration::from_secs(1)).await?;
+            self.watcher.check_open()?;
             self.header.check_space(rq).await?;
         }
         *renewal = Renewal::Done(Instant::now());

@@ -375,7 +375,7 @@ impl Owner {
 
     /// Breaks the lock of a dead owner. `seen` is the lock info from before the owner was notified. False if
     /// another client has broken or acquired the lock meanwhile.
-    async fn break_lock(
+    pub(super) async fn break_lock(
         &self,
         rq: &Request,
         owner: &Locker,

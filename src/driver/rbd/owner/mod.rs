@@ -6,12 +6,12 @@
 
 mod absence;
 pub(super) mod acquire;
+mod arrival;
 mod forward;
 pub(super) mod lock;
 pub(super) mod object_map;
 pub(super) mod policy;
 mod quiesce;
-mod read_lock;
 pub(super) mod requests;
 mod roll_call;
 pub(super) mod snapshot_maps;
@@ -20,7 +20,6 @@ mod turns;
 pub(super) mod watch;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
@@ -66,8 +65,6 @@ pub(super) struct Owner {
     /// Held while a list of watchers is judged. Lock order: after the cookie.
     renewal: RwLock<Renewal>,
     policy: Mutex<Policy>,
-    /// The round trips that the lock has saved reads.
-    saved: AtomicU64,
     turns: Turns,
     /// The requests that this client has forwarded, each with its result once the owner has notified it.
     forwarded: Mutex<HashMap<RequestId, Option<i32>>>,
@@ -89,7 +86,6 @@ impl Owner {
             refused: Mutex::default(),
             renewal: RwLock::new(Renewal::Unknown),
             policy: Mutex::default(),
-            saved: AtomicU64::new(0),
             turns: Turns::default(),
             forwarded: Mutex::default(),
             requests: Arc::default(),
@@ -106,19 +102,13 @@ impl Owner {
             is_exclusive,
             needs_replay: readiness.has(Reason::NeedsReplay),
             is_current: readiness.is_ready_but_for_any([Reason::NotLocked, Reason::NeedsReplay].into_iter()),
-            saved: self.saved.load(Ordering::Relaxed),
         };
         policy.check();
         policy
     }
 
     /// See [`Policy::begin_write`]. Cheap enough for each write.
-    pub(super) fn begin_write(&self) -> bool {
-        self.policy.lock().begin_write()
-    }
-
-    /// Records that the lock has saved a read a round trip.
-    pub(super) fn count_saved(&self) {
-        self.saved.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn begin_write(&self) {
+        self.policy.lock().begin_write();
     }
 }

@@ -5,7 +5,7 @@
 //! an operation. No I/O. `docs/rbd-lock.md` has the measured results.
 //!
 //! A client takes the lock only for a [`Motive`], and [`Motive::step`] says what it does about another
-//! holder. It keeps the lock until a [`Release`]. After a release, only a new motive takes the lock again.
+//! holder. It keeps the lock until a [`Release`]. A node with a writer takes it back when it is free.
 //!
 //! Each request has its own motive, so one command may have several. `qemu-img snapshot` first reads the
 //! image to probe its format: with a journal, it has the lock before its rollback. A tool whose growth was
@@ -15,8 +15,7 @@ use std::collections::HashSet;
 use std::mem;
 use std::time::{Duration, Instant};
 
-use super::lock::{State, GRACE};
-use super::read_lock::ReadLock;
+use super::lock::State;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::refusal::Access;
@@ -27,16 +26,12 @@ const STATUS_RETRY: Duration = Duration::from_secs(5);
 /// Why this client wants the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Motive {
-    /// Quick small reads. This lock counts only under a lease, and is released when it no longer pays.
-    ReadAhead,
-    /// A flush. The lock protects the flushed writes from a rollback.
-    Flush,
-    /// The client has released the lock for a migration that has failed, or for an earlier client.
-    Return,
-    /// Block status. The lock saves a round trip for each hole, and protects a running copy from a rollback.
+    /// The node has a writer, has become active again, or is asked for block status. The lock protects the
+    /// image from a rollback, lets reads use the read-ahead and the object map, and makes the next owner
+    /// blocklist this client.
     // DIVERGES: block status breaks no lock. librbd blocklists a VM that is only frozen, for a reader.
     // Test: `rbd_status_leaves_the_lock_to_an_owner_without_a_watch`.
-    BlockStatus,
+    Use,
     /// A rollback, which would destroy the disk of a live owner.
     Rollback,
     /// A tool's first write, if it is past the end. Only a format such as qcow2 writes there, and its tables
@@ -83,7 +78,7 @@ impl Motive {
     pub(super) fn step(self, holder: Holder) -> Step {
         use Step::{Break, Fail, Request, Skip, Wait};
         let [user, live, silent, dead] = match self {
-            Self::ReadAhead | Self::Flush | Self::Return | Self::BlockStatus => [Skip, Skip, Skip, Skip],
+            Self::Use => [Skip, Skip, Skip, Skip],
             Self::Rollback => [Fail, Fail, Fail, Break],
             Self::Growth => [Wait, Fail, Wait, Break],
             Self::Write | Self::Replay => [Wait, Request, Request, Break],
@@ -130,8 +125,6 @@ impl Motive {
 pub(crate) enum Release {
     /// Another client has requested the lock, or this client can't replay the journal.
     Requested,
-    /// The lock is for the read-ahead, and no longer pays.
-    Unused,
     /// The cluster may list this client as the owner, although the client doesn't use the lock.
     Stale,
     /// The node is inactivated or closed, or the process exits.
@@ -192,8 +185,6 @@ pub(super) struct Facts {
     pub(super) needs_replay: bool,
     /// The client is not blocklisted, has a watch, and knows the header.
     pub(super) is_current: bool,
-    /// The round trips that the lock has saved reads since the open.
-    pub(super) saved: u64,
 }
 
 /// The decisions about the lock of an open image, and all that they remember.
@@ -204,7 +195,7 @@ pub(crate) struct Policy {
     /// The node could be opened for writing: see [`Policy::set_lockable`].
     is_lockable: bool,
     /// Why this client has last taken the lock, or tried to. `None` once it gives the lock up by itself. The
-    /// motive outlasts a release on request, but causes no attempt by itself.
+    /// motive outlasts a release on request.
     motive: Option<Motive>,
     /// The node has begun a write or a discard.
     has_written: bool,
@@ -215,6 +206,8 @@ pub(crate) struct Policy {
     has_had_writer: bool,
     /// The claim has begun since it became due.
     is_claimed: bool,
+    /// See [`Policy::begin_arrival`].
+    has_arrived: bool,
     /// No guest has run on the node, here or on the source of a migration.
     is_new: bool,
     /// See [`Policy::has_found_no_owner`].
@@ -226,14 +219,13 @@ pub(crate) struct Policy {
     promised_to: Option<u64>,
     /// Why the node's writer was refused.
     refusal: Option<Refusal>,
-    for_reads: ReadLock,
     /// When block status has last tried to acquire the lock.
     status_attempt: Option<Instant>,
 }
 
 /// Taking the lock.
 impl Policy {
-    /// Records why this client has acquired the lock, or has confirmed a lock for reads.
+    /// Records why this client has acquired the lock.
     pub(crate) fn want(&mut self, motive: Motive) {
         self.motive = Some(motive);
     }
@@ -244,16 +236,18 @@ impl Policy {
         self.is_lockable = is_lockable;
     }
 
-    /// Records a write or a discard. False if the cluster has to confirm a lock for reads first. Needs no
-    /// [`Facts`].
-    pub(super) fn begin_write(&mut self) -> bool {
-        if self.is_for_reads() {
-            return false;
-        }
+    /// Records a write or a discard. Needs no [`Facts`].
+    pub(super) fn begin_write(&mut self) {
         self.has_written = true;
         // A write replaces any other motive.
         self.motive = self.motive.and(Some(Motive::Write));
-        true
+    }
+
+    /// Whether the owner's object map counts for reads only under a lease. A client that is cut off does not
+    /// learn that its lock was broken. One that has written trusts its map all the same, as librbd does.
+    /// Before that, librbd would have no lock, and would wait for the cluster.
+    pub(crate) fn needs_lease(&self) -> bool {
+        self.writes() && !self.has_written
     }
 
     /// Whether a write past the end is that of a tool, and so has [`Motive::Growth`]. A running guest, the
@@ -268,81 +262,56 @@ impl Policy {
         (!self.is_read_only || self.is_lockable) && !self.is_inactive()
     }
 
-    /// Whether a read that the read-ahead could have served tries the lock.
-    pub(crate) fn want_for_reads(&mut self, is_worth_it: impl FnOnce() -> bool) -> bool {
-        self.writes()
-            && self.may_take_unasked()
-            && self.facts.state == State::Unlocked
-            && self.for_reads.begin(Instant::now(), self.facts.saved, is_worth_it)
-            && self.try_for(Motive::ReadAhead)
+    /// Whether the node has a writer, and so wants the lock without a request. With `exclusive` it claims the
+    /// lock instead.
+    pub(crate) fn wants_for_writer(&self) -> bool {
+        self.writes() && !self.facts.is_exclusive && self.facts.state != State::Disabled
     }
 
-    /// Whether a flush tries the lock.
-    pub(crate) fn want_for_flush(&mut self) -> bool {
-        self.writes() && self.may_take_unasked() && self.try_for(Motive::Flush)
+    /// True if [`Policy::wants_for_writer`] has begun to hold. The setting and the feature may come and go at
+    /// any time.
+    pub(crate) fn begin_arrival(&mut self) -> bool {
+        let wants = self.wants_for_writer();
+        !mem::replace(&mut self.has_arrived, wants) && wants && self.facts.state != State::Locked
     }
 
-    /// Whether block status tries the lock, or confirms a lock for reads. As in librbd it does so if the
-    /// image has a valid map for fast diffs; also on a read-only node.
+    /// Whether block status tries the lock. As in librbd it does so if the image has a valid map for fast
+    /// diffs; also on a read-only node. With `exclusive` only the claim takes the lock, and with a journal
+    /// only the replay.
     pub(crate) fn want_for_status(&mut self, features: Features, has_map: bool) -> bool {
-        let suits = has_map && features.contains(Features::FAST_DIFF);
-        if !suits || !self.is_lockable || !self.may_take_unasked() {
-            return false;
-        }
-        if self.facts.state == State::Locked {
-            return self.is_for_reads();
-        }
-        let is_due = self.status_attempt.is_none_or(|last| last.elapsed() >= STATUS_RETRY)
-            && self.try_for(Motive::BlockStatus);
+        let Facts { is_current, needs_replay, is_exclusive, .. } = self.facts;
+        let is_due = has_map
+            && features.contains(Features::FAST_DIFF)
+            && self.is_lockable
+            && is_current
+            && !needs_replay
+            && !is_exclusive
+            && self.status_attempt.is_none_or(|last| last.elapsed() >= STATUS_RETRY)
+            && self.want_if_free();
         self.status_attempt = is_due.then(Instant::now).or(self.status_attempt);
         is_due
     }
 
-    /// Whether a request that changes nothing may take the lock. With `exclusive` only the claim takes it,
-    /// and with a journal only the replay.
-    fn may_take_unasked(&self) -> bool {
-        self.facts.is_current && !self.facts.needs_replay && !self.facts.is_exclusive && !self.is_inactive()
-    }
-
-    /// Records an optional motive, unless this client has the lock or is acquiring it.
-    fn try_for(&mut self, motive: Motive) -> bool {
-        let is_due = self.facts.state == State::Unlocked;
+    /// Records [`Motive::Use`], unless this client has the lock, is acquiring it, or is inactive.
+    pub(crate) fn want_if_free(&mut self) -> bool {
+        let is_due = self.facts.state == State::Unlocked && !self.is_inactive();
         if is_due {
-            self.want(motive);
+            self.want(Motive::Use);
         }
         is_due
     }
 
-    /// The optional motive for an attempt that one of the other methods has asked for, if this client still
-    /// wants the lock and doesn't have it.
-    pub(crate) fn missed(&self) -> Option<Motive> {
-        let motive = self.motive.filter(|_| self.facts.state == State::Unlocked && !self.is_inactive())?;
-        Some(if motive.is_optional() { motive } else { Motive::Return })
-    }
-
-    /// Records that another client has released the lock. Returns when this client takes the lock back.
-    pub(crate) fn other_has_released(&mut self) -> Option<Duration> {
-        self.for_reads.try_again_after(GRACE);
-        // Further clients may be waiting for the lock.
-        self.withholds_lock().then_some(GRACE)
+    /// Whether this client still wants the lock, and doesn't have it.
+    pub(crate) fn misses(&self) -> bool {
+        self.motive.is_some() && self.facts.state == State::Unlocked && !self.is_inactive()
     }
 }
 
 /// Keeping the lock, and giving it up.
 impl Policy {
-    /// Whether only the read-ahead wants the lock.
-    pub(crate) fn is_for_reads(&self) -> bool {
-        self.motive == Some(Motive::ReadAhead)
-    }
-
-    /// Whether this client wants the lock until another client asks for it.
-    fn wants_to_stay(&self) -> bool {
-        self.motive.is_some() && !self.is_for_reads()
-    }
-
     /// Whether this client withholds the lock from later clients, so that the image has one writer.
     pub(crate) fn withholds_lock(&self) -> bool {
-        self.facts.is_exclusive && self.has_writer() && self.wants_to_stay()
+        self.facts.is_exclusive && self.has_writer() && self.motive.is_some()
     }
 
     /// Decides on a request for the lock by the client with this instance id.
@@ -359,27 +328,18 @@ impl Policy {
         self.withholds_lock() && self.earlier.as_ref().is_some_and(is_later)
     }
 
-    /// Measures what a lock for reads saves. Returns whether the lock has stopped paying. Call this about
-    /// once a second.
-    pub(crate) fn poll_unused(&mut self) -> bool {
-        self.facts.state == State::Locked
-            && self.is_for_reads()
-            && self.for_reads.has_stopped_paying(Instant::now(), self.facts.saved)
-    }
-
     /// Whether a release is still due, now that writes are blocked.
     pub(crate) fn releases(&self, reason: Release) -> bool {
         match reason {
             Release::Requested => !self.withholds_lock_from(self.promised_to),
-            Release::Unused => self.is_for_reads(),
             Release::Stale => self.facts.state.is_stale(),
             Release::Leaving => true,
         }
     }
 
-    /// Stops wanting the lock. A lock for reads still needs its lease until it is released.
+    /// Stops wanting the lock.
     pub(crate) fn give_up(&mut self) {
-        self.motive.take_if(|motive| *motive != Motive::ReadAhead);
+        self.motive = None;
     }
 }
 
@@ -393,9 +353,8 @@ impl Policy {
     }
 
     /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too.
-    /// A lock for reads serves nothing: librbd would not have it.
     pub(crate) fn is_serving(&self) -> bool {
-        self.facts.state == State::Locked && self.wants_to_stay()
+        self.facts.state == State::Locked && self.motive.is_some()
     }
 
     /// Whether this client declines an operation if the image is encrypted and the node has no key. The
@@ -405,7 +364,7 @@ impl Policy {
             matches!(operation, Operation::Flatten | Operation::Resize { .. } | Operation::Migrate);
         // A writer without the key uses the raw image as its disk. A client that has not written since it
         // took the lock counts as a reader.
-        let is_writer = self.has_written && !matches!(self.motive, Some(Motive::Flush | Motive::BlockStatus));
+        let is_writer = self.has_written && self.motive != Some(Motive::Use);
         // A lock that is kept goes to no requester.
         needs_key && !is_writer && !self.withholds_lock()
     }
@@ -425,8 +384,9 @@ impl Policy {
 
     /// Gives the lock up for another process.
     pub(crate) fn inactivate(&mut self) {
-        let had_lock = self.facts.state == State::Locked && self.wants_to_stay();
+        let had_lock = self.facts.state == State::Locked && self.motive.is_some();
         (self.activity, self.is_new, self.is_claimed) = (Activity::Inactive { had_lock }, false, false);
+        self.has_arrived = false;
         self.give_up();
     }
 
@@ -436,7 +396,7 @@ impl Policy {
         let Activity::Inactive { had_lock } = self.activity else { return false };
         self.activity = Activity::Activated;
         if had_lock {
-            self.want(Motive::Return);
+            self.want(Motive::Use);
         }
         had_lock
     }
@@ -462,7 +422,7 @@ impl Policy {
         if self.writer == Writer::Committed {
             return false;
         }
-        self.set_writer(Writer::Prepared);
+        self.writer = Writer::Prepared;
         self.is_claimed = false;
         self.is_new &= self.must_claim();
         self.begin_claim()
@@ -471,7 +431,7 @@ impl Policy {
     /// Commits a change of the permissions.
     pub(crate) fn commit_writer(&mut self, has_writer: bool) {
         self.has_had_writer |= has_writer;
-        self.set_writer(if has_writer { Writer::Committed } else { Writer::None });
+        self.writer = if has_writer { Writer::Committed } else { Writer::None };
     }
 
     /// Takes a prepared permission back.
@@ -486,12 +446,6 @@ impl Policy {
         }
         if !self.has_had_writer {
             self.arrive();
-        }
-    }
-
-    fn set_writer(&mut self, writer: Writer) {
-        if mem::replace(&mut self.writer, writer) == Writer::None {
-            self.for_reads.try_again_after(Duration::ZERO);
         }
     }
 

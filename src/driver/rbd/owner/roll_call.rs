@@ -41,7 +41,29 @@ impl Role {
     }
 }
 
+/// The watchers that a roll call has found.
+pub(super) struct Roll {
+    pub(super) answered: Vec<(ClientId, Role)>,
+    pub(super) silent: Vec<ClientId>,
+}
+
+impl Roll {
+    pub(super) fn has(&self, id: ClientId) -> bool {
+        self.silent.contains(&id) || self.answered.iter().any(|(who, _)| *who == id)
+    }
+}
+
 impl Owner {
+    /// Asks all watchers for their roles. `None` if this client is not among them: then others may be
+    /// missing, too.
+    pub(super) async fn roll(&self, rq: &Request) -> Result<Option<Roll>, Error> {
+        let answers = self.header.notify(rq, &Message::RollCall, ROLL_CALL_TIMEOUT).await;
+        let reply = Reply::decode(answers.bytes())?;
+        let answered = reply.acks.iter().map(|(who, payload)| (*who, Role::decode(payload))).collect();
+        let is_whole = self.client().is_some_and(|client| reply.was_watching(client));
+        Ok(is_whole.then_some(Roll { answered, silent: reply.timeouts }))
+    }
+
     /// Makes the roll call, unless that was done for the node's writer. Returns a pause if it has to be
     /// repeated: the lock's owner has not answered a newcomer, and is either dead or slow; a full pool may
     /// hide other clients from a newcomer; or this client has no watch.
@@ -61,15 +83,11 @@ impl Owner {
         let is_newcomer = self.policy().is_newcomer() && self.lock.state() != State::Locked;
         let info = if is_newcomer { Some(self.header.lock_info(rq).await?) } else { None };
         let requested = Instant::now();
-        let answers = self.header.notify(rq, &Message::RollCall, ROLL_CALL_TIMEOUT).await;
-        let reply = Reply::decode(answers.bytes())?;
-        if !self.client().is_some_and(|client| reply.was_watching(client)) {
-            return Ok(Some(RETRY));
-        }
+        let Some(roll) = self.roll(rq).await? else { return Ok(Some(RETRY)) };
         // A client that has not answered has no role.
-        let answered = reply.acks.iter().map(|(who, payload)| (who.instance, Some(Role::decode(payload))));
+        let answered = roll.answered.iter().map(|(who, role)| (who.instance, Some(*role)));
         let others: Vec<_> = answered
-            .chain(reply.timeouts.iter().map(|who| (who.instance, None)))
+            .chain(roll.silent.iter().map(|who| (who.instance, None)))
             .filter(|(instance, role)| !self.header.is_own(*instance) && *role != Some(Role::Reader))
             .collect();
         if let Some(info) = info {
@@ -95,7 +113,7 @@ impl Owner {
                 *self.other_owner.lock() = Some(name);
                 return Ok(Some(RETRY));
             }
-            let is_absent = |id: &ClientId| !self.header.is_own(id.instance) && !reply.was_watching(*id);
+            let is_absent = |id: &ClientId| !self.header.is_own(id.instance) && !roll.has(*id);
             let absent = info.auto_owner().map(client_of).filter(is_absent);
             if absent.is_none() {
                 self.policy().find_no_owner();

@@ -184,6 +184,11 @@ impl ImageWatcher {
         }
     }
 
+    /// Fails with `ENOMEDIUM` once the image is being closed.
+    pub(super) fn check_open(&self) -> Result<(), Errno> {
+        (!self.state.lock().is_closed).then_some(()).ok_or(Errno::ENOMEDIUM)
+    }
+
     /// Whether the first watch was registered. A reader may lack the permission.
     pub(crate) fn has_first(&self) -> bool {
         self.state.lock().has_first

@@ -28,7 +28,7 @@ mod status;
 mod unlocked_map;
 mod walk;
 
-pub(crate) use caches::{ReadAhead, Reading};
+pub(crate) use caches::ReadAhead;
 pub(crate) use migration::MigrationTarget;
 pub(crate) use parent::{parent_error, Parent, ParentLink, Parents};
 pub(crate) use read::{read_raw, read_start};
@@ -395,7 +395,7 @@ impl Chain {
         let (ancestry, layout) = (self.ancestry(), self.state.layout());
         let by_map = |map: &ObjectMap, part| status::by_map(layout, map, part);
         let find = async |own: OwnMap<'_>| self.find_status(rq, &ancestry, want_zero, range, own).await;
-        if self.state.is_lock_owner() && self.trusts_lock() {
+        if self.state.is_lock_owner() {
             let own = |part| {
                 self.with_own_map(|context| context.valid_map().map(|map| by_map(&map.states(), part)))?
             };
@@ -480,20 +480,10 @@ impl Chain {
     }
 
     /// Whether the owner of the lock may use its object map instead of a round trip.
-    ///
-    /// A client that is cut off does not learn that its lock was broken. A writer trusts its map all the
-    /// same, as librbd does. A lock for reads counts only under a lease, as librbd may have no lock then, and
-    /// wait for the cluster.
     fn trusts_lock(&self) -> bool {
         let owner = self.state.owner();
-        if !owner.policy().is_for_reads() {
-            return true;
-        }
-        let is_leased = self.state.tenure().is_some_and(|tenure| self.read_ahead().is_leased(owner, tenure));
-        if is_leased {
-            owner.count_saved();
-        }
-        is_leased
+        let needs_lease = owner.policy().needs_lease();
+        !needs_lease || self.state.tenure().is_some_and(|tenure| self.read_ahead().is_leased(owner, tenure))
     }
 
     /// False if the header shows that the image has no valid object map.

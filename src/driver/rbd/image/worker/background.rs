@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 
+use super::claim;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::image::objects::Unmark;
@@ -84,6 +85,7 @@ async fn run(rq: &Request, image: &Image, job: Job) {
 async fn try_run(rq: &Request, image: &Image, job: Job) -> Result<(), Error> {
     let state = &image.state;
     match job {
+        Job::Arrive => claim::arrive(rq, image).await.inspect_err(|error| claim::retry(image, job, error))?,
         Job::NotifyAcquired => state.owner().notify_lock(rq, Message::AcquiredLock).await,
         Job::ReadPoolSettings => state.settings().read_pool(rq).await?,
         Job::StoreTimestamps => {

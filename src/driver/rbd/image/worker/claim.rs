@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! One writer: with the map option `exclusive` a node *claims* the exclusive lock as soon as it has a writer.
+//! A node wants the exclusive lock as soon as it has a writer. It takes a free lock in the background. With
+//! the map option `exclusive` it *claims* the lock.
 //!
 //! The node's access mode does not show that it has a writer: libvirt opens backing images and read-only
 //! disks for writing, too. QEMU's permission to write does, and QEMU locks files by it. The target of a
@@ -11,14 +12,17 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use super::wait::{ACTIVATIONS, TIMEOUT};
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::State as Lock;
-use crate::host::qemu;
+use crate::errno::{Errno, ToErrno};
+use crate::host::{qemu, Request};
 
 /// How long a hot-plug waits for the claim. The VM stands still meanwhile.
 const HOT_PLUG_TIMEOUT: Duration = Duration::from_millis(500);
+/// The pause before another attempt that no request waits for.
+const RETRY: Duration = Duration::from_secs(5);
 
 /// Prepares QEMU's permission to write. Main loop; for the node's first writer this blocks as [`wait`].
 ///
@@ -37,11 +41,59 @@ pub(super) fn prepare(image: &Image) -> Result<(), Error> {
     Ok(())
 }
 
-/// Claims the lock in the background if that has become due. Does not block.
+/// Has the lock claimed or tried in the background, if that has become due. Does not block.
+// DIVERGES: a node with a writer takes the lock before any request. With librbd, a VM that has only read is
+// neither protected from a rollback, nor blocklisted by its successor.
+// Test: `rbd_writer_takes_a_free_lock_before_any_request`.
 pub(super) fn poll(image: &Image) {
+    let owner = image.state.owner();
     warn_if_unprotected(image);
-    if image.state.owner().policy().begin_claim() {
-        image.state.owner().jobs.add(Job::Claim);
+    if owner.policy().begin_claim() {
+        owner.jobs.add(Job::Claim);
+    }
+    poll_arrival(image);
+}
+
+/// The part of [`poll`] for a node without the map option.
+pub(super) fn poll_arrival(image: &Image) {
+    if image.state.owner().policy().begin_arrival() {
+        image.state.owner().jobs.add(Job::Arrive);
+    }
+}
+
+/// Runs [`Job::Arrive`].
+///
+/// # Errors
+/// As [`Owner::arrive`](crate::driver::rbd::owner::Owner::arrive).
+pub(super) async fn arrive(rq: &Request, image: &Image) -> Result<(), Error> {
+    let owner = image.state.owner();
+    if !owner.policy().wants_for_writer() {
+        return Ok(());
+    }
+    if let Some(pause) = owner.arrive(rq, true).await.inspect_err(|error| image.lock.report(error))? {
+        owner.jobs.add_after(Job::Arrive, pause);
+        return Ok(());
+    }
+    let mut policy = owner.policy();
+    if policy.wants_for_writer() && policy.want_if_free() {
+        owner.jobs.add(Job::AcquireOptional);
+    }
+    Ok(())
+}
+
+/// Has a node with a writer try the lock after a delay, as it may be free by then. Any thread; does not
+/// block.
+pub(super) fn take_back(image: &Image, delay: Duration) {
+    if image.state.owner().policy().writes() {
+        image.state.owner().jobs.add_after(Job::AcquireOptional, delay);
+    }
+}
+
+/// Repeats a job for the lock that an outage or a full pool has failed. An idle VM has no request that would.
+pub(super) fn retry(image: &Image, job: Job, error: &Error) {
+    if (error.errno() == Errno::ETIMEDOUT || is_full(error.errno())) && image.state.owner().policy().writes()
+    {
+        image.state.owner().jobs.add_after(job, RETRY);
     }
 }
 

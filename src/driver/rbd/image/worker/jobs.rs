@@ -16,12 +16,15 @@ use crate::driver::rbd::format::notify::{encode_response, Message};
 use crate::driver::rbd::image::cache::WriteBack;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
+use crate::driver::rbd::owner::lock::GRACE;
 use crate::driver::rbd::owner::policy::Release;
 use crate::errno::ToErrno;
 use crate::host::{block_on, unwind, Request};
 
 /// The pause before a release of the lock looks again whether a replay has ended.
 const REPLAY_POLL: Duration = Duration::from_millis(20);
+/// When a writer looks whether the client that has requested the lock has left it free.
+const LOAN: Duration = Duration::from_secs(5);
 /// How long writes wait after a stop. The process has ended by then, and no guest has seen an error.
 const STOPPED: Duration = Duration::from_secs(5);
 
@@ -152,15 +155,15 @@ impl Worker {
                     claim::poll(image);
                     continue;
                 }
-                Job::AcquireOptional => image.lock.acquire_optional(rq).await,
+                Job::AcquireOptional => {
+                    image.lock.acquire_optional(rq).await.inspect_err(|error| claim::retry(image, job, error))
+                }
                 Job::Poll => {
                     self.poll();
-                    if !image.state.owner().policy().poll_unused() {
-                        continue;
-                    }
-                    image.lock.release(rq, Release::Unused).await
+                    continue;
                 }
-                Job::ReadPoolSettings
+                Job::Arrive
+                | Job::ReadPoolSettings
                 | Job::StoreTimestamps
                 | Job::CommitJournal
                 | Job::TrimJournal
@@ -176,8 +179,11 @@ impl Worker {
                 // a write-back recovers.
                 queue.add(Job::WriteBack);
             }
-            if result.is_err() && matches!(job, Job::Release | Job::ReleaseStale) {
-                queue.retry(job);
+            match job {
+                Job::Release | Job::ReleaseStale if result.is_err() => queue.retry(job),
+                Job::Release => claim::take_back(image, LOAN),
+                Job::ReleaseStale => claim::take_back(image, GRACE),
+                _ => {}
             }
             image.state.header().ignore(format_args!("the job {job:?}"), result);
         }

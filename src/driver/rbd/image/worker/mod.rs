@@ -17,7 +17,7 @@
 //! | --- | --- | --- |
 //! | `qbr-rbd-request` | a request of another client | the requester does the work; if that needs the key, it gets `EAGAIN` |
 //! | `qbr-rbd-lookup` | asks a monitor for the OSDs of slow objects. No request and no close waits for it | the OSDs are not named |
-//! | `qbr-rbd-job` | a background job: the notification of an acquired lock, copy-on-read, timestamps, the journal's commit and trim, the pool's settings, the removal of a parent's snapshot from the trash; the probe of the header at an activation | copy-on-read and timestamps wait; the worker runs the other jobs, and refreshes without a probe |
+//! | `qbr-rbd-job` | a background job: a new writer's look at the other clients, the notification of an acquired lock, copy-on-read, timestamps, the journal's commit and trim, the pool's settings, the removal of a parent's snapshot from the trash; the probe of the header at an activation | copy-on-read and timestamps wait; the worker runs the other jobs, and refreshes without a probe |
 //! | `qbr-blocking` | a library call that blocks; an access to the parent cache | the caller makes the call; the cluster serves the read |
 
 mod background;
@@ -142,6 +142,7 @@ impl Image {
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
     pub(crate) fn set_perm(&self, has_writer: bool) {
         self.state.owner().policy().commit_writer(has_writer);
+        claim::poll_arrival(self);
     }
 
     /// See [`Rbd::abort_perm_update`](crate::driver::rbd::Rbd::abort_perm_update).
@@ -188,6 +189,7 @@ impl Image {
         if self.state.owner().policy().activate() {
             self.state.owner().jobs.add(Job::AcquireOptional);
         }
+        claim::poll_arrival(self);
     }
 
     /// Checks that no write of this client can reach the cluster after those of the next process.

@@ -7,13 +7,13 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use super::maintenance;
+use super::{claim, maintenance};
 use crate::backend::rados::{Ack, Watcher};
 use crate::driver::rbd::error::is_object_or_pool_gone;
 use crate::driver::rbd::format::notify::{encode_response, Message, Notification};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::owner::lock::{Event, State as Lock};
+use crate::driver::rbd::owner::lock::{Event, State as Lock, GRACE};
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
 use crate::host::block_on;
@@ -40,6 +40,7 @@ impl Notifications {
             if block_on(async |rq| owner.renew_cookie(rq, watch).await).is_err() {
                 owner.transition(Event::Doubt);
             }
+            claim::take_back(image, GRACE);
         };
         let failed = |errno: Errno| {
             if is_object_or_pool_gone(owner.header.check(errno)) {
@@ -99,10 +100,8 @@ impl Watcher for Notifications {
             Message::ReleasedLock(_) => {
                 refresh.lock_changed();
                 image.operations.replay().end_waiver();
-                let delay = owner.policy().other_has_released();
-                if let Some(delay) = delay {
-                    owner.jobs.add_after(Job::AcquireOptional, delay);
-                }
+                // Further clients may be waiting for the lock.
+                claim::take_back(&image, GRACE);
             }
             Message::Quiesce(request) => {
                 // With an exclusive lock only its owner makes a snapshot, and the release of the lock writes

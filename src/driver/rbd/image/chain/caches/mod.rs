@@ -18,7 +18,7 @@ mod read_ahead;
 mod source;
 mod table;
 
-pub(crate) use read_ahead::{ReadAhead, Reading};
+pub(crate) use read_ahead::ReadAhead;
 pub(super) use source::{Source, View};
 
 use std::sync::Arc;

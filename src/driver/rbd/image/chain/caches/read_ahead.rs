@@ -59,13 +59,6 @@ struct Piece {
 /// See [`ReadAhead::begin_read`].
 pub(crate) struct Reading<'a>(&'a Pace);
 
-impl Reading<'_> {
-    /// Whether the guest reads so quickly that an operation on the exclusive lock is worthwhile.
-    pub(crate) fn pay(&self) -> bool {
-        self.0.pay()
-    }
-}
-
 impl Drop for Reading<'_> {
     fn drop(&mut self) {
         self.0.end(clock::coarse());
@@ -143,9 +136,6 @@ impl ReadAhead {
         }
         source.state.requests().refund_read(&source.config.qos, range.length);
         source.state.stats().add(Count::ReadAheadHitBytes, range.length);
-        if source.tenure.is_some() && pieces.iter().all(|piece| !piece.is_own_fetch) {
-            source.state.owner().count_saved();
-        }
         let (last, mut table) = (pieces.last()?.key, self.table.lock());
         for Piece { key, range, block, .. } in pieces {
             // The table can only reuse memory that no request has.
