@@ -944,16 +944,16 @@ void qbr_rbd_co_invalidate_cache(BlockDriverState *bs,
                                  Error **errp);
 
 /*
- `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the
- exclusive lock. Main loop; acquiring the lock blocks for a few seconds at most. 0, or -errno with @errp
- set.
+ `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and @shared lacks it, fails beside another client that
+ writes. If the image is to have one writer, acquires the exclusive lock. Main loop; blocks for a few
+ seconds at most. 0, or -errno with @errp set.
 
  # Safety
  Pointers as the block layer passes them.
  */
 int qbr_rbd_check_perm(BlockDriverState *bs,
                        uint64_t perm,
-                       uint64_t _shared,
+                       uint64_t shared,
                        Error **errp);
 
 /*
@@ -962,7 +962,7 @@ int qbr_rbd_check_perm(BlockDriverState *bs,
  # Safety
  Pointers as the block layer passes them.
  */
-void qbr_rbd_set_perm(BlockDriverState *bs, uint64_t perm, uint64_t _shared);
+void qbr_rbd_set_perm(BlockDriverState *bs, uint64_t perm, uint64_t shared);
 
 /*
  `.bdrv_abort_perm_update`. The node keeps the permissions that it had before the last check. Main loop;

@@ -17,7 +17,7 @@ use crate::abi::{
 };
 use crate::driver::rbd::create_options::CreateOptions;
 use crate::driver::rbd::options::{OptionsError, PAIRS, SECRET_PAIRS};
-use crate::driver::rbd::{self, Access, Error as RbdError, Mode, Rbd};
+use crate::driver::rbd::{self, Access, Error as RbdError, Mode, Rbd, Writing};
 use crate::errno::{Errno, ToErrno};
 use crate::host::image::{
     rbd_info, secret_base64, set_cluster_size, snapshot_name, snapshot_table, RbdEncryption,
@@ -602,9 +602,9 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
     unsafe { guard::request_errp(c"qbr_rbd_co_invalidate_cache", bs, errp, body) };
 }
 
-/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the
-/// exclusive lock. Main loop; acquiring the lock blocks for a few seconds at most. 0, or -errno with @errp
-/// set.
+/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and @shared lacks it, fails beside another client that
+/// writes. If the image is to have one writer, acquires the exclusive lock. Main loop; blocks for a few
+/// seconds at most. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -612,11 +612,11 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
 pub unsafe extern "C" fn qbr_rbd_check_perm(
     bs: *mut BlockDriverState,
     perm: u64,
-    _shared: u64,
+    shared: u64,
     errp: *mut *mut Error,
 ) -> c_int {
     let body = || {
-        let check = |_, state: &Rbd| state.check_perm(perm & QBR_PERM_WRITE != 0);
+        let check = |_, state: &Rbd| state.check_perm(writing(perm, shared));
         // QEMU relies on it that permissions can be given up, also after a panic.
         // SAFETY: the block layer passes a valid node.
         unsafe { guard::query(c"qbr_rbd_check_perm", bs, |_| Ok(()), check) }.map(|()| 0)
@@ -630,8 +630,8 @@ pub unsafe extern "C" fn qbr_rbd_check_perm(
 /// # Safety
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn qbr_rbd_set_perm(bs: *mut BlockDriverState, perm: u64, _shared: u64) {
-    let body = |_, state: &Rbd| state.set_perm(perm & QBR_PERM_WRITE != 0);
+pub unsafe extern "C" fn qbr_rbd_set_perm(bs: *mut BlockDriverState, perm: u64, shared: u64) {
+    let body = |_, state: &Rbd| state.set_perm(writing(perm, shared));
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_rbd_set_perm", bs, drop, body) }
 }
@@ -646,6 +646,14 @@ pub unsafe extern "C" fn qbr_rbd_abort_perm_update(bs: *mut BlockDriverState) {
     // SAFETY: the block layer passes a valid node.
     unsafe {
         guard::query(c"qbr_rbd_abort_perm_update", bs, drop, |_, state: &Rbd| state.abort_perm_update())
+    }
+}
+
+fn writing(perm: u64, shared: u64) -> Writing {
+    match (perm & QBR_PERM_WRITE, shared & QBR_PERM_WRITE) {
+        (0, _) => Writing::None,
+        (_, 0) => Writing::Alone,
+        _ => Writing::Shared,
     }
 }
 

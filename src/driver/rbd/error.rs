@@ -199,6 +199,18 @@ pub enum Error {
         /// The other client.
         user: String,
     },
+    /// Another client writes to the image, and one of the two doesn't share it.
+    #[error(
+        "image '{image}' is in use by {user}, and two writers would corrupt it. To share it on purpose, give \
+         all its devices share-rw=on (<shareable/> in libvirt), or run 'rbd config image set IMAGE \
+         rbd_default_map_options rw'"
+    )]
+    SecondWriter {
+        /// The image.
+        image: String,
+        /// The other client.
+        user: String,
+    },
     /// A rollback would replace the data under the live owner of the lock.
     #[error("image '{image}' is in use by {holder}, and can't be rolled back")]
     RollbackInUse {
@@ -308,7 +320,10 @@ impl ToErrno for Error {
             | Self::Errno(errno) => *errno,
             Self::ParentLoop | Self::TooManyParents(_) => Errno::from_code(libc::ELOOP),
             Self::NoSnapshot { .. } => Errno::ENOENT,
-            Self::InUse { .. } | Self::RollbackInUse { .. } | Self::GrowthInUse { .. } => Errno::EROFS,
+            Self::InUse { .. }
+            | Self::SecondWriter { .. }
+            | Self::RollbackInUse { .. }
+            | Self::GrowthInUse { .. } => Errno::EROFS,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::Replaced { .. } => Errno::from_code(libc::ESTALE),

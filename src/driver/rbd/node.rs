@@ -17,7 +17,7 @@ use super::format::names;
 use super::format::operation::{Operation, Quiesce, SnapshotName};
 use super::image::{BlockStatus, Image};
 use super::options::Options;
-use super::refusal::Access;
+use super::refusal::{Access, Writing};
 use super::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
@@ -338,19 +338,18 @@ impl Rbd {
         rolled_back.map(drop).map_err(|error| snapshot_error("go to", name, error))
     }
 
-    /// Prepares a change of QEMU's permissions, after which the node has a writer or none. If the image is to
-    /// have one writer, this acquires the exclusive lock. Main loop; blocks for some seconds at most then.
+    /// Prepares a change of QEMU's permissions. A new writer looks for other writers, or acquires the
+    /// exclusive lock if the image is to have one writer. Main loop; blocks for some seconds at most then.
     ///
     /// # Errors
-    /// Only for the node's first writer: `EROFS` if another client uses the image; why the lock can't be
-    /// acquired.
-    pub fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
-        self.image.check_perm(has_writer)
+    /// Only for a new writer: `EROFS` if another client uses the image; why the lock can't be acquired.
+    pub fn check_perm(&self, writer: Writing) -> Result<(), Error> {
+        self.image.check_perm(writer)
     }
 
     /// Commits a change of QEMU's permissions. Main loop; does not block.
-    pub fn set_perm(&self, has_writer: bool) {
-        self.image.set_perm(has_writer);
+    pub fn set_perm(&self, writer: Writing) {
+        self.image.set_perm(writer);
     }
 
     /// Takes back what [`Rbd::check_perm`] has prepared. Main loop; does not block.
@@ -399,6 +398,7 @@ fn snapshot_error(what: &'static str, name: &[u8], error: Error) -> Error {
         | Error::LockHeld { .. }
         | Error::LockRefused { .. }
         | Error::InUse { .. }
+        | Error::SecondWriter { .. }
         | Error::RollbackInUse { .. }
         | Error::Restart(Restart::LockLost)
         | Error::Blocklist { .. }

@@ -21,6 +21,17 @@ pub enum Access {
     Write,
 }
 
+/// QEMU's permission to write to a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writing {
+    /// Nothing may write.
+    None,
+    /// A writer tolerates others, as an export, a tool on a raw image, and a device with `share-rw=on` do.
+    Shared,
+    /// A writer tolerates no other.
+    Alone,
+}
+
 /// Why an image is not opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FeatureError {

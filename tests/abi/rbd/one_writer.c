@@ -21,13 +21,13 @@ static void exclusive_image(uint64_t features)
     ceph_image_setting(IMAGE, SETTING, "ms_mode=crc,exclusive");
 }
 
-/* As QEMU does when a device is attached. */
+/* As QEMU does when a device with share-rw=on is attached. The setting doesn't exempt that. */
 static int attach(BlockDriverState *bs, Error **errp)
 {
-    int ret = rbd.check_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, 0, errp);
+    int ret = rbd.check_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, QBR_PERM_WRITE, errp);
 
     if (!ret) {
-        rbd.set_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, 0);
+        rbd.set_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, QBR_PERM_WRITE);
     }
     return ret;
 }

@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* A node with a writer and default settings: it has the lock from its start. */
+/* A node with a writer and default settings: it has the lock from its start, and refuses a second one. */
 
 #include "map.h"
 #include "operator.h"
@@ -134,4 +134,147 @@ TEST(rbd_writer_that_has_found_the_pool_full_takes_the_lock_later)
     client = start_writer(&bs);
     WAIT_UNTIL(ceph_lock_holder(IMAGE) == client);
     rbd_close(&bs);
+}
+
+/* --- A second writer ------------------------------------------------------------------------------------ */
+
+enum { ALONE = QBR_PERM_CONSISTENT_READ, SHARED = WRITER };
+
+/* As QEMU changes permissions. A refusal names @other, and says how to share. */
+static int attach(BlockDriverState *bs, uint64_t shared, uint64_t other)
+{
+    Error *error = NULL;
+    char name[32];
+    int ret = rbd.check_perm(bs, WRITER, shared, &error);
+
+    if (ret) {
+        snprintf(name, sizeof(name), "in use by client.%u", (unsigned)other);
+        CHECK_CONTAINS(error->message, name);
+        CHECK_CONTAINS(error->message, "share-rw=on");
+        error_free(error);
+        rbd.abort_perm_update(bs);
+    } else {
+        rbd.set_perm(bs, WRITER, shared);
+    }
+    return ret;
+}
+
+/* Returns the number of the first client, which has written. The second one is open, and has no writer. */
+static uint64_t open_two(BlockDriverState *first, uint64_t shared, BlockDriverState *second)
+{
+    uint64_t client;
+
+    rbd_open_ok(first, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    client = ceph_last_client();
+    CHECK_INT(attach(first, shared, 0), 0);
+    CHECK_INT(write_object(first, 0), 0);
+    rbd_open_ok(second, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    return client;
+}
+
+static void close_two(BlockDriverState *first, BlockDriverState *second)
+{
+    CHECK_INT(write_object(first, 1), 0);
+    rbd.close(second);
+    rbd_close(first);
+}
+
+TEST(rbd_second_writer_is_refused_unless_both_share)
+{
+    mapped_image();
+    for (unsigned kind = 0; kind < 4; kind++) {
+        BlockDriverState first = { 0 }, second = { 0 };
+        uint64_t client = open_two(&first, kind & 1 ? SHARED : ALONE, &second);
+
+        CHECK_INT(attach(&second, kind & 2 ? SHARED : ALONE, client), kind & 2 ? 0 : -EROFS);
+        if (kind & 2) {
+            CHECK_INT(write_object(&second, 2), kind & 1 ? 0 : -EROFS);
+            CHECK_INT(rbd_discard(&second, 0, OBJECT), kind & 1 ? 0 : -EROFS);
+        }
+        CHECK_INT(ceph_lock_holder(IMAGE) == client, kind != 3);
+        close_two(&first, &second);
+    }
+    CHECK_CONTAINS(last_error_reported(), "two writers would corrupt it");
+}
+
+TEST(rbd_drive_that_has_shared_is_refused_when_it_gets_its_device)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = open_two(&first, SHARED, &second);
+    CHECK_INT(attach(&second, SHARED, client), 0);
+    CHECK_INT(attach(&second, ALONE, client), -EROFS);
+    CHECK_INT(write_object(&second, 2), 0);
+    close_two(&first, &second);
+}
+
+TEST(rbd_refused_writer_is_attached_when_the_first_one_has_gone)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    CHECK_INT(attach(&second, ALONE, open_two(&first, ALONE, &second)), -EROFS);
+    rbd.close(&first);
+    CHECK_INT(attach(&second, ALONE, 0), 0);
+    CHECK_INT(write_object(&second, 2), 0);
+    rbd_close(&second);
+}
+
+TEST(rbd_map_option_rw_exempts_an_image)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "rw");
+    CHECK_INT(attach(&second, ALONE, open_two(&first, ALONE, &second)), 0);
+    CHECK_INT(write_object(&second, 2), 0);
+    close_two(&first, &second);
+}
+
+TEST(rbd_tool_that_may_not_write_resizes_the_image_but_does_not_roll_it_back)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    ceph_snapshot(IMAGE, "old");
+    CHECK_INT(attach(&second, SHARED, open_two(&first, ALONE, &second)), 0);
+    CHECK_INT(rbd_truncate(&second, 2 * OBJECTS * OBJECT), 0);
+    CHECK_INT(rbd.snapshot_goto(&second, "old"), -EROFS);
+    close_two(&first, &second);
+}
+
+TEST(rbd_writer_starts_beside_an_owner_with_librbd)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(attach(&bs, ALONE, 0), 0);
+    ceph_lock_as(IMAGE, 0, "", "");
+    CHECK_INT(write_object(&bs, 0), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_writer_that_has_started_beside_a_frozen_one_never_writes)
+{
+    /* ETXTBSY. */
+    static const unsigned char alone[] = { 1, 1, 4, 0, 0, 0, 0xe6, 0xff, 0xff, 0xff };
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(attach(&bs, ALONE, 0), 0);
+    ceph_stranger(ceph_header(IMAGE), 77, alone, sizeof(alone));
+    CHECK_INT(write_object(&bs, 0), -EROFS);
+    ceph_stranger(NULL, 0, NULL, 0);
+    ceph_lock_as(IMAGE, 0, "", "");
+    CHECK_INT(write_object(&bs, 0), -EROFS);
+    rbd_close(&bs);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
 }

@@ -89,7 +89,8 @@ class Scene:
         done = self.cell.run(program, *words, cwd=self.t.work)
         if done.status == 0:
             return "ok"
-        check(done.status == 1 and any(os.strerror(e) in done.err for e in (errno.EROFS, errno.EINVAL)), done)
+        reasons = (os.strerror(errno.EROFS), os.strerror(errno.EINVAL), "two writers would corrupt it")
+        check(done.status == 1 and any(reason in done.err for reason in reasons), done)
         return "refused"
 
 

@@ -22,6 +22,8 @@ REFUSED, FAILS, WRITES = "does not start", "its writes fail", "writes"
 
 def expected(running, state, second):
     """The table of docs/rbd.md: what happens to the second QEMU."""
+    if second == PLAIN and running != LIBRBD:
+        return REFUSED
     if second != EXCLUSIVE:
         return FAILS if running == EXCLUSIVE else WRITES
     return WRITES if (running, state) == (LIBRBD, UNUSED) else REFUSED

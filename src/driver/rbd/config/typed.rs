@@ -59,10 +59,12 @@ pub(crate) struct Config {
     pub(crate) mtime_update_interval: Duration,
     /// Whether a read of a parent causes a copyup.
     pub(crate) copy_on_read: bool,
-    /// For how many seconds a dead owner of the lock is blocklisted; 0 leaves that to the monitors.
+    /// For how many seconds a dead owner of the lock is blocklisted; 0 for the default.
     pub(crate) blocklist_expire_seconds: u32,
     /// Whether a node with a writer acquires the exclusive lock at once, and refuses to release it.
     pub(crate) is_exclusive: bool,
+    /// Whether several writers may use the image, whatever QEMU's permissions say.
+    pub(crate) is_shared: bool,
     /// Whether a change that needs space in a full pool fails, instead of waiting. Constant while the image
     /// is open.
     pub(crate) aborts_on_full: bool,
@@ -189,6 +191,7 @@ impl Config {
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
             is_exclusive: is_exclusive(resolver, circumstances.writes_without_lock),
+            is_shared: map_options::find(resolver, "rw").is_some(),
             // DIVERGES: the map option `abort_on_full` makes writes to a full pool fail; librbd ignores it.
             // Test: `rbd_write_at_a_quota_fails_with_enospc_and_says_so_once`.
             aborts_on_full: map_options::find(resolver, "abort_on_full").is_some(),

@@ -266,14 +266,24 @@ impl Image {
         }
         self.write_back_range(rq, range).await?;
         let attempt = async || {
+            self.admit(rq).await?;
             let guard = self.lock.shared(rq, Purpose::Discard).await?;
             Journaled { rq, objects: &self.objects, context: &guard }.discard(range).await
         };
         self.restart(rq, Access::Write, attempt).await
     }
 
+    /// Precedes each change of data: another writer may refuse this node.
+    async fn admit(&self, rq: &Request) -> Result<(), Error> {
+        if !self.state.owner().is_admitted() {
+            Box::pin(self.lock.admit(rq, true)).await?;
+        }
+        Ok(())
+    }
+
     /// Takes a shared guard for a write of a range. Grows the image first if the range ends past its end.
     async fn guard_for(&self, rq: &Request, range: ByteRange) -> Result<SharedGuard<'_>, Error> {
+        self.admit(rq).await?;
         if range.end() > self.state.size() {
             Box::pin(self.grow(rq, range.end())).await?;
         }
@@ -436,6 +446,10 @@ impl Image {
         let attempt = async || {
             if requester.is_none() {
                 Box::pin(self.check_snapshot_name(rq, operation)).await?;
+                // With a journal, a tool's first read has taken the lock from the VM.
+                if matches!(operation, Operation::Rollback(_)) && !state.owner().is_admitted() {
+                    Box::pin(lock.admit(rq, false)).await?;
+                }
                 if Box::pin(self.forward(rq, operation)).await? {
                     return Ok(Ok(None));
                 }

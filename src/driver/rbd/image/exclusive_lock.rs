@@ -68,6 +68,8 @@ pub(super) struct ExclusiveLock {
     reported: Mutex<Option<String>>,
     /// Locked while block status tries to acquire the lock.
     status_attempt: RwLock<()>,
+    /// Locked during [`Owner::arrive`]. Lock order: before the write context.
+    arrival: RwLock<()>,
     /// When the last attempt to prepare a write began that has timed out.
     timed_out: Mutex<Option<Instant>>,
 }
@@ -88,6 +90,7 @@ impl ExclusiveLock {
             ownership,
             reported,
             status_attempt,
+            arrival: RwLock::new(()),
             timed_out: Mutex::new(None),
         }
     }
@@ -109,6 +112,37 @@ impl ExclusiveLock {
         };
         self.owner().begin_write();
         Ok(guard)
+    }
+
+    /// Runs [`Owner::arrive`] for no request.
+    ///
+    /// # Errors
+    /// Those of that function.
+    pub(super) async fn arrive<T>(&self, rq: &Request, waiter: T) -> Result<Option<Duration>, Error> {
+        let _turn = self.arrival.write(rq).await?;
+        self.owner().arrive(rq, true, waiter).await.inspect_err(|error| self.report(error))
+    }
+
+    /// Returns when no other writer can refuse this node any more, or after one roll call unless it `waits`.
+    /// The caller has no guard.
+    ///
+    /// # Errors
+    /// As [`Owner::check_admission`] and [`Owner::arrive`].
+    pub(super) async fn admit(&self, rq: &Request, waits: bool) -> Result<(), Error> {
+        let (owner, came, _waiting) = (self.owner(), Instant::now(), rq.wait_for(Wait::Lock));
+        let attempts = async {
+            while !owner.check_admission()? {
+                let seen = owner.watcher.lock_notifications();
+                self.working_watch(rq).await?;
+                match owner.arrive(rq, waits && !self.state.config().aborts_on_full, ()).await? {
+                    Some(pause) if waits => owner.watcher.wait_for_lock_notification(rq, seen, pause).await?,
+                    _ => return owner.check_admission().map(drop),
+                }
+            }
+            Ok(())
+        };
+        let _turn = self.arrival.write(rq).await?;
+        self.unless_timed_out(came, Box::pin(attempts)).await.inspect_err(|error| self.report(error))
     }
 
     /// Tries to acquire the lock for block status, which `has_map` if it would use the owner's object map.

@@ -35,6 +35,7 @@ pub(crate) use state::{ImageState, WriteContext};
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
 use super::data::ChainCrypto;
@@ -76,6 +77,8 @@ struct NodeState {
     reported_size: AtomicI64,
     /// QEMU has inactivated the node, and no other client has changed the image since.
     was_active: AtomicBool,
+    /// The main loop waits until the next [`Job::Arrive`] drops this.
+    arrival: Mutex<Option<Sender<()>>>,
     /// Only the node knows how to open another image.
     remove_orphan: OnceLock<RemoveOrphan>,
     /// The orphans that [`Job::RemoveOrphans`] has to remove.
@@ -111,6 +114,7 @@ impl Image {
             node: NodeState {
                 reported_size: AtomicI64::new(state.size()),
                 was_active: AtomicBool::new(false),
+                arrival: Mutex::default(),
                 remove_orphan: OnceLock::new(),
                 orphans: Mutex::default(),
             },

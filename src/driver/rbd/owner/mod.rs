@@ -24,7 +24,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
 use lock::{Cookie, ManagedLock};
-use policy::{Facts, Policy};
+use policy::{Admission, Facts, Policy};
 use requests::Requests;
 use trust::Trust;
 use turns::Turns;
@@ -94,17 +94,24 @@ impl Owner {
 
     /// Locks the policy for one decision. Any thread; does not block.
     pub(super) fn policy(&self) -> MutexGuard<'_, Policy> {
-        let (is_exclusive, readiness) = (self.settings.config().is_exclusive, &self.header.readiness);
+        let (config, readiness) = (self.settings.config(), &self.header.readiness);
         let mut policy = self.policy.lock();
         policy.facts = Facts {
             // Under the mutex, so that a motive for a free lock can't replace that of a later acquisition.
             state: self.lock.state(),
-            is_exclusive,
+            is_exclusive: config.is_exclusive,
+            is_shared: config.is_shared,
+            is_down: readiness.has(Reason::Down),
             needs_replay: readiness.has(Reason::NeedsReplay),
             is_current: readiness.is_ready_but_for_any([Reason::NotLocked, Reason::NeedsReplay].into_iter()),
         };
         policy.check();
         policy
+    }
+
+    /// Whether the node may change data without another look at the policy. Cheap enough for each write.
+    pub(super) fn is_admitted(&self) -> bool {
+        self.policy.lock().admission == Admission::Granted
     }
 
     /// See [`Policy::begin_write`]. Cheap enough for each write.

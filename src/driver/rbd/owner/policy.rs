@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use super::lock::State;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::operation::Operation;
-use crate::driver::rbd::refusal::Access;
+use crate::driver::rbd::refusal::{Access, Writing};
 
 /// The time between two attempts of block status to acquire the lock, as in librbd.
 const STATUS_RETRY: Duration = Duration::from_secs(5);
@@ -136,8 +136,10 @@ pub(crate) enum Release {
 pub(crate) enum Role {
     /// The client has no writer.
     Reader,
-    /// It has a writer.
+    /// It has a writer that tolerates others. Versions up to 0.7.5 say this of each writer.
     Writer,
+    /// It has a writer that tolerates no other.
+    Alone,
     /// It has a writer, and keeps the lock.
     Keeper,
     /// The client is not this driver, or does not know.
@@ -163,6 +165,17 @@ enum Writer {
     Committed,
 }
 
+/// Whether the node may change data, as far as other writers are concerned.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) enum Admission {
+    #[default]
+    Granted,
+    /// The node has a new writer, and no roll call has decided yet.
+    Due,
+    /// This client was there first. That is final: what the node's writer knows of the disk is outdated.
+    Refused(String),
+}
+
 /// Where the node is in a live migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Activity {
@@ -181,6 +194,10 @@ pub(super) struct Facts {
     pub(super) state: State,
     /// The map option `exclusive` is set.
     pub(super) is_exclusive: bool,
+    /// The map option `rw` is set.
+    pub(super) is_shared: bool,
+    /// The node stays down for writes.
+    pub(super) is_down: bool,
     /// The image has a journal that this client has not replayed since it acquired the lock.
     pub(super) needs_replay: bool,
     /// The client is not blocklisted, has a watch, and knows the header.
@@ -206,6 +223,10 @@ pub(crate) struct Policy {
     has_had_writer: bool,
     /// The claim has begun since it became due.
     is_claimed: bool,
+    /// Whether the writer tolerates no other: with the prepared permissions, and with the committed ones.
+    is_alone: bool,
+    was_alone: bool,
+    pub(super) admission: Admission,
     /// See [`Policy::begin_arrival`].
     has_arrived: bool,
     /// No guest has run on the node, here or on the source of a migration.
@@ -272,7 +293,9 @@ impl Policy {
     /// any time.
     pub(crate) fn begin_arrival(&mut self) -> bool {
         let wants = self.wants_for_writer();
-        !mem::replace(&mut self.has_arrived, wants) && wants && self.facts.state != State::Locked
+        !mem::replace(&mut self.has_arrived, wants)
+            && wants
+            && (self.facts.state != State::Locked || self.admission == Admission::Due)
     }
 
     /// Whether block status tries the lock. As in librbd it does so if the image has a valid map for fast
@@ -414,7 +437,9 @@ impl Policy {
     /// Takes over the history of the node, whose image was opened again on a new connection.
     pub(crate) fn take_over(&mut self, old: &Self) {
         (self.has_written, self.activity) = (old.has_written, old.activity);
-        self.commit_writer(old.has_writer());
+        (self.writer, self.has_had_writer) = (old.writer, old.has_had_writer);
+        (self.is_alone, self.was_alone, self.admission) =
+            (old.is_alone, old.was_alone, old.admission.clone());
     }
 
     /// Prepares the permission to write. True if the claim has to begin.
@@ -429,13 +454,15 @@ impl Policy {
     }
 
     /// Commits a change of the permissions.
-    pub(crate) fn commit_writer(&mut self, has_writer: bool) {
-        self.has_had_writer |= has_writer;
-        self.writer = if has_writer { Writer::Committed } else { Writer::None };
+    pub(crate) fn commit_writer(&mut self, writing: Writing) {
+        self.writer = if writing == Writing::None { Writer::None } else { Writer::Committed };
+        self.has_had_writer |= self.has_writer();
+        (self.is_alone, self.was_alone) = (writing == Writing::Alone, writing == Writing::Alone);
     }
 
     /// Takes a prepared permission back.
     pub(crate) fn abort_writer(&mut self) {
+        self.is_alone = self.was_alone;
         if self.writer != Writer::Prepared {
             return;
         }
@@ -461,6 +488,50 @@ impl Policy {
     /// Whether a write may come at any time.
     pub(crate) fn writes(&self) -> bool {
         self.has_writer() && !self.is_read_only && !self.is_inactive()
+    }
+}
+
+/// A second writer is refused unless both share the image, as with QEMU's locks on files.
+impl Policy {
+    /// Prepares the permission to write. True if the writer needs a roll call that may refuse the permission.
+    /// A writer that shares is refused only when it changes data: a tool may leave its work to the owner.
+    ///
+    /// With `-drive` a node shares until it gets its device. A migrated or running guest is never refused.
+    pub(crate) fn prepare_sharing(&mut self, is_alone: bool, is_vm_running: bool) -> bool {
+        let is_first = !self.has_had_writer && !self.has_been_inactive();
+        let gets_device = is_alone && !self.is_alone && self.is_tool(is_vm_running);
+        self.is_alone = is_alone;
+        if is_first || gets_device {
+            self.admission = Admission::Due;
+        }
+        let is_due = (is_first || gets_device) && is_alone && self.admission() == Admission::Due;
+        self.has_arrived |= is_due && self.wants_for_writer();
+        is_due
+    }
+
+    /// Forgets a refusal that QEMU has got, so that the writer never came.
+    pub(crate) fn forget_refusal(&mut self) {
+        self.admission = Admission::Due;
+    }
+
+    /// An image without the lock, or with the map option `rw`, is shared on purpose. With `exclusive` the
+    /// claim decides.
+    pub(super) fn admission(&mut self) -> Admission {
+        let is_shared = self.facts.is_shared || self.facts.state == State::Disabled;
+        if is_shared || self.facts.is_exclusive && self.admission == Admission::Due {
+            self.admission = Admission::Granted;
+        }
+        self.admission.clone()
+    }
+
+    /// Whether another client refuses this one. A client with librbd may be a backup, also with the lock.
+    pub(super) fn conflicts_with(&self, role: Role) -> bool {
+        matches!(role, Role::Alone | Role::Keeper) || role == Role::Writer && self.is_alone
+    }
+
+    /// Whether the node takes the lock back when it is free.
+    pub(crate) fn takes_back(&self) -> bool {
+        self.writes() && !matches!(self.admission, Admission::Refused(_))
     }
 }
 
@@ -536,10 +607,12 @@ impl Policy {
         if self.is_inactive() && !self.facts.is_exclusive {
             // Its VM may continue at any time, and must not notice another client's setting.
             Role::Unknown
-        } else if !self.writes() || self.is_newcomer() || self.refusal().is_some() {
+        } else if !self.takes_back() || self.facts.is_down || self.is_newcomer() || self.refusal().is_some() {
             Role::Reader
         } else if self.withholds_lock() {
             Role::Keeper
+        } else if self.is_alone && !self.facts.is_shared {
+            Role::Alone
         } else {
             Role::Writer
         }

@@ -26,6 +26,7 @@ impl Role {
         match self {
             Self::Reader => Some(Ok(())),
             Self::Writer => Some(Err(Errno::EBUSY)),
+            Self::Alone => Some(Err(Errno::from_code(libc::ETXTBSY))),
             Self::Keeper => Some(Err(Errno::EROFS)),
             Self::Unknown => None,
         }
@@ -35,6 +36,7 @@ impl Role {
         match decode_response(payload).ok().flatten().map(i32::saturating_neg) {
             Some(0) => Self::Reader,
             Some(libc::EBUSY) => Self::Writer,
+            Some(libc::ETXTBSY) => Self::Alone,
             Some(libc::EROFS) => Self::Keeper,
             _ => Self::Unknown,
         }
@@ -98,7 +100,9 @@ impl Owner {
                     .find(|(instance, _)| is_owner(instance))
                     .map(|(_, role)| (describe(owner), *role))
             });
-            let writer = others.iter().find(|(_, role)| matches!(role, Some(Role::Writer | Role::Keeper)));
+            let writer = others
+                .iter()
+                .find(|(_, role)| matches!(role, Some(Role::Writer | Role::Alone | Role::Keeper)));
             let writer = writer.map(|(instance, role)| (format!("client.{instance}"), *role));
             // librbd may have taken the lock while this client waited for space, as `rbd snap purge` does.
             let is_later = self.policy().has_found_no_owner();

@@ -28,9 +28,12 @@ const RETRY: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// As [`wait`]; then nothing is changed.
-pub(super) fn prepare(image: &Image) -> Result<(), Error> {
-    let owner = image.state.owner();
+pub(super) fn prepare(image: &Image, is_alone: bool) -> Result<(), Error> {
+    let (owner, is_vm_running) = (image.state.owner(), qemu::is_vm_running());
     let is_due = owner.policy().prepare_writer();
+    if owner.policy().prepare_sharing(is_alone, is_vm_running) {
+        wait_for_roll_call(image, is_vm_running)?;
+    }
     warn_if_unprotected(image);
     if is_due && !owner.policy().has_had_writer() {
         return wait(image).inspect_err(|_| owner.policy().abort_writer());
@@ -39,6 +42,21 @@ pub(super) fn prepare(image: &Image) -> Result<(), Error> {
         owner.jobs.add(Job::Claim);
     }
     Ok(())
+}
+
+/// Has a background job look for other writers, and waits as long as a live one needs to answer. After that
+/// the node's writes wait for the result.
+fn wait_for_roll_call(image: &Image, is_vm_running: bool) -> Result<(), Error> {
+    let (owner, (done, called)) = (image.state.owner(), channel());
+    *image.node.arrival.lock() = Some(done);
+    owner.jobs.add(Job::Arrive);
+    if is_vm_running { called.recv_timeout(HOT_PLUG_TIMEOUT) } else { ACTIVATIONS.recv(&called) }
+        .unwrap_or_default();
+    owner.check_admission().map(drop).inspect_err(|_| {
+        let mut policy = owner.policy();
+        policy.abort_writer();
+        policy.forget_refusal();
+    })
 }
 
 /// Has the lock claimed or tried in the background, if that has become due. Does not block.
@@ -66,16 +84,16 @@ pub(super) fn poll_arrival(image: &Image) {
 /// # Errors
 /// As [`Owner::arrive`](crate::driver::rbd::owner::Owner::arrive).
 pub(super) async fn arrive(rq: &Request, image: &Image) -> Result<(), Error> {
-    let owner = image.state.owner();
+    let (owner, waiter) = (image.state.owner(), image.node.arrival.lock().take());
     if !owner.policy().wants_for_writer() {
         return Ok(());
     }
-    if let Some(pause) = owner.arrive(rq, true).await.inspect_err(|error| image.lock.report(error))? {
+    if let Some(pause) = image.lock.arrive(rq, waiter).await? {
         owner.jobs.add_after(Job::Arrive, pause);
         return Ok(());
     }
     let mut policy = owner.policy();
-    if policy.wants_for_writer() && policy.want_if_free() {
+    if policy.takes_back() && policy.wants_for_writer() && policy.want_if_free() {
         owner.jobs.add(Job::AcquireOptional);
     }
     Ok(())
@@ -84,7 +102,7 @@ pub(super) async fn arrive(rq: &Request, image: &Image) -> Result<(), Error> {
 /// Has a node with a writer try the lock after a delay, as it may be free by then. Any thread; does not
 /// block.
 pub(super) fn take_back(image: &Image, delay: Duration) {
-    if image.state.owner().policy().writes() {
+    if image.state.owner().policy().takes_back() {
         image.state.owner().jobs.add_after(Job::AcquireOptional, delay);
     }
 }

@@ -42,7 +42,7 @@ use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::jobs::{Closing, Job, RETRY};
 use crate::driver::rbd::owner::lock::State as Lock;
-use crate::driver::rbd::refusal::{self, Access};
+use crate::driver::rbd::refusal::{self, Access, Writing};
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::{spawn_thread, Request, Ticker};
@@ -131,17 +131,16 @@ impl Image {
     }
 
     /// See [`Rbd::check_perm`](crate::driver::rbd::Rbd::check_perm).
-    pub(crate) fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
-        if has_writer {
-            claim::prepare(self)
-        } else {
-            Ok(())
+    pub(crate) fn check_perm(&self, writing: Writing) -> Result<(), Error> {
+        match writing {
+            Writing::None => Ok(()),
+            _ => claim::prepare(self, writing == Writing::Alone),
         }
     }
 
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
-    pub(crate) fn set_perm(&self, has_writer: bool) {
-        self.state.owner().policy().commit_writer(has_writer);
+    pub(crate) fn set_perm(&self, writing: Writing) {
+        self.state.owner().policy().commit_writer(writing);
         claim::poll_arrival(self);
     }
 
@@ -356,7 +355,7 @@ impl Image {
         }
         let (name, stats, (done, closed)) =
             (self.state.header().text(), self.state.stats().clone(), channel());
-        self.set_perm(false);
+        self.set_perm(Writing::None);
         self.state.owner().policy().give_up();
         self.state.owner().jobs.close(Closing { connection, done: Some(done) });
         // The worker has to drop the last reference: ending a connection blocks as long as the cluster is

@@ -287,7 +287,9 @@ impl Watchdog {
         let owner = self.image.state.owner();
         match owner.other_owner() {
             _ if owner.header.readiness.has(Reason::WatchLost) => Cause::Watch,
-            Some(other) if owner.lock.state() == Lock::Acquiring => Cause::Lock(other),
+            Some(other) if owner.lock.state() == Lock::Acquiring || !owner.is_admitted() => {
+                Cause::Lock(other)
+            }
             _ => Cause::Blocked,
         }
     }

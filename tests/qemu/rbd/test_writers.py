@@ -1,0 +1,106 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""Another process beside a running VM, with default settings."""
+
+import os
+import signal
+
+from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
+from lib.model import compare
+from lib.qmp import Machine
+from lib.rbd import MIB, Served, exported, info, make, node, plain, snapshots, some_bytes, spec, url
+from lib.rbd_lock import BLOCK, DEFAULT
+
+from .test_accidents import SIZE, Vm, make_disk, owner, refusal
+
+SHARED = {"share-rw": True}
+
+
+@test(core=True)
+def second_vm_does_not_start_and_names_the_first(t):
+    make_disk(t)
+    with Vm(t, node(t)) as first, Vm(t, node(t)) as second:
+        first.attach().works()
+        lock, message = owner(t), refusal(second.start) or ""
+        check(f"{lock['locker']} at {lock['address']}" in message and "share-rw=on" in message, message)
+        compare(bytes(first.works().content), exported(t), "the image")
+
+
+@test()
+def second_vm_with_a_drive_does_not_get_its_device(t):
+    make_disk(t)
+    drive = f"file={url(t)},format=raw,if=none,id=d"
+    with Vm(t, node(t)) as first:
+        first.attach().works()
+        with Vm(t, {"driver": "null-co", "node-name": "n"}, "-drive", drive) as second:
+            second.command("stop")
+            message = refusal(lambda: second.raw("device_add", {"driver": "virtio-blk-pci", "drive": "d"}))
+            check("is in use by client." in (message or ""), message)
+        first.works()
+
+
+@test()
+def two_vms_with_share_rw_both_write(t):
+    make_disk(t)
+    with Vm(t, node(t, cache={"direct": True})) as first, Vm(t, node(t, cache={"direct": True})) as second:
+        first.attach(**SHARED).works()
+        second.command("stop")
+        second.attach(**SHARED).command("cont")
+        for vm, other in ((second, first), (first, second)):
+            vm.content = other.content
+            compare(bytes(vm.works().content), exported(t), "the image")
+
+
+@test(core=True)
+def tools_resize_and_snapshot_the_disk_of_a_vm_but_do_not_overwrite_it(t):
+    make_disk(t)
+    with open(t.path("source"), "wb") as file:
+        file.write(some_bytes(MIB))
+    with Vm(t, node(t)) as vm:
+        vm.attach().works()
+        lock = owner(t)
+        words = ("convert", "-n", "-f", "raw", "-O", "raw", t.path("source"), url(t))
+        done = t.cell.run("qemu-img", *words, cwd=t.work)
+        check(done.status == 1 and "is in use by client." in done.err, done)
+        t.img("snapshot", "-c", "s", url(t), quiet=False)
+        t.img("resize", "-q", "-f", "raw", url(t), str(2 * SIZE))
+        check_equal((owner(t), snapshots(t), info(t)["size"]), (lock, ["s"], 2 * SIZE))
+        compare(bytes(vm.works().content), exported(t)[:SIZE], "the image")
+
+
+@test()
+def tool_takes_no_snapshot_of_a_qcow2_image_in_use(t):
+    t.img("create", "-q", "-f", "qcow2", url(t), str(SIZE))
+    with Machine(t.cell, t.work) as vm:
+        vm.add({"driver": "qcow2", "node-name": "disk", "file": node(t)})
+        vm.io("disk", "write -P 1 0 64k")
+        for name in ("one", "two"):
+            done = t.cell.run("qemu-img", "snapshot", "-c", name, url(t), cwd=t.work)
+            check(done.status == 1 and "is in use by client." in done.err, done)
+        check_equal(vm.quit(), 0)
+    t.img("check", "-q", url(t))
+    t.io(url(t), "read -P 1 0 64k", options=("-f", "qcow2"))
+
+
+@test()
+def tool_does_not_roll_back_the_disk_of_a_vm_with_a_journal(t):
+    make_disk(t, wanted=(*DEFAULT, "journaling"))
+    plain(t).rbd("snap", "create", "--no-progress", f"{spec(t)}@old")
+    with Vm(t, node(t)) as vm:
+        vm.attach().works()
+        done = t.cell.run("qemu-img", "snapshot", "-a", "old", url(t), cwd=t.work)
+        check(done.status == 1 and "is in use by client." in done.err, done)
+        compare(bytes(vm.works().content), exported(t), "the image")
+
+
+@test()
+def copy_does_not_blocklist_a_frozen_vm(t):
+    image = make(t, wanted=DEFAULT)
+    with Served(t, cache={"direct": True}) as vm:
+        vm.write(0, b"v" * BLOCK)
+        os.kill(vm.daemon.pid, signal.SIGSTOP)
+        try:
+            wait_for(lambda: not plain(t).rbd_json("status", spec(t))["watchers"], 60, "no watch", LONG_PAUSE)
+            t.img("convert", "-U", "-f", "raw", "-O", "raw", image, t.path("copy"))
+        finally:
+            os.kill(vm.daemon.pid, signal.SIGCONT)
+        vm.write(0, b"w" * BLOCK)
