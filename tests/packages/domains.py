@@ -256,7 +256,7 @@ Domains.STEPS = (
     ),
     agreement(Domains.by_the_command_line, NAMED),
     agreement(Domains.by_an_overlay_of_the_command_line, NAMED),
-    agreement(Domains.as_disk_of_two_vms, exclusive=False),
+    agreement(Domains.as_disk_of_two_vms, good=False, exclusive=False),
     agreement(Domains.as_shareable_disk_of_two_vms, good=True, exclusive=False),
     agreement(
         Domains.as_disk,

@@ -35,7 +35,7 @@ def is_shared(running, shut_off):
     libvirt.items = lambda vm: [DISK._replace(vm=vm)]
     with mock.patch.object(command, "Libvirt", return_value=libvirt):
         found = command.with_sharing(list(command.disks_of_vms(command.Report())))
-    return any(disk.is_shared for disk in found)
+    return any(disk.has_two_vms for disk in found)
 
 
 def report_of(item, gluster):

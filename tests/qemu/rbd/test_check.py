@@ -16,6 +16,7 @@ from lib.harness import Skip, check, check_equal, check_latency, memory_folder, 
 from lib.load import Load
 from lib.rbd import DATA_POOL, MIB, Served, features, plain, some_bytes
 from lib.trap import Trap
+from .test_accidents import SETTING
 from .test_formats import KINDS
 from .test_input import SPOILED, write
 
@@ -644,3 +645,15 @@ def thousand_images_take_five_minutes_at_most(t):
     t.note(f"1,000 images take {done.seconds:.0f} s")
     check(done.out.startswith("OK: 1000 images checked") and "and 990 more" in done.out, done)
     check_latency(done.seconds <= 300, done)
+
+
+@test()
+def image_that_two_vms_have_open_is_named_unless_it_is_shared_on_purpose(t):
+    pool = Pool(t, "writers")
+    with contextlib.ExitStack() as vms:
+        for name, count, settings in (("one", 1, {}), ("two", 2, {}), ("rw", 2, {SETTING: "rw"})):
+            pool.make(t.image(name), **settings)
+            for _ in range(count):
+                vms.enter_context(Served(t, name, pool=pool.name, cell=t.stock))
+        found = pool.kinds(pool.check(1))
+    check_equal([name for name, kinds in found.items() if "second-writer" in kinds], [t.image("two")])

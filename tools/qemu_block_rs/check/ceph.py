@@ -61,6 +61,8 @@ class Properties(NamedTuple):
     snapshots: list[str]
     has_mirror_snapshots: bool
     has_user_lock: bool
+    # How many clients watch it, including the check's own node.
+    clients: int
     settings: dict[str, Setting]
 
 
@@ -168,6 +170,7 @@ class Connection:
                     entry["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_MIRROR for entry in snapshots
                 ),
                 has_user_lock=bool(lock) and lock["tag"] != "internal",
+                clients=len({watcher["id"] for watcher in image.watchers_list()}),
                 settings=self._settings | self._pool_settings(pool) | settings_of(image.config_list()),
             )
 

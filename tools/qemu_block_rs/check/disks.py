@@ -54,8 +54,10 @@ class Disk(NamedTuple):
     # libvirt's names; empty for an image of a pool.
     vm: str = ""
     target: str = ""
-    # Whether several VMs may write to it.
-    is_shared: bool = False
+    # Whether it has <shareable/>.
+    is_shareable: bool = False
+    # Whether two running VMs of this host write to it.
+    has_two_vms: bool = False
     # Whether its VM runs now.
     is_running: bool = False
     # The user id of its QEMU, if that is known.
@@ -223,8 +225,8 @@ def unknown_chains(vm: str, domain: Element) -> Iterator[UnknownChain]:
 
 
 def with_sharing(disks: list[Disk]) -> list[Disk]:
-    """An image that two running VMs of this host write is shared, also without <shareable/>. A domain that is
-    shut off may be a spare, which is not meant to run beside the other."""
+    """Marks the images that two running VMs of this host write. A domain that is shut off may be a spare,
+    which is not meant to run beside the other."""
 
     def place(disk: Disk) -> object:
         return disk.client.conf, disk.client.monitors, disk.pool, disk.namespace, disk.image
@@ -233,7 +235,7 @@ def with_sharing(disks: list[Disk]) -> list[Disk]:
         image
         for image, _ in {(place(disk), disk.vm) for disk in disks if disk.is_writable and disk.is_running}
     )
-    return [disk._replace(is_shared=disk.is_shared or writers[place(disk)] > 1) for disk in disks]
+    return [disk._replace(has_two_vms=writers[place(disk)] > 1) for disk in disks]
 
 
 def unknown_nodes(vm: str, images: set[str | int]) -> Iterator[Unchecked]:

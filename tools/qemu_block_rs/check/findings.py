@@ -83,6 +83,10 @@ SHUT_OFF = Finding(
     "If the image has a backing file on Ceph, check that pool.",
 )
 BLOCKLIST_ADVICE = "Give the user the monitor capability 'profile rbd', with 'ceph auth caps'."
+SHARING_ADVICE = (
+    "If VMs share the disk on purpose, give it <shareable/> in each domain, or run 'rbd config image set "
+    "IMAGE rbd_default_map_options rw'."
+)
 
 
 @dataclass(frozen=True)
@@ -105,6 +109,10 @@ class Case:
         """Whether the VM needs the lock for itself, from its start on. The check's node has no writer, so its
         open doesn't show that."""
         return self.takes_lock() and self.has_map_option("exclusive")
+
+    def refuses_second_writer(self) -> bool:
+        is_exempt = self.disk.is_shareable or self.has_map_option("rw") or self.has_map_option("exclusive")
+        return self.takes_lock() and not is_exempt
 
 
 def value(image: Properties, name: str) -> str:
@@ -141,7 +149,7 @@ def difference(
 DIFFERENCES = (
     difference(
         "one-writer",
-        lambda case: case.claims_lock() and case.disk.is_shared,
+        lambda case: case.claims_lock() and (case.disk.is_shareable or case.disk.has_two_vms),
         "the disk is shared, but with 'exclusive' in rbd_default_map_options only one VM can start with it",
         "Exempt the image: 'rbd config image set IMAGE rbd_default_map_options rw'.",
         "critical",
@@ -152,6 +160,21 @@ DIFFERENCES = (
         "with 'exclusive' in rbd_default_map_options, a lock of 'rbd lock add' keeps the VM from starting",
         "Run 'rbd lock remove' if nobody uses the image.",
         "critical",
+    ),
+    difference(
+        "second-writer",
+        lambda case: case.refuses_second_writer() and case.disk.has_two_vms,
+        "two running VMs write to the image without <shareable/>; with our driver only one of them starts",
+        SHARING_ADVICE,
+        "critical",
+    ),
+    difference(
+        "second-writer",
+        # Only in a pool is each image opened once, so that one client is the check's.
+        lambda case: case.refuses_second_writer() and not case.disk.vm and case.image.clients > 2,
+        "several clients have the image open; our driver refuses a second one that writes, unless both share",
+        f"Look at 'rbd status IMAGE'. A backup, a mirror or a migration needs nothing. {SHARING_ADVICE}",
+        "warning",
     ),
     difference(
         "no-blocklist",
