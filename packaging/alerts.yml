@@ -32,7 +32,7 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "{{ $labels.vm }} runs with an earlier version of the {{ $labels.driver }} driver"
+          summary: "{{ $labels.vm }} runs with an outdated or disabled {{ $labels.driver }} driver of qemu-block-rs"
           description: "Migrate or restart the VM. On {{ $labels.instance }}, run: qemu-block-rs status"
       - alert: QemuDriverNotReplaced
         expr: qemu_block_rs_process_driver_info{provider="qemu", state="warning"}

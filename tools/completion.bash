@@ -10,6 +10,10 @@ _qemu_block_rs_words() {
     2:quorum:*) "$program" quorum --help | sed -n 's/^    \([a-z]\+\) .*/\1/p' ;;
     *:top:--sort | *:top:-s) printf '%s\n' latency iops bandwidth name ;;
     *:check:--compare) printf '%s\n' newest all ;;
+    *:enable:* | *:disable:*)
+        printf '%s\n' gluster rbd
+        [[ $current != -* ]] || "$program" "$command" --help | grep -o -e '--[a-z-]\+'
+        ;;
     *:quorum:*) [[ $current != -* ]] || "$program" quorum "$3" --help | grep -o -e '--[a-z-]\+' ;;
     *)
         if [[ $current == -* ]]; then

@@ -224,6 +224,10 @@ class RollOut:
         done = self.repository.run_in(host, commands)
         check(done.status == 0, done)
 
+    def switch(self, host):
+        """libvirt's secret is private here."""
+        self.follow_manual(host, manual.block("fleet-switch").strip() + f" --keyring {self.ceph.keyring()}")
+
     def build_image(self):
         """As in a container, the commands see no other process."""
         command = manual.block("container").split("\nRUN ", 1)[1]
@@ -324,7 +328,8 @@ class RollOut:
         self.second.migrate("canary", self.first)
 
     def vm_gets_our_driver_by_a_live_migration_to_a_switched_host(self):
-        self.follow_manual(self.second, manual.block("fleet-switch"))
+        self.second.apt("install", "python3-rados", "python3-rbd")
+        self.switch(self.second)
         self.first.migrate("web", self.second)
         self.second.write_disk("web", 2)
         self.second.expect(0, web=US)
@@ -337,7 +342,7 @@ class RollOut:
         self.first.libvirt.virsh("undefine", "web")
 
     def switched_host_warns_until_its_vms_are_restarted(self):
-        self.follow_manual(self.first, manual.block("fleet-switch"))
+        self.switch(self.first)
         self.first.expect(1, plain=STOCK, canary=US)
         self.first.restart_domain("plain")
         self.first.expect(0, plain=US, canary=US)
@@ -390,9 +395,7 @@ class RollOut:
             )
 
     def host_goes_back_and_its_canary_keeps_our_driver(self):
-        self.first.shell(
-            "sh", "-ec", """echo 'DRIVERS=""' > /etc/default/qemu-block-rs; qemu-block-rs select"""
-        )
+        self.first.shell("qemu-block-rs", "disable")
         for name in ("plain", "canary"):
             self.first.restart_domain(name)
         self.first.expect(0, plain=STOCK, canary=US, exempt=STOCK, quorum=US)

@@ -335,6 +335,7 @@ class Updates:
         # The timer must not start the service in the middle of a later step.
         self.write(f"/etc/systemd/system/{TIMER}.d/no-random-delay.conf", "[Timer]\nRandomizedDelaySec=0\n")
         self.tree.apt("install", *QEMU, *packages)
+        self.tree.shell("qemu-block-rs", "enable")
         self.stable = self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils")
         self.vm = Emulator(self.tree, self.tree.base, "-name", "first")
         self.vm.add(self.ceph.node("a", name="disk"))
@@ -354,10 +355,12 @@ class Updates:
 
     def settings_are_understood_or_refused(self):
         for text, select_status, status, provider in (
-            ("DRIVERS=gluster", 0, 0, "qemu"),
+            # The running VM has our driver.
+            ("DRIVERS=gluster", 0, 1, "qemu"),
             ("DRIVERS='rbd' # only Ceph", 0, 0, "qemu-block-rs"),
             ("DRIVERS=ceph", 1, 1, "qemu-block-rs"),
-            ("", 0, 0, "qemu-block-rs"),
+            ("", 0, 1, "qemu"),
+            ('DRIVERS="gluster rbd"', 0, 0, "qemu-block-rs"),
         ):
             self.write(SETTINGS, f"{text}\n")
             selected = self.tree.run("qemu-block-rs", "select").status

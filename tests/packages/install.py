@@ -21,7 +21,7 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
 sys.dont_write_bytecode = True
 
-from fleet import US, Host  # noqa: E402
+from fleet import STOCK, US, Host  # noqa: E402
 from follow import DEADLINE, PACKAGES, QEMU, create_bare_tree  # noqa: E402
 from lib import manual  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
@@ -55,7 +55,6 @@ class Installation:
     def __init__(self, host):
         self.host = host
         self.build, *self.install = commands(manual.block("readme-install"))
-        self.switch = commands(manual.block("readme-switch"))
 
     def paste(self, *lines, status=0):
         """The user runs these lines in the source directory. All that they print."""
@@ -97,8 +96,7 @@ class Installation:
         return self
 
     def manual_has_the_commands_of_the_readme(self):
-        found = manual.block("host-install"), manual.block("host-switch")
-        check_equal(list(map(commands, found)), [[self.build, *self.install], self.switch])
+        check_equal(commands(manual.block("host-install")), [self.build, *self.install])
 
     def build_installs_only_what_the_readme_names(self):
         promise = re.search(r"installs only\s(.*?)\.\n", manual.block("readme-host-packages"), re.DOTALL)[1]
@@ -115,11 +113,10 @@ class Installation:
         qemu = self.qemu()
         said = self.paste(*self.install)
         check("OK: 1 image checked" in said, said)
+        check("\nWARNING" in said and "(web): rbd: QEMU's own" in said, said)
         check_equal(self.qemu(), qemu)
 
     def vm_gets_our_driver_after_the_switch(self):
-        said = self.paste(*self.switch, status=1)
-        check(said.startswith("WARNING") and "(web): rbd: QEMU's own" in said, said)
         self.host.restart_domain("web")
         self.host.expect(0, web=US)
         self.host.libvirt.virsh("destroy", "web")
@@ -139,6 +136,8 @@ class Installation:
     def readme_has_the_way_back(self):
         self.paste(re.search(r"To go back, run `(.*?)`", manual.block("readme-go-back"))[1])
         self.host.restart_domain("web")
+        self.host.expect(0, web=STOCK)
+        self.paste("sudo apt-get remove qemu-block-rs")
         check_equal(self.host.shell("dpkg", "--verify", "qemu-block-extra"), "")
 
     def qemu_that_debian_does_not_offer_is_refused_before_the_build(self):

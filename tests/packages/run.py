@@ -134,6 +134,10 @@ class Scratch(Cell):
         check(done.status == 0, done)
         return done.out
 
+    def enable(self):
+        """Switch the drivers. This tree has no libvirtd to ask, or sees the VMs of other tests."""
+        self.shell("qemu-block-rs", "enable", "--force")
+
     def modules_package(self):
         """The name of the package with the modules for the installed QEMU."""
         version = self.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils")
@@ -248,6 +252,8 @@ class Life:
     def installed_package_is_used_and_changes_no_file_of_qemu(self):
         self.expect("QEMU's")
         self.tree.apt("install", self.modules, "libqemu-block-rs-dev", *LOCAL)
+        self.expect("QEMU's")
+        self.tree.enable()
         self.expect("ours")
         check(self.tree.shell("dpkg", "--verify", "qemu-utils", "qemu-block-extra") == "", "dpkg --verify")
 
@@ -396,6 +402,7 @@ class Life:
 
     def package_can_be_installed_again(self):
         self.tree.apt("install", self.modules, *LOCAL)
+        self.tree.enable()
         self.expect("ours")
 
     def domain_of_libvirt_uses_it_without_a_setting(self):
@@ -438,7 +445,7 @@ class Life:
             check(providers == dict.fromkeys(("quorum", "rbd", "replication"), "qemu-block-rs"), drivers)
 
     def check_finds_the_disks_of_running_vms_before_the_switch(self):
-        self.tree.shell("sh", "-c", "echo DRIVERS= > /etc/default/qemu-block-rs && qemu-block-rs select")
+        self.tree.shell("qemu-block-rs", "disable")
         with virt.Domain(self.tree, self.ceph, self.gluster, is_secret_private=False) as domain:
             virt.check_finds_the_disks_of_running_vms(domain, self.vm.pid)
 

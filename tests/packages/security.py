@@ -79,6 +79,7 @@ class Attacks:
         self.host.shell("systemctl", "mask", "prometheus-node-exporter.service")
         self.host.apt("install", "python3-rados", "python3-rbd", "prometheus-node-exporter", *packages)
         check_equal(glob.glob(self.host.path("/etc/ceph/*.conf")), [])
+        self.host.shell("qemu-block-rs", "enable")
 
     def check_reads_no_configuration_of_the_working_directory(self):
         self.start_domain()

@@ -191,6 +191,9 @@ class Upgrade:
 
     def vms_start_with_the_packages_of_the_release(self):
         self.old = self.install(self.old_packages)
+        self.tree.shell(
+            "sh", "-ec", "echo 'DRIVERS=\"gluster rbd\"' > /etc/default/qemu-block-rs; qemu-block-rs select"
+        )
         for members in self.members.values():
             self.tree.shell("qemu-block-rs", "quorum", "create", "--size", str(SIZE), *members)
         # With small clusters the image grows until the last step.
@@ -260,7 +263,7 @@ class Upgrade:
             self.expect_figures(vm)
 
     def vms_on_rbd_and_gluster_migrate_back_to_the_drivers_of_qemu(self):
-        self.tree.shell("sh", "-ec", "echo DRIVERS= > /etc/default/qemu-block-rs; qemu-block-rs select")
+        self.tree.shell("qemu-block-rs", "disable")
         for vm in (self.vms["rbd"], self.vms["gluster"]):
             vm.migrate(vm.start_target())
             self.expect(vm, None, "ok", provider="qemu")

@@ -22,6 +22,7 @@ class Bench:
         self.folder = folder
         self.modules, self.ours = os.path.join(folder, "qemu"), os.path.join(folder, "qemu-block-rs")
         self.settings = os.path.join(folder, "default")
+        self.write(self.settings, "DRIVERS=rbd\n")
         os.mkdir(self.modules)
         self.canary = os.path.join(folder, "on", "block-rbd.so")
         os.mkdir(os.path.dirname(self.canary))
@@ -167,20 +168,20 @@ def settings_have_the_spellings_of_the_shell(bench):
         ' export DRIVERS="gluster\trbd" ',
         'DRIVERS="rbd"\r\n\r\n',
         "DRIVERS=\nDRIVERS=rbd",
-        '#DRIVERS="gluster"\nSCRATCH_IMAGES="rbd:a/b:mon_host=c\\:1"\n',
-        "",
+        'DRIVERS=rbd\n#DRIVERS="gluster"\nSCRATCH_IMAGES="rbd:a/b:mon_host=c\\:1"\n',
+        "\ufeffDRIVERS=rbd",
     ):
         bench.select("--distribution")
         bench.write(bench.settings, text)
         assert bench.select() == "" and bench.chosen() != DISTRIBUTION, text
-    for text in ("DRIVERS=", "DRIVERS='' # rbd", "DRIVERS=rbd\nDRIVERS=gluster"):
+    for text in ("DRIVERS=", "DRIVERS='' # rbd", "DRIVERS=rbd\nDRIVERS=gluster", "#DRIVERS=rbd", ""):
         bench.write(bench.settings, text)
         assert bench.select() == "" and bench.chosen() == DISTRIBUTION, text
 
 
 def wrong_settings_are_refused_and_change_nothing(bench):
     for first in ("", "--distribution"):
-        bench.write(bench.settings, "")
+        bench.write(bench.settings, "DRIVERS=rbd")
         bench.select(first)
         before = bench.chosen()
         for text, words in (

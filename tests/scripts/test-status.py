@@ -56,6 +56,7 @@ class Bench:
             os.chmod(self.path(f"{TOOLS}/{name}"), 0o755)
         self.install_package("1.0")
         self.offer("")
+        self.write("etc/default/qemu-block-rs", 'DRIVERS="gluster rbd"\n')
         os.mkdir(self.path("proc"))
         self.install_qemu(OLD)
         self.add_modules(OLD, "1.0")
@@ -127,6 +128,13 @@ class Bench:
         os.mkdir(self.path(f"proc/{pid}/map_files"))
         os.link(self.path(module), self.path(f"proc/{pid}/map_files/7f00-7f10"))
 
+    def start_on_replicas(self, pid, module, ending=""):
+        """A VM that has mapped Gluster's translator for replicated volumes."""
+        self.start(pid, ["kvm"], module)
+        with open(self.path(f"proc/{pid}/maps"), "a", encoding="utf-8") as maps:
+            path = "/usr/lib/x86_64-linux-gnu/glusterfs/11.1/xlator/cluster/afr.so"
+            maps.write(f"00008f00-00008f10 r--p 00000000 fe:00 13      {path}{ending}\n")
+
     @contextlib.contextmanager
     def hostile(self, statements, *words, program="qemu-img"):
         """Within it a process with this name has run these statements, in a directory of its own."""
@@ -197,7 +205,7 @@ def wrong_setting_is_a_warning(bench):
         ("SCRATCH_IMAGES=rbd:a/b:key=SECRET", "has a key"),
         ("MIRROR=http://a:SECRET@b", "password"),
     ):
-        bench.write("etc/default/qemu-block-rs", f"\n{line}\n")
+        bench.write("etc/default/qemu-block-rs", f'DRIVERS="gluster rbd"\n{line}\n')
         (problem,) = bench.status(1)["problems"]
         assert (
             "qemu-block-rs, line 2: " in problem["reason"]
@@ -322,28 +330,57 @@ def running_machine_with_the_driver_of_qemu_is_a_warning(bench):
     assert bench.status(1)["running"][0]["drivers"]["rbd"]["provider"] == "qemu"
 
 
-def gluster_vm_without_the_fixed_client_is_ok_and_leads_to_the_manual(bench):
+def replicated_volume_without_the_fixed_client_is_a_warning(bench):
+    bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so")
+    found = bench.status(1)
+    assert (found["gluster_fix"], found["running"][0]["gluster_client"]) == (False, "unfixed"), found
+    assert "! Gluster's fixed client is not installed" in bench.run().stdout
+
+
+def volume_with_one_copy_needs_no_fixed_client(bench):
+    bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-gluster.so")
+    assert bench.status(0)["running"][0]["gluster_client"] is None
+    assert "fixed client" not in bench.run().stdout
+
+
+def gluster_vm_with_the_driver_of_qemu_is_ok_and_leads_to_the_manual(bench):
     bench.write("etc/default/qemu-block-rs", 'DRIVERS=""\n')
     bench.select()
-    bench.start(7, ["kvm"], f"{QEMU}/block-gluster.so.distrib")
+    bench.start_on_replicas(7, f"{QEMU}/block-gluster.so.distrib")
     assert bench.status(0)["gluster_fix"] is False
     text = bench.run().stdout
     assert "! Gluster's fixed client is not installed" in text and '"When a brick returns"' in text, text
 
 
-def fixed_gluster_client_is_reported_as_installed(bench):
+def vm_that_started_before_the_fixed_client_is_a_warning(bench):
     bench.install_package("1.0", gluster="11.1-6qbr1")
-    bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-gluster.so")
-    assert bench.status(0)["gluster_fix"] is True
+    bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so", " (deleted)")
+    assert bench.status(1)["gluster_fix"] is True
     text = bench.run().stdout
     assert "fixed client is installed" in text and "started before" in text and "brick" not in text, text
 
 
 def update_of_gluster_that_removes_the_fix_is_noticed(bench):
-    bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-gluster.so")
+    bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so")
     for version, has_fix in (("11.1-6qbr1", True), ("11.1-6+deb13u1", False)):
         bench.install_package("1.0", gluster=version)
-        assert bench.status(0)["gluster_fix"] is has_fix, version
+        assert bench.status(0 if has_fix else 1)["gluster_fix"] is has_fix, version
+
+
+def vm_that_asks_for_our_driver_is_ok_on_a_host_that_does_not(bench):
+    """By the loader, as a canary, and by a directory of its own."""
+    bench.write("etc/default/qemu-block-rs", "")
+    bench.select()
+    os.remove(bench.path(f"{QEMU}/block-gluster.so.distrib"))
+    for pid, driver, directory in (
+        (6, "gluster", None),
+        (7, "quorum", None),
+        (8, "rbd", f"{bench.path(TOOLS)}/on"),
+        (9, "rbd", "/opt"),
+    ):
+        environment = f"QEMU_MODULE_DIR={directory}\0" if directory else ""
+        bench.start(pid, ["kvm"], f"{OURS}/{OLD}/block-{driver}.so", environment=environment)
+    assert len(bench.status(0)["running"]) == 4
 
 
 def host_without_gluster_disks_hears_nothing_of_the_fix(bench):
@@ -569,8 +606,11 @@ TESTS = [
     module_of_another_build_is_critical,
     running_machine_is_listed_with_its_name_and_driver,
     running_machine_with_the_driver_of_qemu_is_a_warning,
-    gluster_vm_without_the_fixed_client_is_ok_and_leads_to_the_manual,
-    fixed_gluster_client_is_reported_as_installed,
+    replicated_volume_without_the_fixed_client_is_a_warning,
+    volume_with_one_copy_needs_no_fixed_client,
+    gluster_vm_with_the_driver_of_qemu_is_ok_and_leads_to_the_manual,
+    vm_that_started_before_the_fixed_client_is_a_warning,
+    vm_that_asks_for_our_driver_is_ok_on_a_host_that_does_not,
     update_of_gluster_that_removes_the_fix_is_noticed,
     host_without_gluster_disks_hears_nothing_of_the_fix,
     vm_that_asks_for_the_driver_of_qemu_is_ok,

@@ -8,6 +8,8 @@ import sys
 # needed is imported.
 MODULES = {
     "status": "status",
+    "enable": "switch",
+    "disable": "switch",
     "check": "check.command",
     "bench": "bench.command",
     "top": "monitor.command",

@@ -22,6 +22,8 @@ SETTING_NAMES = ("DRIVERS", "SCRATCH_IMAGES", "MIRROR", "SECURITY_MIRROR")
 RUN = "/run/qemu-block-rs"
 LAST_REBUILD = f"{RUN}/rebuild.json"
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
+# The drivers that QEMU loads as modules, so that the setting DRIVERS can replace them.
+SWITCHED = ("gluster", "rbd")
 # Part of a message in qbr-host.c, and so of each of our modules, wherever it was copied to.
 OUR_MARK = b"qemu-block-rs ABI"
 # In the ELF note that meson.build gives the modules of a package.
@@ -118,10 +120,15 @@ def module_for(stamp: str | None, driver: str) -> str | None:
     return next((path for path in paths if os.path.exists(path)), None)
 
 
-def setting(name: str) -> str:
-    """The value of a setting. Raises WrongSetting."""
+def selected_drivers() -> list[str]:
+    """The drivers for which a QEMU that starts now finds one of our modules."""
+    return [driver for driver in SWITCHED if binary_at(f"{QEMU_MODULES}/block-{driver}.so").is_ours]
+
+
+def setting(name: str, draft: str = "") -> str:
+    """The value of a setting; in the file `draft`, if there is one. Raises WrongSetting."""
     done = subprocess.run(
-        [f"{TOOLS}/setting", name], capture_output=True, text=True, errors="replace", check=False
+        [f"{TOOLS}/setting", name, draft], capture_output=True, text=True, errors="replace", check=False
     )
     if done.returncode:
         raise WrongSetting(done.stderr.strip())

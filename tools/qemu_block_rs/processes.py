@@ -27,6 +27,10 @@ PROGRAMS = re.compile(r"qemu-(system-.*|img|io|nbd|storage-da(emon)?|kvm)|kvm")
 MAPPED_MODULE = re.compile(
     rf"0*(\w+)-0*(\w+)(?: \S+){{4}} +(/.*/block-({'|'.join(machine.DRIVERS)})\.so[^ /]*)( \(deleted\))?"
 )
+# Gluster's client maps this translator only for a replicated volume.
+MAPPED_REPLICATE = re.compile(
+    r" /usr/lib/[\w-]+/glusterfs/[\w.]+/xlator/cluster/(?:afr|replicate)\.so( \(deleted\))?$", re.MULTILINE
+)
 # Bytes.
 MAX_COMMAND_LINE, MAX_MAPS, MAX_BINARY = 1 << 20, 16 << 20, 64 << 20
 # Characters of a name or path that are reported.
@@ -66,6 +70,8 @@ class Process(NamedTuple):
     replaced_stamp: str | None = None
     # Its QEMU_MODULE_DIR.
     module_dir: str | None = None
+    # Whether it has loaded Gluster's translator for replicated volumes: "installed", or "replaced" since.
+    replicate: str | None = None
     # What monitor/figures.py has read; None if the process can't be inspected.
     disks: list[Any] | None = None
     # Whether no disk was read, as another user can write the binary.
@@ -131,6 +137,12 @@ def loaded_modules(pid: int) -> dict[str, LoadedModule] | None:
     return modules
 
 
+def replicate_of(pid: int) -> str | None:
+    """Raises OSError."""
+    found = MAPPED_REPLICATE.search(read_text(pid, "maps", MAX_MAPS))
+    return None if not found else "replaced" if found[1] else "installed"
+
+
 def replaced_stamp(pid: int) -> str | None:
     """Raises OSError."""
     link = f"{PROC}/{pid}/exe"
@@ -190,8 +202,10 @@ def identify(pid: int) -> Process | None:
 
 def with_modules(process: Process, _room: int) -> Process:
     """For running(). Raises OSError."""
+    modules = loaded_modules(process.pid)
     return process._replace(
-        modules=loaded_modules(process.pid),
+        modules=modules,
+        replicate=replicate_of(process.pid) if "gluster" in (modules or ()) else None,
         replaced_stamp=replaced_stamp(process.pid),
         module_dir=module_dir_of(process.pid),
     )

@@ -37,6 +37,10 @@ SHOWN = {
     NOBODY: "none",
     UNKNOWN: "unknown",
 }
+GLUSTER_CLIENTS = {
+    "unfixed": "; a replicated volume, without the fixed client",
+    "replaced": "; a replicated volume, with a Gluster client that is no longer installed",
+}
 # What is being done about missing modules without qemu-block-rs-auto.
 NO_REBUILD = "nothing on this host builds it"
 
@@ -46,11 +50,12 @@ Entry = dict[str, Any]
 
 class Host(NamedTuple):
     """`stamp`: of the installed QEMU. `version`: of our package. `wanted`: the drivers that the settings
-    name."""
+    name. `has_gluster_fix`: whether Gluster's fixed client is installed."""
 
     stamp: str | None
     version: str | None
     wanted: list[str]
+    has_gluster_fix: bool
 
 
 class Selection(NamedTuple):
@@ -140,34 +145,46 @@ def selection(driver: str, host: Host) -> Selection:
             module,
             None,
         )
+    if binary.is_ours and driver not in host.wanted:
+        reason = f"but it is not in DRIVERS; run `qemu-block-rs disable {driver}`, or `enable {driver}`"
+        return Selection(US, WARNING, reason, module, binary.version)
     if binary.is_ours:
         return our_selection(US, module, host)
     if driver not in host.wanted:
-        return Selection(QEMU, OK, f"DRIVERS in {machine.SETTINGS} doesn't name it", module, None)
+        reason = f"not in DRIVERS; `qemu-block-rs enable {driver}` switches to ours"
+        return Selection(QEMU, OK, reason, module, None)
     if not os.path.islink(link):
-        return Selection(QEMU, WARNING, f"{link} is not the package's link", module, None)
-    return Selection(
-        QEMU,
-        WARNING,
-        "ours is not selected; `qemu-block-rs select` does that" if ours else why_no_module(host),
-        module,
-        None,
-    )
-
-
-def module_entry(is_wanted: bool, module: processes.LoadedModule, host: Host) -> Entry:
-    if module.binary is None:
-        provider, state = UNKNOWN, UNKNOWN
-    elif module.binary.is_ours:
-        provider, state = US, WARNING if is_outdated(module.binary, host) else OK
+        reason = f"{link} is not the package's link"
     else:
-        provider, state = QEMU, WARNING if is_wanted else OK
+        reason = "ours is not selected; `qemu-block-rs select` does that" if ours else why_no_module(host)
+    return Selection(QEMU, WARNING, f"without our protections, as {reason}", module, None)
+
+
+def module_entry(is_wanted: bool, is_allowed: bool, module: processes.LoadedModule, host: Host) -> Entry:
+    """`is_wanted`, `is_allowed`: whether the process should have our module, and whether it may."""
+    if module.binary is None:
+        provider, reason = UNKNOWN, None
+    elif not module.binary.is_ours:
+        provider, reason = QEMU, "not-replaced" if is_wanted else None
+    elif not is_allowed:
+        provider, reason = US, "disabled"
+    else:
+        provider, reason = US, "outdated" if is_outdated(module.binary, host) else None
     return {
         "provider": provider,
-        "state": state,
+        "state": UNKNOWN if provider == UNKNOWN else WARNING if reason else OK,
+        "reason": reason,
         "module": module.path,
         "version": module.binary and module.binary.version,
     }
+
+
+def gluster_client(process: processes.Process, host: Host) -> str | None:
+    """The client with which a process has opened a replicated volume: "fixed", "unfixed", or "replaced" if
+    another one was installed since. None without such a volume."""
+    if process.replicate == "installed":
+        return "fixed" if host.has_gluster_fix else "unfixed"
+    return process.replicate
 
 
 def override_of(module_dir: str | None) -> tuple[str | None, bool]:
@@ -188,16 +205,24 @@ def process_entry(process: processes.Process, host: Host, selected: dict[str, En
         "name": process.name,
         "module_dir": process.module_dir,
         "override": override,
+        "gluster_client": gluster_client(process, host),
     }
     if process.modules is None:
         return {**entry, "state": UNKNOWN, "drivers": None, "cannot_load": None}
-    wanted = ["gluster", "rbd"] if override == "on" else [] if override == "off" else host.wanted
+    wanted = machine.SWITCHED if override == "on" else () if override == "off" else host.wanted
+    # A process asks for our modules by the loader, or by a directory of its own.
+    asked = {"quorum", "replication", *(machine.SWITCHED if process.module_dir and not override else ())}
+    if selected.get("gluster", {}).get("provider") in (ON_REQUEST, NOBODY):
+        asked.add("gluster")
     drivers = {
-        driver: module_entry(driver in wanted, module, host) for driver, module in process.modules.items()
+        driver: module_entry(driver in wanted, driver in {*wanted, *asked}, module, host)
+        for driver, module in process.modules.items()
     }
     is_of_another_build = process.replaced_stamp not in (None, host.stamp)
-    cannot_load = [driver for driver in ("gluster", "rbd") if is_of_another_build and driver not in drivers]
+    cannot_load = [driver for driver in machine.SWITCHED if is_of_another_build and driver not in drivers]
     states = {WARNING if is_mistyped else OK, *(loaded["state"] for loaded in drivers.values())}
+    if entry["gluster_client"] in ("unfixed", "replaced") and drivers["gluster"]["provider"] == US:
+        states.add(WARNING)
     # QEMU aborts if it has refused one of its own modules, and then loads any module. Ours are only refused.
     states |= {
         WARNING
@@ -227,7 +252,9 @@ def report() -> Entry:
     host = Host(
         machine.installed_stamp(),
         machine.package_version("qemu-block-rs"),
-        settings.get("DRIVERS", "gluster rbd").split(),
+        # With a wrong value, `select` changes nothing.
+        settings["DRIVERS"].split() if "DRIVERS" in settings else machine.selected_drivers(),
+        machine.has_gluster_fix(),
     )
     drivers = {driver: selection(driver, host)._asdict() for driver in machine.DRIVERS} if host.stamp else {}
     found, unfinished = processes.running(processes.with_modules)
@@ -250,7 +277,7 @@ def report() -> Entry:
         "problems": problems,
         "drivers": drivers,
         "running": running,
-        "gluster_fix": machine.has_gluster_fix() if uses_gluster else None,
+        "gluster_fix": host.has_gluster_fix if uses_gluster else None,
     }
 
 
@@ -263,10 +290,8 @@ def report_or_failure() -> Entry:
 
 
 def module_text(driver: str, loaded: Entry) -> str:
-    is_old = loaded["provider"] == US and loaded["state"] == WARNING
-    return f"{driver}: {SHOWN[loaded['provider']]}" + (
-        f" {loaded['version']} (outdated)" if is_old else ""
-    )
+    notes = {"outdated": f" {loaded['version']} (outdated)", "disabled": " (disabled)"}
+    return f"{driver}: {SHOWN[loaded['provider']]}{notes.get(loaded['reason'], '')}"
 
 
 def process_line(entry: Entry) -> str:
@@ -281,6 +306,7 @@ def process_line(entry: Entry) -> str:
         f"{entry['pid']:<12} {entry['program'] or 'a process'}{name}: "
         f"{drivers or 'no module of these drivers is loaded'}"
     )
+    line += GLUSTER_CLIENTS.get(entry["gluster_client"], "")
     if entry["override"]:
         line += f"; overridden: {entry['override']}"
     elif entry["module_dir"]:
@@ -310,6 +336,14 @@ def advice(version: str | None) -> list[str]:
     ]
 
 
+def is_restart_due(process: Entry, selected: dict[str, Entry]) -> bool:
+    """Whether a process has a wrong module, and would get the right one now."""
+    return any(
+        loaded["reason"] and selected.get(driver, {}).get("state") == OK
+        for driver, loaded in (process["drivers"] or {}).items()
+    )
+
+
 def text(found: Entry) -> str:
     def marked(entry: Entry, line: str) -> str:
         return f"{' ' if entry['state'] == OK else '!'} {line}"
@@ -327,10 +361,13 @@ def text(found: Entry) -> str:
         lines += ["", *advice(found["version"])]
     lines += ["", "Running:"]
     lines += [marked(entry, process_line(entry)) for entry in found["running"]] or ["  no QEMU process"]
-    if found["gluster_fix"]:
-        lines += ["", f"  {machine.GLUSTER_FIXED}.", f"  {machine.GLUSTER_FIXED_ADVICE}"]
-    elif found["gluster_fix"] is not None:
+    if any(is_restart_due(entry, found["drivers"]) for entry in found["running"]):
+        lines += ["", "A running VM keeps its drivers. Shut each marked VM down and start it, or migrate it."]
+    clients = {entry["gluster_client"] for entry in found["running"]} - {None}
+    if clients and not found["gluster_fix"]:
         lines += ["", f"! {machine.GLUSTER_UNFIXED}.", f"  {machine.GLUSTER_UNFIXED_ADVICE}"]
+    elif "replaced" in clients:
+        lines += ["", f"  {machine.GLUSTER_FIXED}.", f"  {machine.GLUSTER_FIXED_ADVICE}"]
     return "\n".join(map(processes.escaped, lines))
 
 

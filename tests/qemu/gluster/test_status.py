@@ -1,0 +1,25 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""What `qemu-block-rs status` sees of a real Gluster client."""
+
+import json
+import os
+
+from lib.cell import TOP
+from lib.harness import check_equal, test
+from lib.qmp import Daemon
+
+REPLICATE_OF = (
+    "import json, sys; sys.path.insert(0, sys.argv[1]); from qemu_block_rs import processes; "
+    "print(json.dumps(processes.replicate_of(int(sys.argv[2]))))"
+)
+
+
+@test()
+def replicated_volume_is_told_from_one_with_one_copy(t):
+    t.needs_native_qemu("the process has the emulator's mappings")
+    with Daemon(t.cell, t.work) as daemon:
+        for volume, expected in (("plain", None), ("replica3", "installed")):
+            t.img("create", "-q", "-f", "raw", t.url(volume=volume), "1M")
+            daemon.add(t.node(volume=volume, node=volume))
+            done = t.stock.run("python3", "-Bc", REPLICATE_OF, os.path.join(TOP, "tools"), str(daemon.pid))
+            check_equal(json.loads(done.out), expected)
