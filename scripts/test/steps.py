@@ -300,6 +300,7 @@ def packages():
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("domains", ALL, 1, "python3 tests/packages/domains.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("install", ALL, 1, "python3 tests/packages/install.py", ("deb-trixie",), drivers=("rbd",))
+    yield Step("switch", ALL, 1, "python3 tests/packages/switch.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("build@debian13-arm64", SETUP, 1, "scripts/test/cell.sh --prepare-only debian13-arm64")
     for driver in ("rbd", "quorum"):
         yield qemu_tests(

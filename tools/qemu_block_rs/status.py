@@ -260,19 +260,18 @@ def report() -> Entry:
     found, unfinished = processes.running(processes.with_modules)
     running = [process_entry(process, host, drivers) for process in found]
     problems = [{"state": WARNING, "reason": reason} for reason in sorted(wrong)]
+    qemu = machine.package_version("qemu-block-extra")
     if not host.stamp:
-        problems.append(
-            {
-                "state": CRITICAL,
-                "reason": f"{machine.QEMU_MODULES} has no rbd module; reinstall qemu-block-extra",
-            }
-        )
+        # The other commands also serve a QEMU that has our drivers built in.
+        state = CRITICAL if qemu or host.wanted else OK
+        advice = "reinstall qemu-block-extra" if qemu else "only Debian's qemu-block-extra can be switched"
+        problems.append({"state": state, "reason": f"{machine.QEMU_MODULES} has no rbd module; {advice}"})
     problems += [{"state": UNKNOWN, "reason": reason} for reason in unfinished]
     uses_gluster = any("gluster" in (process.modules or ()) for process in found)
     return {
         "state": worst({entry["state"] for entry in [*problems, *drivers.values(), *running]}),
         "version": host.version,
-        "qemu": {"version": machine.package_version("qemu-block-extra"), "stamp": host.stamp},
+        "qemu": {"version": qemu, "stamp": host.stamp},
         "rebuild_failed": rebuild_state(host)[0],
         "problems": problems,
         "drivers": drivers,
@@ -350,9 +349,10 @@ def text(found: Entry) -> str:
 
     if "drivers" not in found:
         return processes.escaped(f"UNKNOWN: {found['problems'][0]['reason']}")
-    lines = [f"{found['state'].upper()}: qemu-block-rs {found['version']}, QEMU {found['qemu']['version']}"]
+    qemu = found["qemu"]["version"] or "not of Debian"
+    lines = [f"{found['state'].upper()}: qemu-block-rs {found['version']}, QEMU {qemu}"]
     lines += [marked(entry, entry["reason"]) for entry in found["problems"]]
-    lines += ["", "A QEMU that starts now uses:"]
+    lines += ["", "A QEMU that starts now uses:"] if found["drivers"] else []
     lines += [
         marked(entry, f"{driver:<12} {SHOWN[entry['provider']]:<14} {entry['reason']}")
         for driver, entry in found["drivers"].items()

@@ -89,6 +89,8 @@ def obstacle(keyring: str | None) -> str | None:
 def switch(options: argparse.Namespace) -> None:
     """Raises Refusal, WrongSetting, OSError."""
     is_enabling = options.command == "enable"
+    if is_enabling and not machine.installed_stamp():
+        raise Refusal("only Debian's QEMU can be switched, and its package qemu-block-extra is not installed")
     if is_enabling and "rbd" in drivers_after(options) and "rbd" not in machine.selected_drivers():
         reason = obstacle(options.keyring)
         if reason and not options.force:
