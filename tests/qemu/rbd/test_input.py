@@ -7,8 +7,9 @@ import os
 import pathlib
 import shutil
 
+from lib.cell import host_suite
 from lib.ceph import quick_keys
-from lib.harness import cases, check, test
+from lib.harness import Skip, cases, check, test
 from lib.limits import without_dac_override
 from lib.qmp import Daemon, QmpError
 from lib.rbd import MIB, image_json, io, make, node, plain, spec, url
@@ -29,6 +30,11 @@ def write(t, name, data, mode=0o644):
     return str(path)
 
 
+def skip_if_librados_aborts(t, spoil):
+    if spoil is SPOILED["a byte order mark"] and (t.cell.suite or host_suite()) == "bookworm":
+        raise Skip("the parser of Debian 12's librados aborts at a byte order mark, in any program")
+
+
 def as_libvirt(t, **more):
     """Arguments of qemu-img that need no file of Ceph."""
     options = base(t, **{"server": [server(t)], "user": "vm", "key-secret": "s", **more})
@@ -36,6 +42,7 @@ def as_libvirt(t, **more):
 
 
 def default_configuration_that_ceph_cannot_parse_is_refused(t, spoil):
+    skip_if_librados_aborts(t, spoil)
     make(t)
     text = b"[client]\nms_client_mode = secure\nrbd_default_map_options = exclusive\n"
     os.mkdir(t.path(".ceph"))
@@ -47,6 +54,7 @@ def default_configuration_that_ceph_cannot_parse_is_refused(t, spoil):
 
 
 def keyring_that_ceph_cannot_parse_is_named(t, spoil):
+    skip_if_librados_aborts(t, spoil)
     make(t)
     text = f"[client.vm]\nkey = {plain(t).key('vm')}\n".encode()
     name = url(t, id="vm", keyring=write(t, "ring", text))
