@@ -468,8 +468,10 @@ TEST(rbd_guest_that_has_only_read_hands_the_lock_over_and_takes_it_back)
     CHECK_INT(write_new(&other, OBJECT + BLOCK, 512), 0);
     check_image(&bs, OBJECT + BLOCK, 512, NEW);
     rbd.close(&other);
+    /* Only reads in quick succession are read ahead, and a long wait polls slowly. */
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) == client);
+    clock_pass(0);
     read_ahead(&bs, 2);
-    CHECK_INT(ceph_lock_holder(IMAGE), client);
     rbd_close(&bs);
 }
 
