@@ -278,3 +278,40 @@ TEST(rbd_writer_that_has_started_beside_a_frozen_one_never_writes)
     rbd_close(&bs);
     CHECK_INT(ceph_log_count(" lock ["), 0);
 }
+
+TEST(rbd_writer_that_waits_for_a_dead_owner_is_not_refused_by_a_later_one)
+{
+    BlockDriverState vm = { 0 }, tool = { 0 };
+
+    mapped_image();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
+    rbd_open_ok(&vm, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(attach(&vm, ALONE, 0), 0);
+    /* The tool answers as a writer until its own roll call has ended, which the dead owner delays. */
+    rbd_open_ok(&tool, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd.check_perm(&tool, WRITER, SHARED, NULL), 0);
+    clock_pass(10);
+    rbd.set_perm(&tool, WRITER, SHARED);
+    CHECK_INT(write_object(&tool, 0), -EROFS);
+    rbd.close(&tool);
+    ceph_stranger(NULL, 0, NULL, 0);
+    CHECK_INT(write_object(&vm, 0), 0);
+    rbd_close(&vm);
+}
+
+/* A mirror job ends so, and QEMU aborts after a refusal. The guest is paused, and has not written. */
+TEST(rbd_device_that_gets_its_permission_back_is_not_refused)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&first, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK_INT(attach(&first, ALONE, 0), 0);
+    rbd.set_perm(&first, QBR_PERM_CONSISTENT_READ, SHARED);
+    rbd_open_ok(&second, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK_INT(attach(&second, ALONE, 0), 0);
+    CHECK_INT(rbd.check_perm(&first, WRITER, ALONE, NULL), 0);
+    rbd.set_perm(&first, WRITER, ALONE);
+    close_two(&first, &second);
+}

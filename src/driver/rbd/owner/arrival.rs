@@ -49,8 +49,13 @@ impl Owner {
         let doubtful = owner.filter(|(_, id)| !roll.answered.iter().any(|(who, _)| who == id));
         {
             let mut policy = self.policy();
-            let rival =
-                roll.answered.iter().find(|(who, role)| is_other(*who) && policy.conflicts_with(*role));
+            // A later writer has the lock if this client was silent during its roll call.
+            let counts =
+                |who: ClientId| policy.may_be_earlier(who.instance) || owner.is_some_and(|(_, id)| id == who);
+            let rival = roll
+                .answered
+                .iter()
+                .find(|(who, role)| is_other(*who) && counts(*who) && policy.conflicts_with(*role));
             match rival.map(|(who, _)| *who) {
                 _ if policy.admission != Admission::Due => {}
                 Some(who) => {
@@ -61,7 +66,10 @@ impl Owner {
                     return Ok(None);
                 }
                 None if doubtful.is_none() => policy.admission = Admission::Granted,
-                None => {}
+                None => {
+                    let unanswered = roll.silent.iter().copied().chain(doubtful.map(|(_, id)| id));
+                    policy.await_answers(unanswered.map(|id| id.instance));
+                }
             }
         }
         drop(waiter);

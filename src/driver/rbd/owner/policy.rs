@@ -226,7 +226,11 @@ pub(crate) struct Policy {
     /// Whether the writer tolerates no other: with the prepared permissions, and with the committed ones.
     is_alone: bool,
     was_alone: bool,
+    /// A writer that tolerates no other has been committed.
+    has_been_alone: bool,
     pub(super) admission: Admission,
+    /// The instance ids of the clients that have not answered the first roll call for the admission.
+    awaited: Option<HashSet<u64>>,
     /// See [`Policy::begin_arrival`].
     has_arrived: bool,
     /// No guest has run on the node, here or on the source of a migration.
@@ -440,6 +444,7 @@ impl Policy {
         (self.writer, self.has_had_writer) = (old.writer, old.has_had_writer);
         (self.is_alone, self.was_alone, self.admission) =
             (old.is_alone, old.was_alone, old.admission.clone());
+        (self.has_been_alone, self.awaited) = (old.has_been_alone, old.awaited.clone());
     }
 
     /// Prepares the permission to write. True if the claim has to begin.
@@ -458,6 +463,7 @@ impl Policy {
         self.writer = if writing == Writing::None { Writer::None } else { Writer::Committed };
         self.has_had_writer |= self.has_writer();
         (self.is_alone, self.was_alone) = (writing == Writing::Alone, writing == Writing::Alone);
+        self.has_been_alone |= self.is_alone;
     }
 
     /// Takes a prepared permission back.
@@ -497,21 +503,22 @@ impl Policy {
     /// A writer that shares is refused only when it changes data: a tool may leave its work to the owner.
     ///
     /// With `-drive` a node shares until it gets its device. A migrated or running guest is never refused.
+    /// Neither is a device that gets its permission back at the end of a block job, as QEMU would abort.
     pub(crate) fn prepare_sharing(&mut self, is_alone: bool, is_vm_running: bool) -> bool {
         let is_first = !self.has_had_writer && !self.has_been_inactive();
-        let gets_device = is_alone && !self.is_alone && self.is_tool(is_vm_running);
+        let gets_device = is_alone && !self.is_alone && !self.has_been_alone && self.is_tool(is_vm_running);
         self.is_alone = is_alone;
         if is_first || gets_device {
-            self.admission = Admission::Due;
+            self.reset_admission();
         }
         let is_due = (is_first || gets_device) && is_alone && self.admission() == Admission::Due;
         self.has_arrived |= is_due && self.wants_for_writer();
         is_due
     }
 
-    /// Forgets a refusal that QEMU has got, so that the writer never came.
-    pub(crate) fn forget_refusal(&mut self) {
-        self.admission = Admission::Due;
+    /// Forgets all roll calls: the writer is new, or QEMU has got its refusal, so that it never came.
+    pub(crate) fn reset_admission(&mut self) {
+        (self.admission, self.awaited) = (Admission::Due, None);
     }
 
     /// An image without the lock, or with the map option `rw`, is shared on purpose. With `exclusive` the
@@ -527,6 +534,16 @@ impl Policy {
     /// Whether another client refuses this one. A client with librbd may be a backup, also with the lock.
     pub(super) fn conflicts_with(&self, role: Role) -> bool {
         matches!(role, Role::Alone | Role::Keeper) || role == Role::Writer && self.is_alone
+    }
+
+    /// Records the clients that have not answered a roll call, unless an earlier one was made.
+    pub(super) fn await_answers(&mut self, clients: impl Iterator<Item = u64>) {
+        self.awaited.get_or_insert_with(|| clients.collect());
+    }
+
+    /// Whether a client may have had its writer before this one. A later writer is refused itself.
+    pub(super) fn may_be_earlier(&self, client: u64) -> bool {
+        self.awaited.as_ref().is_none_or(|awaited| awaited.contains(&client))
     }
 
     /// Whether the node takes the lock back when it is free.

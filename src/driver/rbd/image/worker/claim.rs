@@ -55,7 +55,7 @@ fn wait_for_roll_call(image: &Image, is_vm_running: bool) -> Result<(), Error> {
     owner.check_admission().map(drop).inspect_err(|_| {
         let mut policy = owner.policy();
         policy.abort_writer();
-        policy.forget_refusal();
+        policy.reset_admission();
     })
 }
 
