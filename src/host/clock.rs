@@ -18,6 +18,13 @@ pub fn coarse() -> u64 {
     read(libc::CLOCK_MONOTONIC_COARSE)
 }
 
+/// `CLOCK_BOOTTIME` in nanoseconds, which also counts the time that the host is suspended.
+#[inline]
+#[must_use]
+pub fn since_boot() -> u64 {
+    read(libc::CLOCK_BOOTTIME)
+}
+
 #[inline]
 fn read(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };

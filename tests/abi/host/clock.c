@@ -45,6 +45,8 @@ static bool is_simulated;
 /* CLOCK_MONOTONIC in nanoseconds, and how far CLOCK_REALTIME is ahead. */
 static _Atomic int64_t now;
 static int64_t epoch;
+/* How far CLOCK_BOOTTIME is ahead. */
+static _Atomic int64_t suspended;
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static struct waiter *_Atomic waiters;
 /* How often a waiter has come or gone. */
@@ -93,8 +95,13 @@ WRAPPED(int, clock_gettime, clockid_t clock, struct timespec *time)
         return __real_clock_gettime(clock, time);
     }
     /* Each reading takes a nanosecond, as the drivers order events by their times. */
-    *time = to_timespec(++now + (is_monotonic ? 0 : epoch));
+    *time = to_timespec(++now + (is_monotonic ? 0 : epoch) + (clock == CLOCK_BOOTTIME ? suspended : 0));
     return 0;
+}
+
+void clock_suspend(unsigned seconds)
+{
+    suspended += seconds * SECOND;
 }
 
 WRAPPED(time_t, time, time_t *copy)

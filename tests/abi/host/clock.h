@@ -16,6 +16,8 @@
 void clock_simulate(void);
 /* Returns when the drivers have done all that is due within @seconds. With 0: all that they can do now. */
 void clock_pass(double seconds);
+/* The host was suspended for @seconds, which only CLOCK_BOOTTIME counts. */
+void clock_suspend(unsigned seconds);
 /*
  * The pause of a loop that has polled for @waited seconds. The first pauses let next to no time pass. Returns
  * also while other threads stay busy.

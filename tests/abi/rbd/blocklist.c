@@ -284,6 +284,18 @@ TEST(rbd_thawed_writer_whose_lock_was_broken_stays_down)
     check_is_down(&bs);
 }
 
+TEST(rbd_writer_whose_lock_was_broken_while_its_host_was_suspended_stays_down)
+{
+    BlockDriverState bs = { 0 };
+
+    open_owner(&bs);
+    ceph_lock_as(IMAGE, 0, "", "");
+    clock_suspend(2 * 3600);
+    /* The library's clock has stood still, so the watch looks fresh. */
+    clock_pass(2);
+    check_is_down(&bs);
+}
+
 TEST(rbd_thawed_writer_whose_lock_was_broken_writes_nothing_back)
 {
     BlockDriverState bs = { 0 };

@@ -480,7 +480,7 @@ impl ExclusiveLock {
             // handle.
             return Ok(Next::Again);
         }
-        let asked = clock::coarse();
+        let asked = clock::since_boot();
         let taken = self.owner().try_acquire(rq, watch, &mut cookie, attempts).await;
         drop(cookie);
         match taken? {
@@ -568,7 +568,7 @@ impl ExclusiveLock {
         }
         owner.policy().want(Motive::Use);
         guard.map = None;
-        let asked = clock::coarse();
+        let asked = clock::since_boot();
         let taken = owner.try_acquire(rq, watch, &mut cookie, &mut Attempts::new(Motive::Use)).await;
         drop(cookie);
         let taken = match taken {

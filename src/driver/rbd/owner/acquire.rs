@@ -127,7 +127,7 @@ impl Owner {
     /// [`Error::Blocklisted`] if the lock was broken, or [`Restart::LockLost`] for a reader; the librados
     /// error.
     pub(crate) async fn renew_trust(&self, rq: &Request) -> Result<(), Error> {
-        let asked = clock::coarse();
+        let asked = clock::since_boot();
         if !self.trust.is_valid() {
             if self.find_own_cookie(rq).await?.is_none() {
                 self.notice_loss(self.trust.end());
@@ -506,7 +506,7 @@ impl Owner {
             return;
         };
         let Some(old) = *cookie else { return };
-        let asked = clock::coarse();
+        let asked = clock::since_boot();
         // A new watch may have the handle of the old one.
         let renewed = if old == watch {
             self.find_own_cookie(rq).await.map(|own| own == Some(watch))

@@ -4,8 +4,8 @@
 //! For how long the owner of the lock may write without asking whether it still is the owner. No I/O.
 //!
 //! A client whose lock is broken is blocklisted, so its writes fail. But the entry expires, and a client that
-//! was frozen or cut off meanwhile has noticed nothing. So the lock counts only for a part of an entry's life
-//! after the cluster has last confirmed the lock or the watch.
+//! was frozen, suspended or cut off meanwhile has noticed nothing. So the lock counts only for a part of an
+//! entry's life after the cluster has last confirmed the lock or the watch.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,7 +18,7 @@ const SHORTEST: u32 = 5;
 /// The deadline of a client that has not acquired the lock, or has begun to release it.
 const NOT_HELD: u64 = u64::MAX;
 
-/// The deadline, by [`clock::coarse`].
+/// The deadline, by [`clock::since_boot`].
 #[derive(Debug)]
 pub(crate) struct Trust(AtomicU64);
 
@@ -35,7 +35,7 @@ impl Trust {
 
     /// Whether the lock needs no confirmation. Cheap enough for each write.
     pub(crate) fn is_valid(&self) -> bool {
-        clock::coarse() < self.0.load(Ordering::Acquire)
+        clock::since_boot() < self.0.load(Ordering::Acquire)
     }
 
     /// Records that the cluster has named this client as the owner.
@@ -45,7 +45,7 @@ impl Trust {
 
     /// Moves the deadline of a lock that is held, unless it has passed: a new watch proves nothing.
     pub(crate) fn set(&self, deadline: u64) {
-        let moved = |old| (old != NOT_HELD && clock::coarse() < old).then_some(deadline);
+        let moved = |old| (old != NOT_HELD && clock::since_boot() < old).then_some(deadline);
         self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, moved).unwrap_or_default();
     }
 

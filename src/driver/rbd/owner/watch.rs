@@ -204,9 +204,9 @@ impl ImageWatcher {
         self.state.lock().working_handle()
     }
 
-    /// When the cluster has last confirmed the watch, by [`clock::coarse`]; `None` if the watch is lost.
+    /// When the cluster has last confirmed the watch, by [`clock::since_boot`]; `None` if the watch is lost.
     pub(super) fn confirmed(&self) -> Option<u64> {
-        let (now, state) = (clock::coarse(), self.state.lock());
+        let (now, state) = (clock::since_boot(), self.state.lock());
         let age = state.watch.as_ref().filter(|_| !state.is_lost)?.age().ok()?;
         Some(now.saturating_sub(age.as_nanos().try_into().ok()?))
     }
