@@ -422,6 +422,19 @@ def go_back(scene, source, target):
 
 
 @test()
+def source_continues_after_its_target_is_killed_before_its_first_write(t):
+    """The source can't know that an active target has not written."""
+    with moving(t) as scene:
+        source, target = moved(scene)
+        wait_for(lambda: has_passed_on(scene), SOON, "the target taking the lock")
+        begin = time.monotonic()
+        go_back(scene, source, target)
+        source.wait_writes(1, WATCH + MORE)
+        t.note(f"the source writes again after {time.monotonic() - begin:.1f} s")
+        source.wait_writes()
+
+
+@test()
 def target_killed_after_the_switch_over_keeps_the_lock_for_half_a_minute(t):
     with moving(t) as scene:
         source, target = moved(scene)
