@@ -8,6 +8,7 @@ import itertools
 import re
 
 from content import MIB, SECTOR
+from steps import OBJECT
 from storage import FAILURES
 from verdict import FACTOR, SECONDS, SPACE, excess_operations, excess_traffic
 
@@ -91,13 +92,43 @@ def is_blocklisted_for_lock(e, holders):
     )
 
 
-def is_price_of_lock(e, holders):
-    """A lock refuses a rollback, outlives a kill, and gets a frozen VM blocklisted."""
-    return any(one(e, holders) for one in (is_refused_by_lock, is_lock_of_lost_vm, is_blocklisted_for_lock))
-
-
 def readers(e):
-    return [one for one in e.past if one.has_fresh_reader]
+    """The Outcomes of the steps at whose start only our VM may have had a lock. An image keeps its lock when
+    it gets an overlay."""
+    holders, with_base = [], set()
+    for one in e.past:
+        holders += [one] * (one.has_reader or one.vm in with_base)
+        if one.has_reader and one.step.kind in ("external_snapshot", "shorten_chain", "img_backing"):
+            with_base.add(one.vm)
+    return holders
+
+
+def read_lock(e: Evidence) -> bool:
+    """A user's lock that only QEMU's driver has let in may refuse a command there. A rollback stays wrong."""
+    is_unhindered = (
+        e.rule == "changes data where C refuses"
+        and e.layout != "layering"
+        and has_fault(e.now, "locked")
+        and e.now.step.arguments.get("action") != "apply"
+    )
+    return is_refused_by_lock(e, readers(e)) or is_unhindered and e.now in readers(e)
+
+
+def early_blocklist(e: Evidence) -> bool:
+    """Our VM breaks a dead owner's lock at its start, and QEMU's driver at the first write."""
+    starts = [one.step.number for one in e.past if one.vm or one.step.kind == "start"]
+    kills = sum(one.step.is_kill() and one.step.number < max(starts, default=0) for one in e.past)
+    return e.layout != "layering" and e.has_more_by_at_most(kills, "blocklist entries")
+
+
+def statuses_after_kill(e: Evidence) -> int:
+    """How many tools may have asked for block status beside a dead owner."""
+    later = itertools.dropwhile(lambda one: not one.step.is_kill(), e.past)
+    return (e.layout != "layering") * sum(one.step.kind in ("img_inspect", "img_copy") for one in later)
+
+
+def dead_owner_status(e: Evidence) -> bool:
+    return bool(statuses_after_kill(e)) and e.has_more_by_at_most(1, "locks", "dead locks")
 
 
 def uncached_zeroes(e):
@@ -133,15 +164,6 @@ def exit_leaves_lock(e):
         or is_refused_by_lock(e, [e.now])
         or e.has_more_by_at_most(left, "dead locks", "blocklist entries")
     )
-
-
-def lock_after_resize(e):
-    holders, resized_vm = [], None
-    for one in e.past:
-        holders += [one] * bool(one.vm and one.vm == resized_vm)
-        if one.step.kind == "img_resize" or one.step.arguments.get("kind") == "write":
-            resized_vm = one.vm if one.step.kind == "img_resize" else None
-    return not has_left_lock(e) and is_price_of_lock(e, holders)
 
 
 def tool_growth(e):
@@ -339,13 +361,15 @@ RBD, GLUSTER, QUORUM, COLO = ("rbd",), ("gluster",), ("quorum",), ("quorum", "re
 # For each trade: its drivers, and whether it admits a cost other than operations.
 COSTS = {
     "read-ahead": (RBD, read_ahead),
-    "read-lock": (RBD, lambda e: is_refused_by_lock(e, readers(e))),
+    "read-lock": (RBD, read_lock),
     "lost-reader": (RBD, lambda e: is_lock_of_lost_vm(e, readers(e))),
     "frozen-reader": (RBD, lambda e: is_blocklisted_for_lock(e, readers(e))),
     "uncached-zeroes": (RBD, uncached_zeroes),
     "snapshot-timeout": (RBD, snapshot_timeout),
     "exit-leaves-lock": (RBD, exit_leaves_lock),
-    "lock-after-resize": (RBD, lock_after_resize),
+    "second-writer": (RBD, lambda e: e.rule == "failed" and e.now.is_second_writer),
+    "early-blocklist": (RBD, early_blocklist),
+    "dead-owner-status": (RBD, dead_owner_status),
     "tool-growth": (RBD, tool_growth),
     "striped-status": (RBD, striped_status),
     "copy-on-read-lock": (RBD, copy_on_read_lock),
@@ -366,6 +390,7 @@ COSTS = {
 # For each trade: its drivers, and how many more operations it admits in a run. These numbers add up.
 OPERATIONS = {
     "blocklist-checks": (RBD, blocklist_checks),
+    "dead-owner-status": (RBD, lambda e: statuses_after_kill(e) * (e.size // OBJECT)),
     # Each second: the lock's owner, the watchers, and the pool's space.
     "full-pool-checks": (RBD, lambda e: e.has_logged(FULL_POOL) * 3 * e.fault_seconds),
     "hole-searches": (GLUSTER, lambda e: min(extra(e, "seek"), 2 * e.c.cost.operations["seek"])),

@@ -14,7 +14,7 @@ from lib.qmp import QmpError
 from scenario import Step, features
 from storage import FAULTS, POOL_LOSSES, space_of
 from verdict import Cost, Run, Status
-from vm import Failed
+from vm import Failed, Refused
 from world import beside
 
 # The operations of a step with one of these don't count. A server that restarts forgets its counters, and
@@ -63,7 +63,7 @@ def perform(w, step):
     # With copy-on-read, librbd waits for the lock in the VM's first read.
     startup = time.monotonic() - began
     w.outcome.vm = w.vm and w.vm.name
-    w.outcome.has_fresh_reader = bool(w.vm and w.vm.is_fresh_reader())
+    w.outcome.has_reader = bool(w.vm and not w.vm.has_written)
     with contextlib.ExitStack() as fault, contextlib.ExitStack() as stack:
         if step.fault:
             w.late_fault = lambda: fault.enter_context(fault_of(w, step))
@@ -89,6 +89,14 @@ def note_crash(w, vm):
     w.note_crash(vm.side, -(vm.machine.process.poll() or 0) in CRASH_SIGNALS, vm.machine.output())
 
 
+def changes_image(step: Step, image_format: str) -> bool:
+    """Whether the step's tool writes to the image itself. The VM resizes a raw image for it, and makes the
+    snapshots."""
+    if image_format == "qcow2":
+        return step.kind.startswith("img_") and step.kind not in ("img_inspect", "img_copy", "img_backing")
+    return step.kind in ("img_overwrite", "img_write", "img_chain") or step.arguments.get("action") == "apply"
+
+
 def play_step(w, step):
     """Returns the Outcome. Afterwards only w.vm runs, if it still can."""
     w.log(f"# {step}")
@@ -99,6 +107,7 @@ def play_step(w, step):
         perform(w, step)
     except (Failed, QmpError, ConnectionError) as error:
         outcome.worsen(Status.FAILED, str(error))
+        outcome.is_second_writer = isinstance(error, Refused) and changes_image(step, w.top.format)
     except TimeoutError:
         outcome.worsen(Status.BLOCKED)
     finally:
@@ -107,6 +116,9 @@ def play_step(w, step):
     # A second writer that has failed may have written a part. That shows only in a later read.
     w.is_corrupt |= w.has_failed_writer and bool(outcome.wrong)
     outcome.is_corrupt, outcome.has_lost_pool = w.is_corrupt, w.has_lost_pool
+    if w.vm and steps.KINDS[step.kind].is_tool:
+        # The tool may have had the lock, which only our driver takes back.
+        w.vm.has_written = False
     outcome.leaves_watch = w.driver == "rbd" and step.is_kill()
     if steps.KINDS[step.kind].feature == "guest":
         outcome.changes_data |= not w.content.keeps(content)
@@ -179,7 +191,8 @@ def play_steps(w, scenario, judge, outcomes):
             and not re.search("not support|Unsupported", outcome.message)
         )
         w.is_corrupt |= bool(may_corrupt and outcome.vm and outcome.changes_data)
-        w.has_failed_writer |= bool(may_corrupt and outcome.vm and outcome.status == Status.FAILED)
+        has_failed = outcome.status == Status.FAILED and not outcome.is_second_writer
+        w.has_failed_writer |= bool(may_corrupt and outcome.vm and has_failed)
         theirs = judge.outcomes[step.number] if judge else outcome
         worst, best = max(outcome.status, theirs.status), min(outcome.status, theirs.status)
         if worst > Status.FAILED or worst == Status.FAILED > best:

@@ -55,8 +55,11 @@ class Outcome:
     is_misread: bool = False
     # The name of the VM at the start of the step.
     vm: str = None
-    # At the start of the step, the guest has just read, and has not written yet.
-    has_fresh_reader: bool = False
+    # At the start of the step, the guest has not written since it got its disk, or since the last tool. With
+    # QEMU's rbd driver its VM may then lack the lock.
+    has_reader: bool = False
+    # A tool that would have changed the image of the VM was refused as a second writer.
+    is_second_writer: bool = False
     # The step has killed a client of Ceph. The first step that needs its lock waits up to WATCH seconds.
     leaves_watch: bool = False
     # At the end of the step, the host's load averages of one and five minutes exceed its number of CPUs.
@@ -104,7 +107,9 @@ def faults(judges, ours):
 
     One such finding fails the test, and no exception applies.
     """
+    has_refused = False
     for number, our in ours.outcomes.items():
+        has_refused |= our.is_second_writer
         if our.is_only_c:
             continue
         theirs = [c.outcomes[number] for c in judges if number in c.outcomes]
@@ -114,6 +119,9 @@ def faults(judges, ours):
             yield Finding("blocked", our.step, our.message)
         if our.is_corrupt and any(their.is_corrupt for their in theirs):
             continue
+        if has_refused:
+            # The damage of a second writer excuses none in a run that has refused it.
+            theirs = [their for their in theirs if not their.is_corrupt]
         if is_damaged(our) and not any(map(is_damaged, theirs)):
             yield Finding("damaged image", our.step, our.message)
         for image, wrong in sorted(our.wrong.items()):

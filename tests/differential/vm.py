@@ -20,6 +20,10 @@ class Failed(Exception):
     """A request, a job or a command has reported an error."""
 
 
+class Refused(Failed):
+    """A tool may not write to the image of the VM, and so has changed nothing."""
+
+
 class Write(Request):
     def __init__(self, value, offset, length):
         super().__init__(WRITE, offset, data=data_of(value, offset, length))
@@ -94,8 +98,7 @@ class Vm:
         device = {"driver": "virtio-blk-pci", "id": "disk0", "drive": node, **options}
         self._world.log(f"qmp {self.name} device_add '{json.dumps(device)}'")
         self.machine.set_timeout(self._world.time_left())
-        # Opening a disk reads from it.
-        self._last_read, self._has_written = time.monotonic(), False
+        self.has_written = False
         if source:
             source.disk.plug_into(self.machine, drive=node)
         else:
@@ -150,10 +153,9 @@ class Vm:
                     failed.append(request)
                     world.outcome.failed_requests += 1
                 elif request.kind == READ:
-                    self._last_read = time.monotonic()
                     world.check_read("guest", world.content, request.offset, data)
                 elif request.kind in (WRITE, ZEROES):
-                    self._has_written |= request.kind == WRITE
+                    self.has_written |= request.kind == WRITE
                     world.content = world.content.written(
                         request.offset, request.offset + request.length, world.values_of(request)
                     )
@@ -165,12 +167,6 @@ class Vm:
 
     def cont(self):
         self.qmp("cont")
-        # After a migration QEMU opens a qcow2 image again, which reads from it.
-        if self._world.disk["format"] == "qcow2":
-            self._last_read = time.monotonic()
-
-    def is_fresh_reader(self):
-        return not self._has_written and time.monotonic() - self._last_read < 5
 
     def has_exited(self, is_suspect):
         """A process that is exiting closes its monitor a moment before it ends."""

@@ -19,7 +19,7 @@ from lib.cell import CRASH_SIGNALS, TOP, Tree, spawn
 from lib.harness import Environment
 from lib.virtio import DISCARD, WRITE, ZEROES
 from verdict import Outcome, Status
-from vm import Failed, Vm
+from vm import Failed, Refused, Vm
 
 COMMANDS = pathlib.Path(__file__).resolve().with_name("commands.sh")
 # Seconds after the end of its fault until a step counts as blocked.
@@ -31,6 +31,7 @@ HOLE = bytes(MIB)
 SECRET = "secret,id=key,data=passphrase"
 # The log of libgfapi, and QEMU's standard warnings.
 NOISE = re.compile(r"^\[20.*\n|^.*is deprecated\n|^WARNING: Image format.*\n.*\n.*\n", re.MULTILINE)
+SECOND_WRITER = "image '([^']*/)?{}' is in use by .*, and two writers would corrupt it"
 
 # A local image is a file in the run's directory.
 Image = collections.namedtuple("Image", "name format is_local")
@@ -236,7 +237,8 @@ class World:
         status, output = self.shell(line, self.time_left())
         self.note_crash(side, status in CRASHES and status not in good, output)
         if status not in good:
-            raise Failed(f"status {status}: {output[-600:]}")
+            is_refused = self.vm and re.search(SECOND_WRITER.format(self.top.name), output)
+            raise (Refused if is_refused else Failed)(f"status {status}: {output[-600:]}")
         for message in re.findall("^qemu.*", output, re.MULTILINE)[:8]:
             self.log(f"#   {message}")
         return status
@@ -321,8 +323,8 @@ class World:
         """Within it, a command replaces the data of the disk. Only a fault may leave that half done."""
         try:
             yield
-        except (Failed, TimeoutError):
-            if self.step.fault:
+        except (Failed, TimeoutError) as error:
+            if self.step.fault and not isinstance(error, Refused):
                 self.content = self.content.mixed(content).resized(min(self.content.size, content.size))
             raise
         self.outcome.changes_data |= not content.keeps(self.content)

@@ -21,6 +21,7 @@ from scenario import CHOICES, Fault, Step, generate  # noqa: E402
 from steps import KINDS  # noqa: E402
 from storage import FAULTS, STORAGES  # noqa: E402
 from verdict import Cost, Outcome, Run, Status, costs, faults  # noqa: E402
+from vm import Failed  # noqa: E402
 from world import World  # noqa: E402
 
 LAST = Step(9, "flush")
@@ -42,7 +43,7 @@ SCENARIO = generate("rbd", 1)._replace(
 FAILED, FATAL, BLOCKED = ({"status": status} for status in (Status.FAILED, Status.FATAL, Status.BLOCKED))
 CRASHED, VOID = {"status": Status.CRASHED}, {"status": Status.VOID}
 WRONG, OTHER_SECTOR = {"wrong": {"disk": {0}}}, {"wrong": {"disk": {1}}}
-MEMBERS = "quorum create"
+MEMBERS, TWO_WRITERS = "quorum create", "two writers would corrupt it"
 
 
 def result(operations=1000, space=100 * MIB, received=0, sent=0, step=LAST, log="", **outcome):
@@ -107,6 +108,14 @@ def admitted_after_yank(number):
     return trades_of(scenario, c, ours, next(costs(c, ours)))
 
 
+def after_kill(kind, name):
+    """The trades that admit one more of `name` on the servers, after a kill and a step of this kind."""
+    c, ours = result(), result(left=collections.Counter([name]))
+    earlier = {step.number: Outcome(step) for step in (Step(1, "kill"), Step(2, kind))}
+    ours = ours._replace(outcomes=earlier | ours.outcomes)
+    return trades_of(SCENARIO, c, ours, next(costs(c, ours)))
+
+
 def verdicts():
     yield "wrong data is worse", rules({}, WRONG), ["wrong data"]
     yield "wrong data that C has too is not worse", rules(WRONG, WRONG), []
@@ -150,6 +159,18 @@ def panics():
     world.begin(LAST)
     world.note_crash("ours", False, "thread '<unnamed>' panicked at src/lib.rs:1:1:\nwrong\n")
     yield "a panic of a thread is a crash", world.outcome.status, Status.CRASHED
+
+
+def refusals():
+    for image, is_kept in (("disk", True), ("other", False)):
+        world = World(SCENARIO, "ours", None, STORAGES["rbd"], "")
+        world.begin(SCENARIO.steps[0])
+        world.vm, world.content = True, Content().resized(SECTOR)
+        world.shell = lambda *_, image=image: (1, f"image '{image}' is in use by X, and {TWO_WRITERS}")
+        with contextlib.suppress(Failed), world.changing(world.content.written(0, SECTOR, frozenset({1}))):
+            world.tool("qemu-io")
+        wrong = world.content.violations(0, data_of(1, 0, SECTOR))
+        yield f"only a refusal for the VM's image rules a change out: {image}", bool(wrong), is_kept
 
 
 def blamed(sides, *steps):
@@ -204,7 +225,7 @@ def repeats():
 
 
 def exceptions():
-    down, frozen, reader = ("down", "nbd0", 8), ("frozen", "vm", 38), {**FAILED, "has_fresh_reader": True}
+    down, frozen, reader = ("down", "nbd0", 8), ("frozen", "vm", 38), {**FAILED, "has_reader": True}
     yield (
         "an error instead of wrong data is admitted",
         admitted("quorum", down, WRONG, FAILED),
@@ -214,6 +235,23 @@ def exceptions():
     blocklisted = {**reader, "log": "blocklisted"}
     yield "a blocklisted reader is admitted", admitted("rbd", frozen, {}, blocklisted), ["frozen-reader"]
     yield "another error after a freeze is not", admitted("rbd", frozen, {}, reader), []
+    slow, refused = ("slow", "osd", 1), {**FAILED, "is_second_writer": True}
+    yield "a refused second writer is admitted", admitted("rbd", slow, {}, refused), ["second-writer"]
+    yield "a dead VM after that refusal is not", admitted("rbd", slow, {}, refused | FATAL), []
+    corrupt = WRONG | {"is_corrupt": True}
+    yield "C's second writer excuses no wrong data", rules(corrupt, refused | WRONG), ["wrong data"]
+
+    def beside_lock(action, has_reader):
+        c, ours = {**FAILED, "is_refusal": True}, {"changes_data": True, "has_reader": has_reader}
+        return admitted("rbd", ("locked", "disk", 8), c, ours, arguments={"action": action})
+
+    yield "a VM's lock keeps a user's lock out", beside_lock("delete", True), ["read-lock"]
+    yield "that admits no rollback", beside_lock("apply", True), []
+    yield "it admits nothing beside a guest that has written", beside_lock("delete", False), []
+    yield "block status may leave a dead lock", after_kill("img_copy", "dead locks"), ["dead-owner-status"]
+    yield "a writer may not", after_kill("img_write", "dead locks"), []
+    yield "a start may blocklist a dead owner", after_kill("start", "blocklist entries"), ["early-blocklist"]
+    yield "block status may not", after_kill("img_copy", "blocklist entries"), []
     stale = {"wrong": {"disk": set(range(MIB // SECTOR))}}
     yield (
         "the space of a resync is admitted",
@@ -336,7 +374,7 @@ def scenarios():
 def checks():
     """Yields a name, what was found, and what is right."""
     return itertools.chain(
-        verdicts(), panics(), mixed_runs(), repeats(), exceptions(), contents(), scenarios()
+        verdicts(), panics(), refusals(), mixed_runs(), repeats(), exceptions(), contents(), scenarios()
     )
 
 
