@@ -180,16 +180,13 @@ class Encrypted:
 
     def _prepare_resize(self, side):
         """What a driver has to be asked for beyond the disk's size. librbd 16 must not send such a size to
-        ours, which would add the header again; so ours releases the lock."""
+        ours, which would add the header again; so librbd takes the lock while ours is closed."""
         extra, ours = self._extra_of(side), self.sides[0]
         if extra and self.locked and self.kind == "turns" and ours.is_open and not ours.worker.has_librbd:
-            for flags in (0, protocol.WRITABLE):
-                self._expect(
-                    ours,
-                    "a reopen that releases the lock",
-                    ours.worker.call(protocol.REOPEN, flags=flags)[0],
-                    0,
-                )
+            ours.worker.close()
+            ret, _, text = side.worker.call(protocol.TRUNCATE, self.model.size + extra, flags=protocol.DIRECT)
+            self._expect(side, "a truncate for the lock", ret, 0, text)
+            self._open_unknown(ours)
         return extra
 
     def _set_size(self, side, size, flags=0):

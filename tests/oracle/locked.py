@@ -12,7 +12,7 @@ from checks import ROOM, Difference
 
 # How often, of all steps, a client is killed, and the tool changes the image.
 KILL, TOOL = 0.004, 0.005
-# How often our driver opens the image again, and only reads until it owns the lock.
+# How often our driver opens the image again, and owns the lock without a write.
 BOOT = 0.015
 ABSENT, EXISTS, PENDING, CLEAN = range(4)
 # Flags of an image, or of a snapshot.
@@ -233,8 +233,8 @@ class Locked:
     # --- the lock ---
 
     def _boot(self):
-        """Our driver acquires the free lock by reads. The next steps meet that owner: of the other client, of
-        the tool, or a kill."""
+        """Our driver takes the free lock at its open. The next steps meet that owner: of the other client,
+        of the tool, or a kill."""
         self.log.append((self.steps, self.sides[0].worker.name, self.generator.step("boot")))
         for side in self.sides:
             self._close(side)
@@ -243,14 +243,19 @@ class Locked:
             self.turn = 0
         for side in self.sides if self.together else [ours]:
             self._open(side)
-        for _ in range(5):
-            for offset in range(0, 32 * 512, 512):
-                ret, _, data = ours.worker.call(protocol.READ, offset % size, min(512, size - offset % size))
-                self._expect(ours, "a read of a boot", ret, 0)
-                self._same(ours, offset % size, data, self.model, "read of a boot")
-            if self._owners():
-                self.boots += 1
-                return
+        self.boots += bool(self._settled_owners())
+        for offset in range(0, 32 * 512, 512):
+            ret, _, data = ours.worker.call(protocol.READ, offset % size, min(512, size - offset % size))
+            self._expect(ours, "a read of a boot", ret, 0)
+            self._same(ours, offset % size, data, self.model, "read of a boot")
+
+    def _settled_owners(self) -> set[str]:
+        """As `_owners`, when our driver has taken a free lock in the background."""
+        ours, deadline = self.sides[0], time.monotonic() + 30
+        while not (owners := self._owners()) and ours.is_open and not ours.worker.has_librbd:
+            if time.monotonic() > deadline:
+                raise Difference(f"{ours.worker.name}: it may write, and leaves the lock free")
+        return owners
 
     def _take_lock(self, side):
         """librbd goes back to a snapshot only if it has the lock already, or nobody has."""
@@ -309,7 +314,7 @@ class Locked:
         self._close_reader(side)
         self._take_lock(side)
         # That writes nothing to an image of no size, and then the lock may be the other one's.
-        others = set() if self.model.size else self._owners()
+        others = set() if self.model.size else self._settled_owners()
         # With its cache librbd has answered changes that nobody has flushed yet; those may be lost.
         self._settle()
         step = self._last_step()
@@ -394,7 +399,7 @@ class Locked:
 
     def _open_unknown(self, side):
         ret, text = side.worker.open(self.address(side.name), protocol.WRITABLE | self.flags)
-        self._expect(side, "open after the other one was killed", min(ret, 0), 0, text.encode())
+        self._expect(side, "open without a look at the length", min(ret, 0), 0, text.encode())
         side.is_open, side.has_written = True, False
 
     def _discards_lost_in_replay(self, killed):

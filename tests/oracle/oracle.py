@@ -184,7 +184,7 @@ def run_trial(args, combo, kind):
             raise WorkerError(" ".join(panic[0].decode(errors="replace").split()))
         setup.cluster.close()
         more = (
-            f", {trial.kills} kills, {trial.boots} locks for reads, {trial.tools} times the rbd tool"
+            f", {trial.kills} kills, {trial.boots} locks at an open, {trial.tools} times the rbd tool"
             if trial.locked
             else ""
         )
