@@ -168,6 +168,12 @@ impl<K: Copy + Send> Kept<K> {
         self.state.lock().writes.iter().map(|write| write.range).collect()
     }
 
+    /// Whether a write has changed a byte of `range`.
+    pub fn overlaps(&self, range: ByteRange) -> bool {
+        let overlaps = |other: ByteRange| other.offset().max(range.offset()) < other.end().min(range.end());
+        self.state.lock().writes.iter().any(|write| overlaps(write.range))
+    }
+
     /// Whether no write is kept.
     pub fn is_empty(&self) -> bool {
         self.state.lock().writes.is_empty()

@@ -68,7 +68,8 @@ impl Writer {
         data: Option<&GuestIov<'_>>,
         is_durable: bool,
     ) -> Result<(), Error> {
-        if is_durable || !self.keeps {
+        // A copy has to follow each change of its bytes, or a comparison with the bricks would find a loss.
+        if !self.keeps || is_durable && !self.kept.overlaps(range) {
             let source = data.map_or(Source::Copy(&[]), Source::Guest);
             return self
                 .change_without_copy(rq, async || Ok(self.send(rq, kind, range, source).await?))
@@ -84,6 +85,9 @@ impl Writer {
             if self.kept.add(&room, piece, kind) {
                 self.make_room();
             }
+        }
+        if is_durable {
+            self.sync(rq).await?;
         }
         Ok(())
     }

@@ -261,3 +261,25 @@ TEST(guest_that_never_flushes_waits_at_the_bound_of_the_copies)
     gluster.close(&bs);
     qiov_free(qiov);
 }
+
+TEST(write_with_fua_over_an_unflushed_change_does_not_pass_for_a_loss)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct request *write;
+
+    open_changed(&bs);
+    memset(qiov->iov[0].iov_base, 'c', 512);
+    fake_mode(FAKE_WHEN_RELEASED);
+    write = request_start(loop_default(), (struct request){
+        .op = OP_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov, .flags = QBR_REQ_FUA });
+    fake_wait_for_held(1);
+    fake_mode(FAKE_ON_THREAD);
+    reconnect();
+    fake_release_all();
+    CHECK_INT(request_finish(write), 0);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 'c');
+    gluster.close(&bs);
+    CHECK(!exit_status_is_failed);
+    qiov_free(qiov);
+}
