@@ -243,6 +243,12 @@ impl File {
         self.state.durability.set_care(if dates_writes { Care::Resend } else { Care::Compare });
     }
 
+    /// Records, after [`File::keep_changes`], that other hosts may write beside this one. The mtime shows
+    /// only the last write, so an own write would hide theirs.
+    pub fn expect_other_writers(&self) {
+        self.state.durability.set_care(Care::Compare);
+    }
+
     /// Whether a failed fsync only puts the file in doubt.
     #[must_use]
     pub fn may_resend(&self) -> bool {

@@ -103,6 +103,7 @@ impl Gluster {
     /// lost, `new` becomes unusable, as after a failed fsync.
     pub fn close_for(self, new: &Self, name: impl FnOnce() -> String) {
         new.file.inherit(&self.file);
+        new.set_shared(self.writer.is_shared.load(Ordering::Relaxed));
         if let Some(errno) = self.end(name, NO_MORE_REQUESTS) {
             new.file.lose(errno);
             new.is_loss_reported.store(true, Ordering::Relaxed);
@@ -135,6 +136,11 @@ impl Gluster {
         if !self.is_loss_reported.swap(true, Ordering::Relaxed) {
             report_loss(&self.stats, &name(), &self.options, work, errno, NO_MORE_REQUESTS);
         }
+    }
+
+    /// Records whether QEMU's permissions allow other writers.
+    pub fn set_shared(&self, is_shared: bool) {
+        self.writer.is_shared.store(is_shared, Ordering::Relaxed);
     }
 
     /// The request alignment, in bytes.

@@ -15,7 +15,7 @@ use super::error::Error;
 use crate::backend::gfapi::{File, Source, Standing};
 use crate::errno::Errno;
 use crate::host::stats::Stats;
-use crate::host::{block_on, spawn_blocking, spawn_thread, Kept, KeptWrite, Request, Room};
+use crate::host::{block_on, qemu, spawn_blocking, spawn_thread, Kept, KeptWrite, Request, Room};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
@@ -45,6 +45,10 @@ pub(super) struct Writer {
     is_making_room: AtomicBool,
     /// Whether the copies have taken so much memory that it should be freed.
     has_grown: AtomicBool,
+    /// Whether QEMU's permissions allow other writers. Those of tools and exports always do.
+    pub(super) is_shared: AtomicBool,
+    /// Whether a guest has written while the node was shared, so that other hosts may write at any time.
+    has_partners: AtomicBool,
     /// The image, for messages.
     path: String,
     stats: Stats,
@@ -55,8 +59,8 @@ impl Writer {
         if keeps {
             file.keep_changes();
         }
-        let (is_making_room, has_grown) = Default::default();
-        Arc::new(Self { file, kept: Kept::default(), keeps, is_making_room, has_grown, path, stats })
+        let (kept, is_making_room, has_grown, is_shared, has_partners) = Default::default();
+        Arc::new(Self { file, kept, keeps, is_making_room, has_grown, is_shared, has_partners, path, stats })
     }
 
     /// Changes a range, which is not empty. `data` is for [`Kind::Data`].
@@ -68,6 +72,10 @@ impl Writer {
         data: Option<&GuestIov<'_>>,
         is_durable: bool,
     ) -> Result<(), Error> {
+        if self.keeps && self.is_shared.load(Ordering::Relaxed) && qemu::is_vm_running() {
+            self.has_partners.store(true, Ordering::Relaxed);
+            self.file.expect_other_writers();
+        }
         // A copy has to follow each change of its bytes, or a comparison with the bricks would find a loss.
         if !self.keeps || is_durable && !self.kept.overlaps(range) {
             let source = data.map_or(Source::Copy(&[]), Source::Guest);
@@ -312,6 +320,10 @@ impl Writer {
                     return Ok(None);
                 }
             }
+        }
+        // A partner may write between the comparison and the copy.
+        if self.has_partners.load(Ordering::Relaxed) {
+            writes.clear();
         }
         Ok(Some(writes))
     }

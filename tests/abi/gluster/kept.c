@@ -220,6 +220,41 @@ TEST(nothing_is_sent_again_after_another_node_has_written)
     check_sends_nothing(&bs);
 }
 
+static void open_shared(BlockDriverState *bs)
+{
+    fake_date_writes();
+    vm_is_running = true;
+    node_with_image(bs, LENGTH);
+    qbr_gluster_set_perm(bs, QBR_PERM_WRITE, QBR_PERM_WRITE);
+    write_byte(bs, 0, 512, 'a', 0);
+}
+
+/* The mtime shows no other host, as after a later write of this node. */
+TEST(shared_disk_does_not_overwrite_the_data_of_another_host)
+{
+    BlockDriverState bs = { 0 };
+
+    open_shared(&bs);
+    fake_image_fill(IMAGE, 0, 512);
+    reconnect();
+    CHECK_INT(do_flush(&bs), -EIO);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 1);
+    gluster.close(&bs);
+    CHECK(exit_status_is_failed);
+}
+
+TEST(shared_disk_continues_and_sends_nothing_if_the_bricks_have_its_changes)
+{
+    BlockDriverState bs = { 0 };
+
+    open_shared(&bs);
+    reconnect();
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 1);
+    gluster.close(&bs);
+    CHECK(!exit_status_is_failed);
+}
+
 TEST(lost_changes_end_the_node_if_mtimes_do_not_show_each_write)
 {
     BlockDriverState bs = { 0 };
