@@ -14,14 +14,13 @@ use once_cell::sync::OnceCell;
 
 use super::error::Error;
 use super::exit::wait_at_exit;
-use super::outages::Counts;
 use super::reaper::{end, need_reaper, wait_for_backlog};
 use super::registry::{registry, Entry};
 use super::server::{Family, Server};
 use super::state::open_files;
 use super::volume::{Volume, VolumeSpec};
 use crate::errno::Errno;
-use crate::host::{qemu, spawn_blocking, spawn_thread, Request};
+use crate::host::{qemu, spawn_thread};
 
 /// How long an open waits for its own servers, if other servers already provide a volume of the same name.
 const OTHER_SERVERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -192,15 +191,6 @@ impl Connection {
     /// client's background work.
     pub(super) fn mark_changed(&self) -> Result<(), Error> {
         self.volume().map(Volume::mark_changed)
-    }
-
-    /// What has happened to the client's connections to its bricks.
-    pub(super) async fn look(&self, request: &Request) -> Result<Counts, Errno> {
-        if let Some(counts) = self.volume.get().and_then(Volume::try_look) {
-            return Ok(counts);
-        }
-        let connection = self.share();
-        spawn_blocking(request, move || connection.volume.get().map(Volume::look).ok_or(Errno::EIO)).await?
     }
 
     /// The client.

@@ -8,18 +8,18 @@
 //! blocks that it has just allocated, and the cache of its disk. `O_SYNC` and `O_DSYNC` don't either: Gluster
 //! applies them to the first shard of a file only.
 //!
-//! So any change that was not synced may be gone after a failure. If the change is still in flight, its
-//! request fails, and the caller can repeat it. If the driver has acknowledged the change, the file is *in
-//! doubt*: no fsync counts until the driver has sent its copy of the change again. Where the driver can't do
-//! that, data is lost for good.
+//! So any change that was not synced may be gone after a failure. If the driver has acknowledged such a
+//! change, data is lost for good. If the change is still in flight, its request fails, and the caller can
+//! repeat it.
 
 use once_cell::sync::OnceCell;
 
 use crate::errno::Errno;
 use crate::host::Mutex;
 
-/// A request in flight that changes the file: a write, a write of zeroes, a discard or a resize.
-#[derive(Debug)]
+/// A request in flight that changes the file: a write, a write of zeroes, a discard or a resize. Merged
+/// requests each have a clone.
+#[derive(Debug, Clone)]
 #[must_use]
 pub struct Change {
     /// [`Counts::failures`] when the request began.
@@ -30,43 +30,8 @@ pub struct Change {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sequence(u64);
 
-/// What the driver can do for the acknowledged changes of a file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Care {
-    /// It keeps no copies, and doesn't look for outages.
-    #[default]
-    None,
-    /// After an outage it can only compare its copies with the bricks.
-    Compare,
-    /// It can tell whether anybody else has written, and so may send its copies again.
-    Resend,
-}
-
-/// Whether a file is in doubt. Two values are equal if no doubt has arisen or ended between them.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Standing {
-    /// How many doubts have arisen.
-    doubts: u64,
-    /// Whether changes that were not durable may be gone.
-    pub is_doubted: bool,
-    /// The error of an fsync or a close that has failed during this doubt.
-    pub failed_sync: Option<Errno>,
-}
-
-impl Standing {
-    fn doubt(&mut self) {
-        (self.doubts, self.is_doubted) = (self.doubts.saturating_add(1), true);
-    }
-}
-
 #[derive(Debug, Default)]
 struct Counts {
-    care: Care,
-    standing: Standing,
-    /// The client's count of outages at the last look.
-    outages: Option<u64>,
-    /// The last acknowledged change of which the driver has no copy that it could send.
-    unkept: Sequence,
     /// The last change that the client has completed.
     completed: Sequence,
     /// The last change that was acknowledged before it was durable.
@@ -99,10 +64,6 @@ impl Counts {
     fn is_at_risk(&self) -> bool {
         self.acknowledged > self.synced
     }
-
-    fn keeps_all(&self) -> bool {
-        self.care != Care::None && self.unkept <= self.synced
-    }
 }
 
 /// The durability of one open file's changes. Any thread; no method waits for the network.
@@ -114,39 +75,6 @@ pub(super) struct Durability {
 }
 
 impl Durability {
-    pub(super) fn set_care(&self, care: Care) {
-        self.counts.lock().care = care;
-    }
-
-    pub(super) fn care(&self) -> Care {
-        self.counts.lock().care
-    }
-
-    /// Whether the driver has a copy of each change that is at risk.
-    pub(super) fn keeps_all(&self) -> bool {
-        self.counts.lock().keeps_all()
-    }
-
-    /// Records that the driver must not send its present copies again.
-    pub(super) fn outdate_copies(&self) {
-        let mut counts = self.counts.lock();
-        counts.unkept = counts.acknowledged;
-    }
-
-    pub(super) fn standing(&self) -> Standing {
-        self.counts.lock().standing
-    }
-
-    /// Takes the client's count of outages, and returns the standing.
-    pub(super) fn observe(&self, outages: u64) -> Standing {
-        let mut counts = self.counts.lock();
-        if counts.outages.is_some_and(|seen| outages > seen) {
-            counts.standing.doubt();
-        }
-        counts.outages = counts.outages.max(Some(outages));
-        counts.standing
-    }
-
     /// Begins a change, before the client gets any part of it.
     pub(super) fn begin(&self) -> Change {
         Change { failures: self.counts.lock().failures }
@@ -171,7 +99,6 @@ impl Durability {
     pub(super) fn inherit(&self) {
         let mut counts = self.counts.lock();
         counts.acknowledged = counts.complete();
-        counts.unkept = counts.acknowledged;
     }
 
     /// Records that the client has completed a change which is acknowledged only after an fsync.
@@ -184,16 +111,10 @@ impl Durability {
         self.counts.lock().completed
     }
 
-    /// Records that the changes up to `sequence` are durable, which ends a doubt. Returns false instead if
-    /// the standing has changed since `standing`, when the work for that result began.
-    pub(super) fn mark_synced(&self, sequence: Sequence, standing: Standing) -> bool {
+    /// Records that an fsync has succeeded which covers the changes up to `sequence`.
+    pub(super) fn mark_synced(&self, sequence: Sequence) {
         let mut counts = self.counts.lock();
-        let is_valid = counts.standing == standing;
-        if is_valid {
-            counts.synced = counts.synced.max(sequence);
-            counts.standing = Standing { doubts: standing.doubts, ..Standing::default() };
-        }
-        is_valid
+        counts.synced = counts.synced.max(sequence);
     }
 
     /// Whether a successful fsync has covered the change `sequence`.
@@ -211,27 +132,20 @@ impl Durability {
     // ends the node in any case. Test: `a_node_without_unflushed_changes_survives_a_failed_flush`.
     pub(super) fn fail(&self, errno: Errno) {
         let mut counts = self.counts.lock();
-        if !counts.is_at_risk() {
-            counts.fail(errno);
-        } else if counts.care == Care::Resend && counts.keeps_all() {
-            counts.fail(errno);
-            counts.standing.doubt();
-            counts.standing.failed_sync = Some(errno);
-        } else {
+        if counts.is_at_risk() {
             self.lose(errno);
+        } else {
+            counts.fail(errno);
         }
     }
 
     /// Records that a call of the same image has found its connection lost. The changes in flight fail.
-    /// Returns true if nobody would notice the loss of an acknowledged change, once between two successful
-    /// fsyncs.
+    /// Returns true if acknowledged changes are not durable, once between two successful fsyncs.
     pub(super) fn interrupt(&self, errno: Errno) -> bool {
         let mut counts = self.counts.lock();
         counts.fail(errno);
         let synced = Some(counts.synced);
-        counts.care == Care::None
-            && counts.is_at_risk()
-            && std::mem::replace(&mut counts.interrupted, synced) != synced
+        counts.is_at_risk() && std::mem::replace(&mut counts.interrupted, synced) != synced
     }
 
     /// The error because of which acknowledged changes may be lost, if any.

@@ -7,33 +7,31 @@
 //! caller may be a coroutine.
 
 use std::ffi::{c_int, CStr};
+use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use libc::off_t;
 use once_cell::sync::OnceCell;
 
 use super::calls::Call;
 use super::connection::Connection;
-use super::descriptor::{close, fstat, open_again};
-use super::durability::{Care, Change, Sequence, Standing};
+use super::durability::Change;
 use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
-use super::spares::Spare;
-use super::state::{Changing, State, Unblock, DISCONNECTED};
+use super::state::{State, Unblock, DISCONNECTED};
 use super::transfer::{Operation, Transfer, Vector};
-use super::volume::Volume;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{spawn_blocking, Mutex, Request, RwLock, WriteGuard};
-use crate::invariant::OrBroken;
+use crate::host::{Mutex, Request, RwLock};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
-    glfs_close, glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_zerofill,
+    glfs_close, glfs_dup, glfs_fallocate, glfs_fd, glfs_fstat, glfs_ftruncate, glfs_lseek, glfs_pread,
+    glfs_zerofill,
 };
 
 /// The name of the seek call in errors.
@@ -51,32 +49,20 @@ pub enum Target {
     Hole,
 }
 
-/// The data of a write.
-#[derive(Debug, Clone, Copy)]
-pub enum Source<'a> {
-    /// The guest's memory.
-    Guest(&'a GuestIov<'a>),
-    /// Begins with the data.
-    Copy(&'a [u8]),
-}
-
 /// An open file.
 ///
+/// The file is opened only once. A descriptor that was opened while a brick was down may skip that brick in
+/// its first zerofill or discard afterwards, even if the brick was healed long ago.
+///
 /// # Invariants
-/// `fd`, `retired` and `seeker` are valid until `close` or drop. Operations in flight hold their own
-/// reference to `fd` inside the library.
+/// `fd` and `seeker` are valid until `close` or drop. Operations in flight hold their own reference to `fd`
+/// inside the library.
 #[derive(Debug)]
 pub struct File {
-    fd: Mutex<NonNull<glfs_fd>>,
-    /// The earlier values of `fd`, which calls in flight may still use.
-    retired: Mutex<Vec<NonNull<glfs_fd>>>,
-    /// A duplicate of the first `fd`, used only for seeks: `glfs_lseek` returns the descriptor's position,
-    /// which every read and write moves when it completes. On the bricks, both are the same descriptor.
+    fd: NonNull<glfs_fd>,
+    /// A duplicate of `fd`, used only for seeks: `glfs_lseek` returns the descriptor's position, which every
+    /// read and write moves when it completes. On the bricks, both are the same descriptor.
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
-    /// The flags of `open(2)` for a spare descriptor.
-    flags: i32,
-    /// Held by the call that may move the position of the bricks' descriptor (see `spares.rs`).
-    position: RwLock<()>,
     /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates
     /// since then.
     known_length: AtomicI64,
@@ -110,10 +96,9 @@ impl File {
         if flags & libc::O_ACCMODE != libc::O_RDONLY {
             connection.mark_changed()?;
         }
-        let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path, flags);
+        let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path);
         // SAFETY: `fd` is valid (type invariant).
-        let seeker =
-            connection.volume()?.descriptor("glfs_dup", || unsafe { glfs_dup(file.fd().as_ptr()) })?;
+        let seeker = connection.volume()?.descriptor("glfs_dup", || unsafe { glfs_dup(file.fd.as_ptr()) })?;
         // INVARIANT: the descriptor is new, and only this file has it.
         file.seeker = Some(Mutex::new(seeker));
         if connection.was_idle() {
@@ -142,18 +127,15 @@ impl File {
     /// The server's.
     pub fn create(connection: &Connection, path: &CStr, flags: i32) -> Result<Arc<Self>, Error> {
         connection.mark_changed()?;
-        Ok(Self::new(connection.volume()?.create(path, flags)?, connection, path, flags).listed())
+        Ok(Self::new(connection.volume()?.create(path, flags)?, connection, path).listed())
     }
 
     /// Wraps a new descriptor of `connection`'s.
-    fn new(fd: NonNull<glfs_fd>, connection: &Connection, path: &CStr, flags: i32) -> Self {
+    fn new(fd: NonNull<glfs_fd>, connection: &Connection, path: &CStr) -> Self {
         // INVARIANT: the caller has just opened `fd`.
         Self {
-            fd: Mutex::new(fd),
-            retired: Mutex::default(),
+            fd,
             seeker: None,
-            flags: flags & (libc::O_ACCMODE | libc::O_DIRECT),
-            position: RwLock::new(()),
             known_length: AtomicI64::new(0),
             allocated: Mutex::new(None),
             last_hole: Mutex::new(None),
@@ -161,21 +143,6 @@ impl File {
             state: Arc::new(State::new(connection.name(), path)),
             closed: Arc::default(),
             connection: connection.share(),
-        }
-    }
-
-    fn fd(&self) -> NonNull<glfs_fd> {
-        *self.fd.lock()
-    }
-
-    /// Replaces the descriptor, if the file can be opened again. Once the client of a dispersed volume has
-    /// failed to record a write, it fails each fsync of an older descriptor with `EBADF`. Blocks on the
-    /// network.
-    pub fn renew(&self) {
-        if let Some(fd) = open_again(&self.connection, &self.state, self.flags) {
-            // INVARIANT: the descriptor is new, and the old one stays open.
-            let old = std::mem::replace(&mut *self.fd.lock(), fd);
-            self.retired.lock().push(old);
         }
     }
 
@@ -221,85 +188,20 @@ impl File {
         self.state.durability.acknowledge(change)
     }
 
-    /// Ends a change whose calls have succeeded, and makes it durable. The change is never at risk. Returns
-    /// false if the file is in doubt: the change may be gone.
+    /// Ends a change whose calls have succeeded, and makes it durable. The change is never at risk.
     ///
     /// # Errors
     /// As for [`File::acknowledge`] and [`File::fsync`].
-    pub async fn commit(&self, request: &Request, change: &Change) -> Result<bool, Errno> {
+    pub async fn commit(&self, request: &Request, change: &Change) -> Result<(), Errno> {
         let durability = &self.state.durability;
         let sequence = durability.complete();
         let _guard = self.committing.write(request).await?;
         // Changes that queue up during an outage don't each wait for an fsync of their own.
         durability.check(change)?;
-        let is_durable = durability.is_synced(sequence) || self.fsync(request).await?;
-        durability.check(change).map(|()| is_durable)
-    }
-
-    /// Records that the caller keeps a copy of each change that it acknowledges, until an fsync has covered
-    /// the change. From here on an outage puts the file in doubt.
-    pub fn keep_changes(&self) {
-        let dates_writes = self.connection.volume().is_ok_and(Volume::dates_writes);
-        self.state.durability.set_care(if dates_writes { Care::Resend } else { Care::Compare });
-    }
-
-    /// Records, after [`File::keep_changes`], that other hosts may write beside this one. The mtime shows
-    /// only the last write, so an own write would hide theirs.
-    pub fn expect_other_writers(&self) {
-        self.state.durability.set_care(Care::Compare);
-    }
-
-    /// Whether a failed fsync only puts the file in doubt.
-    #[must_use]
-    pub fn may_resend(&self) -> bool {
-        self.state.durability.care() == Care::Resend
-    }
-
-    /// Whether the caller's copies have all changes that are at risk, and no closed node has overwritten
-    /// them.
-    #[must_use]
-    pub fn keeps_all(&self) -> bool {
-        self.state.durability.keeps_all()
-    }
-
-    /// Looks for outages, and returns the standing. It holds for the calls that have ended.
-    ///
-    /// # Errors
-    /// `ENOMEM`.
-    pub async fn standing(&self, request: &Request) -> Result<Standing, Errno> {
-        let durability = &self.state.durability;
-        if durability.care() == Care::None {
-            return Ok(durability.standing());
+        if !durability.is_synced(sequence) {
+            self.fsync(request).await?;
         }
-        Ok(durability.observe(self.connection.look(request).await?.outages))
-    }
-
-    /// Whether it is known that nobody else has written to the file since the last successful fsync. Blocks
-    /// on the network.
-    ///
-    /// # Errors
-    /// The server's.
-    pub fn is_only_writer(&self) -> Result<bool, Error> {
-        if !self.may_resend() || !self.connection.volume()?.dates_writes() || self.state.has_other_writer() {
-            return Ok(false);
-        }
-        let stat = self.attributes()?;
-        let age =
-            Duration::new(stat.st_mtime.try_into().unwrap_or(0), stat.st_mtime_nsec.try_into().unwrap_or(0));
-        let mtime = SystemTime::UNIX_EPOCH.checked_add(age);
-        Ok(mtime.is_some_and(|mtime| self.state.own_times.lock().explain(mtime)))
-    }
-
-    /// Ends the doubt of `standing`, unless another one has arisen. The caller has sent all changes that are
-    /// at risk again, and has no change in flight.
-    ///
-    /// # Errors
-    /// As for [`File::fsync`].
-    pub async fn end_doubt(&self, request: &Request, standing: Standing) -> Result<bool, Errno> {
-        if !self.is_at_risk() {
-            return Ok(self.state.durability.mark_synced(Sequence::default(), standing));
-        }
-        self.sync(request, Some(standing)).await
+        durability.check(change)
     }
 
     /// The error because of which acknowledged writes may be lost, if any.
@@ -311,14 +213,6 @@ impl File {
     /// Records that acknowledged writes may be lost.
     pub fn lose(&self, errno: Errno) {
         self.state.durability.lose(errno);
-    }
-
-    /// Takes the lock that [`File::seek`] and [`File::zero`] need on a file with concurrent requests.
-    ///
-    /// # Errors
-    /// `ENOMEM`.
-    pub async fn lock_position(&self, request: &Request) -> Result<WriteGuard<'_, ()>, Errno> {
-        self.position.write(request).await
     }
 
     /// Searches for data or a hole from `offset` on, and returns its offset in bytes. Searches of one file
@@ -451,16 +345,16 @@ impl File {
     /// As [`File::length`], for queries and for the watchdog. Their failures reach no guest, and leave the
     /// file as it was.
     fn stat(&self) -> Result<i64, Error> {
-        self.attributes().map(|stat| stat.st_size)
-    }
-
-    fn attributes(&self) -> Result<libc::stat, Error> {
         /// The unit of `st_blocks`, in bytes.
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
         let (began, mark) = (self.now(), Mark::now());
-        // SAFETY: `fd` is valid (type invariant).
-        let stat = unsafe { fstat(&self.connection, self.fd()) }?;
+        let mut stat = MaybeUninit::<libc::stat>::zeroed();
+        // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
+        let fstat = || unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
+        self.connection.volume()?.call("glfs_fstat", fstat)?;
+        // SAFETY: zeroed is a valid struct stat, and the call filled it.
+        let stat = unsafe { stat.assume_init() };
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
         self.state.clear_held_back(mark);
@@ -468,7 +362,7 @@ impl File {
         self.connection.volume()?.versions.lock().insert(self.state.path.clone(), version);
         let allocated = stat.st_blocks.saturating_mul(BLOCK);
         *self.allocated.lock() = Some((allocated, began));
-        Ok(stat)
+        Ok(stat.st_size)
     }
 
     /// Forgets what is known of the file's content, as another client may have written to it. Blocks on the
@@ -481,9 +375,6 @@ impl File {
     // Test: `activated_node_does_not_read_from_a_brick_that_the_source_could_not_reach`.
     pub fn invalidate(&self) -> Result<(), Error> {
         *self.last_hole.lock() = None;
-        if !self.is_at_risk() {
-            self.state.own_times.lock().settle(SystemTime::now());
-        }
         let _call = begin_call(&self.state);
         match self.connection.volume()?.look_up(&self.state.path) {
             Err(error) if !DISCONNECTED.contains(&error.errno.code()) => Ok(()),
@@ -507,10 +398,11 @@ impl File {
         self.call("glfs_pread", |fd| unsafe { glfs_pread(fd, start, bytes, 0, 0, ptr::null_mut()) })
     }
 
-    /// Registers a call that changes the file. The call counts as in flight until the
+    /// Registers a call that changes the file but is not a write. The call counts as in flight until the
     /// guard is dropped.
-    fn begin_changing_call(&self) -> (Changing<'_>, Call<'_>) {
-        (self.state.begin_change(), begin_call(&self.state))
+    fn begin_changing_call(&self) -> Call<'_> {
+        self.state.count_change();
+        begin_call(&self.state)
     }
 
     /// Sets the length; new bytes read as zeroes.
@@ -557,6 +449,21 @@ impl File {
         closed.wait().clone()
     }
 
+    /// Closes both descriptors, even if one close fails. Returns the first error.
+    ///
+    /// # Safety
+    /// The descriptors are not used again.
+    unsafe fn close_descriptors(&self) -> Result<(), Error> {
+        let seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
+        let mut result = Ok(());
+        for fd in seeker.into_iter().chain([self.fd]) {
+            // SAFETY: the caller's promise.
+            let closed = self.connection.volume()?.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) });
+            result = result.and(closed.map(drop));
+        }
+        result
+    }
+
     /// Reads from `offset` on into `iov`, skipping the first `skip` bytes of `iov`. Returns the number of
     /// bytes read.
     ///
@@ -573,21 +480,7 @@ impl File {
         self.vectored(request, iov, skip, offset, Operation::Read).await
     }
 
-    /// Reads from `offset` on into `buffer`. Returns the number of bytes read.
-    ///
-    /// # Errors
-    /// The server's.
-    pub async fn pread(&self, request: &Request, buffer: &mut [u8], offset: i64) -> Result<i64, Errno> {
-        let _call = begin_call(&self.state);
-        let element = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-        let operation = Operation::Read(Vector { elements: &raw const element, count: 1, offset });
-        // SAFETY: this future has the element and borrows the buffer, and `block_on` keeps the future until
-        // the operation has ended.
-        let read = unsafe { self.transfer(request, operation) };
-        self.state.noticed(read.await)
-    }
-
-    /// Writes `source`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of
+    /// Writes `iov`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of
     /// bytes written.
     ///
     /// # Errors
@@ -595,44 +488,27 @@ impl File {
     pub async fn pwritev(
         &self,
         request: &Request,
-        source: Source<'_>,
+        iov: &GuestIov<'_>,
         skip: usize,
         range: ByteRange,
     ) -> Result<i64, Errno> {
-        let (_call, offset) = (self.begin_changing_call(), range.offset());
-        let result = match source {
-            Source::Guest(iov) => self.vectored(request, iov, skip, offset, Operation::Write).await,
-            Source::Copy(bytes) => {
-                let bytes = bytes.get(skip..).and_then(|rest| rest.get(..range.len())).or_broken()?;
-                let element =
-                    libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
-                let operation = Operation::Write(Vector { elements: &raw const element, count: 1, offset });
-                // SAFETY: as in `pread`; the library only reads the bytes.
-                let written = unsafe { self.transfer(request, operation) };
-                self.state.noticed(written.await)
-            }
-        };
+        let _call = begin_call(&self.state);
+        self.state.count_change();
+        let result = self.vectored(request, iov, skip, range.offset(), Operation::Write).await;
         self.state.held_back.add(range);
         self.state.count_change();
         result
     }
 
-    /// Makes everything durable that was acknowledged. Returns false if the file is in doubt: changes may be
-    /// gone although the call has succeeded.
+    /// Makes everything durable that was acknowledged.
     ///
     /// # Errors
     /// The server's; `ENOMEM` if memory ran out before libgfapi was called. Once acknowledged changes may be
     /// lost, always the error of [`File::lost`].
-    pub async fn fsync(&self, request: &Request) -> Result<bool, Errno> {
-        let standing = self.state.durability.standing();
-        self.sync(request, Some(standing).filter(|standing| !standing.is_doubted)).await
-    }
-
-    /// Calls fsync. The call counts if the file's standing is still `standing` afterwards.
-    async fn sync(&self, request: &Request, standing: Option<Standing>) -> Result<bool, Errno> {
+    pub async fn fsync(&self, request: &Request) -> Result<(), Errno> {
         self.check_lost()?;
         let _call = begin_call(&self.state);
-        let (covered, began) = (self.state.durability.completed(), SystemTime::now());
+        let covered = self.state.durability.completed();
         // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the
         // earlier fsync is syncing, even if they were written since it began. When the second call begins,
         // every fsync in flight began after the changes in `covered`. The C driver calls fsync once, so its
@@ -645,12 +521,8 @@ impl File {
         }
         self.check_lost()?;
         synced?;
-        self.standing(request).await?;
-        let counts = standing.is_some_and(|standing| self.state.durability.mark_synced(covered, standing));
-        if counts {
-            self.state.own_times.lock().settle(began);
-        }
-        Ok(counts)
+        self.state.durability.mark_synced(covered);
+        Ok(())
     }
 
     /// Fails if acknowledged changes may be lost.
@@ -685,45 +557,11 @@ impl File {
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
-    // DIVERGES: each zerofill in flight has a descriptor of its own. The C driver sends all on one, so on
-    // some file systems zeroes land on top of data. Test: `concurrent_zerofills_have_a_descriptor_each`.
     pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
-        let _call = begin_call(&self.state);
-        let mut position = self.position.try_write();
-        let spare = if position.is_none() { self.spare(request).await? } else { None };
-        if position.is_none() && spare.is_none() {
-            position = Some(self.lock_position(request).await?);
-        }
-        let _changing = self.state.begin_change();
-        // SAFETY: both descriptors are valid (type invariant; only idle spares are closed), and the operation
-        // has no memory.
-        let transfer = unsafe {
-            Transfer::new(spare.as_ref().map_or(self.fd(), |spare| spare.fd), Operation::Zero(range))
-        };
-        let zeroed = transfer.run(request, &self.connection, &self.state).await;
-        drop(position);
-        if spare.is_some() {
-            self.state.spares.put(spare);
-        }
-        self.state.noticed(zeroed).map(drop)
-    }
-
-    /// Takes or opens a spare descriptor; `None` if there are too many, or the path no longer leads to the
-    /// file.
-    async fn spare(&self, request: &Request) -> Result<Option<Spare>, Errno> {
-        let (spares, reconnections) =
-            (&self.state.spares, self.connection.look(request).await?.reconnections);
-        let idle = spares.take(reconnections);
-        if idle.is_some() || !spares.reserve() {
-            return Ok(idle);
-        }
-        let (connection, state, flags) = (self.connection.share(), Arc::clone(&self.state), self.flags);
-        let open = move || open_again(&connection, &state, flags).map(|fd| Spare { fd, reconnections });
-        let spare = spawn_blocking(request, open).await.unwrap_or(None);
-        if spare.is_none() {
-            spares.put(None);
-        }
-        Ok(spare)
+        let _call = self.begin_changing_call();
+        // SAFETY: the operation has no memory.
+        let zeroed = unsafe { self.transfer(request, Operation::Zero(range)) };
+        self.state.noticed(zeroed.await).map(drop)
     }
 
     /// Runs a request's synchronous call with the file's descriptor.
@@ -732,7 +570,7 @@ impl File {
         op: &'static str,
         call: impl FnOnce(*mut glfs_fd) -> T,
     ) -> Result<(), Error> {
-        self.state.noticed(self.connection.volume()?.call(op, || call(self.fd().as_ptr()))).map(drop)
+        self.state.noticed(self.connection.volume()?.call(op, || call(self.fd.as_ptr()))).map(drop)
     }
 
     /// Transfers `iov` without its first `skip` bytes, from `offset` on.
@@ -760,7 +598,7 @@ impl File {
     /// The operation's memory is valid until the operation has ended.
     async unsafe fn transfer(&self, request: &Request, operation: Operation) -> Result<i64, Errno> {
         // SAFETY: `fd` is valid (type invariant), and the caller promises the rest.
-        unsafe { Transfer::new(self.fd(), operation) }.run(request, &self.connection, &self.state).await
+        unsafe { Transfer::new(self.fd, operation) }.run(request, &self.connection, &self.state).await
     }
 }
 
@@ -770,34 +608,18 @@ impl Unblock for File {
         // has to unblock it like any other, because `File::close` waits for it.
         drop(self.stat());
     }
-
-    fn close_spares(&self) {
-        let spares = self.state.spares.remove(false).into_iter().map(|spare| spare.fd);
-        // SAFETY: nobody else has these descriptors. An error is recorded in the state.
-        drop(unsafe { close(&self.connection, &self.state, spares) });
-    }
 }
 
 impl Drop for File {
     fn drop(&mut self) {
-        let spares = self.state.spares.remove(true).into_iter().map(|spare| spare.fd);
-        let mut seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
-        let retired = std::mem::take(&mut *self.retired.lock());
-        if let (false, Ok(volume)) = (retired.is_empty(), self.connection.volume()) {
-            for fd in retired.into_iter().chain(seeker.take()) {
-                // SAFETY: the descriptor is not used again. Its error is the old one.
-                drop(volume.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) }));
-            }
-        }
-        let all = spares.chain(seeker).chain([self.fd()]);
+        // A close is a sync call (see `state.rs`): its error may report lost writes.
+        let id = Arc::as_ptr(&self.state).addr();
+        State::begin_sync(&self.state, id);
         // SAFETY: no descriptor is used again.
-        let mut closed = unsafe { close(&self.connection, &self.state, all) };
+        let mut closed = unsafe { self.close_descriptors() };
+        State::end_sync(id, closed.as_ref().err().map(|error| error.errno));
         if self.is_at_risk() {
             State::wait_for_syncs(&self.state);
-            let standing = self.state.durability.standing();
-            if standing.is_doubted {
-                self.lose(standing.failed_sync.unwrap_or(Errno::EIO));
-            }
             if let (Ok(()), Some(errno)) = (&closed, self.lost()) {
                 closed = Err(Error { op: "glfs_close", errno });
             }

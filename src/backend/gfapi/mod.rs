@@ -5,7 +5,6 @@
 
 mod calls;
 mod connection;
-mod descriptor;
 mod durability;
 mod error;
 mod exit;
@@ -16,20 +15,17 @@ mod graph;
 mod held_back;
 mod last_hole;
 mod meta;
-mod outages;
-mod own_times;
 mod reaper;
 mod registry;
 mod server;
-mod spares;
 mod state;
 mod transfer;
 mod volume;
 mod watch;
 
 pub use connection::Connection;
-pub use durability::{Change, Standing};
+pub use durability::Change;
 pub use error::Error;
-pub use file::{File, Source, Target};
+pub use file::{File, Target};
 pub use server::Server;
 pub use volume::VolumeSpec;

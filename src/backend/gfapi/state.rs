@@ -13,13 +13,10 @@ use std::fmt::Debug;
 use std::iter;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{mpsc, Arc, MutexGuard, Weak};
-use std::time::SystemTime;
 
 use super::calls::Calls;
-use super::durability::{Care, Durability};
+use super::durability::Durability;
 use super::held_back::{HeldBack, Mark};
-use super::own_times::OwnTimes;
-use super::spares::Spares;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, Mutex, RwLock, Signal};
 
@@ -27,12 +24,10 @@ use crate::host::{qemu, Mutex, RwLock, Signal};
 /// again.
 pub(super) const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
 
-/// What the watchdog does with a file.
+/// The watchdog's way to unblock calls that hang.
 pub(super) trait Unblock: Send + Sync {
     /// Makes the client retry the writes that it has acknowledged and holds back. Blocks, and may hang too.
     fn retry_writes(&self);
-    /// Closes the spare descriptors that have expired. Blocks.
-    fn close_spares(&self);
 }
 
 /// The state of one open file.
@@ -51,34 +46,12 @@ pub(super) struct State {
     pub(super) number: AtomicU64,
     /// Which changes are not durable yet.
     pub(super) durability: Durability,
-    pub(super) own_times: Mutex<OwnTimes>,
-    pub(super) spares: Spares,
-    /// Whether a thread is in [`Unblock::close_spares`].
-    pub(super) is_closing_spares: AtomicBool,
     /// Held during a transfer while the volume changes.
     pub(super) turn: RwLock<()>,
     /// Whether a thread is in [`Unblock::retry_writes`].
     pub(super) is_retried: AtomicBool,
     /// Whether a thread refreshes the size on disk.
     pub(super) is_refreshed: AtomicBool,
-}
-
-/// A call in flight that changes the file, and when it began, if that matters.
-#[derive(Debug)]
-pub(super) struct Changing<'a>(&'a State, Option<SystemTime>);
-
-impl Changing<'_> {
-    fn record(&self) {
-        if let Some(began) = self.1 {
-            self.0.own_times.lock().add(began, SystemTime::now());
-        }
-    }
-}
-
-impl Drop for Changing<'_> {
-    fn drop(&mut self) {
-        self.record();
-    }
 }
 
 /// An entry of the list of open files. A thread that upgrades the `Weak` may end up with the last reference,
@@ -156,9 +129,6 @@ impl State {
             path: path.to_owned(),
             number: AtomicU64::new(0),
             durability: Durability::default(),
-            own_times: Mutex::new(OwnTimes::new(SystemTime::now())),
-            spares: Spares::default(),
-            is_closing_spares: AtomicBool::new(false),
             turn: RwLock::new(()),
             is_retried: AtomicBool::new(false),
             is_refreshed: AtomicBool::new(false),
@@ -174,26 +144,11 @@ impl State {
     pub(super) fn unlist(&self) {
         let mut files = files();
         files.open.retain(|(state, _)| !std::ptr::eq(&raw const **state, self));
-        if self.has_changes() {
-            self.others(&files.open).for_each(|other| other.durability.outdate_copies());
-        }
         files.changes_of_closed = files.changes_of_closed.wrapping_add(self.changes.load(Ordering::Acquire));
     }
 
-    /// Registers a call that changes the file, before the call begins. Drop the result when the call ends.
-    pub(super) fn begin_change(&self) -> Changing<'_> {
-        self.count_change();
-        let changing = Changing(self, (self.durability.care() == Care::Resend).then(SystemTime::now));
-        changing.record();
-        changing
-    }
-
-    /// Whether another open node of this process has changed the image.
-    pub(super) fn has_other_writer(&self) -> bool {
-        self.others(&files().open).any(Self::has_changes)
-    }
-
-    /// Counts a change. A write is counted again once it is in `held_back`.
+    /// Counts a call that changes the file, before the call begins. A write is counted again once it is in
+    /// `held_back`.
     pub(super) fn count_change(&self) {
         self.changes.fetch_add(1, Ordering::Release);
     }
@@ -241,7 +196,7 @@ impl State {
     /// Passes the result of a request's other calls on. After a lost connection the bricks may have lost
     /// power, and the next fsync would succeed all the same.
     // DIVERGES: a lost connection fails the changes in flight, and is logged if acknowledged changes are not
-    // durable and not kept. The C driver continues silently.
+    // durable. The C driver continues silently.
     // Test: `a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed_writes`.
     pub(super) fn noticed<T, E: ToErrno>(&self, result: Result<T, E>) -> Result<T, E> {
         result.inspect_err(|error| {

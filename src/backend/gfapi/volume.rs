@@ -8,14 +8,12 @@ use std::ffi::{CStr, CString};
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::Error;
 use super::frames;
 use super::gate::Gate;
 use super::meta::Meta;
-use super::outages::{session, Counts, Outages};
 use super::server::{Family, Server};
 use crate::errno::Errno;
 use crate::host::Mutex;
@@ -90,7 +88,6 @@ pub(super) struct Volume {
     fs: NonNull<glfs>,
     /// Every call after `init` goes through it.
     gate: Gate,
-    outages: Outages,
     /// Whether a file may have been changed through this client.
     is_changed: AtomicBool,
     /// The last version that this client has seen of each file, by path.
@@ -112,7 +109,6 @@ impl Volume {
         let volume = |fs| Self {
             fs,
             gate: Gate::new(),
-            outages: Outages::default(),
             is_changed: AtomicBool::new(false),
             versions: Mutex::default(),
         };
@@ -267,33 +263,10 @@ impl Volume {
     pub(super) fn has_all_bricks(&self) -> bool {
         self.pass(|| {
             let graph = self.gate.graph();
-            let has_all = graph.bricks().all(|brick| session(self.meta(), &graph, brick).is_some());
+            let state = |brick| self.meta().of_translator(&graph.name, brick, "private");
+            let has_all = graph.bricks().all(|brick| state(brick).contains("\nconnected = 1\n"));
             has_all
         })
-    }
-
-    /// What has happened to the connections; `None` if the answer has to wait for a change of the volume.
-    pub(super) fn try_look(&self) -> Option<Counts> {
-        let look = || (!self.gate.is_changing(self.meta())).then(|| self.look());
-        self.outages.recent(&self.gate.graph()).or_else(look)
-    }
-
-    /// What has happened to the connections. Does not contact a brick, but blocks while the volume changes.
-    pub(super) fn look(&self) -> Counts {
-        loop {
-            let graph = self.gate.graph();
-            let look = || self.pass(|| self.outages.look(self.meta(), Arc::clone(&graph)));
-            let counts = self.outages.recent(&graph).unwrap_or_else(look);
-            // The look itself may have switched the graph.
-            if Arc::ptr_eq(&graph, &self.gate.graph()) {
-                return counts;
-            }
-        }
-    }
-
-    /// See [`Graph::dates_writes`](super::graph::Graph::dates_writes).
-    pub(super) fn dates_writes(&self) -> bool {
-        self.gate.graph().dates_writes()
     }
 
     /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.

@@ -7,14 +7,11 @@ use std::sync::atomic::Ordering;
 
 use super::error::Error;
 use super::state::Gluster;
-use super::writer::Kind;
+use crate::backend::gfapi::Change;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
-
-/// Up to this many bytes of zeroes are written as data.
-const FEW_ZEROES: i64 = 64 << 10;
 
 impl Gluster {
     /// Reads a range. Bytes beyond the end of the file read as zeroes.
@@ -24,10 +21,6 @@ impl Gluster {
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
-        self.writer.read(rq, async || self.read_once(rq, iov, range).await).await
-    }
-
-    async fn read_once(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         let mut rest = range;
         // DIVERGES: a short read goes on, and the end of the file is zero-padded. The C driver fails the last
         // partial sector and takes a read of nothing for a success that leaves old data in the buffer.
@@ -62,27 +55,41 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
-        self.writer.change(rq, Kind::Data, range, Some(iov), self.record_fua(fua)).await
+        let change = self.file.begin_change();
+        let mut rest = range;
+        // DIVERGES: a short write goes on, so the next call returns the real error; the C driver returns EIO.
+        // Test: `short_writes_go_on_where_they_stopped`.
+        while !rest.is_empty() {
+            let skip = range.len().saturating_sub(rest.len());
+            match checked(self.file.pwritev(rq, iov, skip, rest).await?, rest)? {
+                0 => return Err(Errno::EIO.into()),
+                done => rest = rest.advance(done),
+            }
+        }
+        self.end_change(rq, &change, self.record_fua(fua)).await
     }
 
     /// Writes zeroes; with `fua` they are durable when this returns.
     ///
     /// # Errors
     /// The server's; `ENOMEDIUM` once acknowledged writes may be lost. `ENOTSUP` if a brick can't write
-    /// zeroes, or if a write is faster: the block layer then writes a buffer.
+    /// zeroes: the block layer then writes a buffer.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, fua: bool) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
             return Ok(());
         }
-        // DIVERGES: few zeroes are written as data. The client acknowledges a write at once, and keeps its
-        // locks for the next one, but not for a zerofill. A full volume then fails the flush instead of the
-        // request, so the node has to survive that. The C driver always sends a zerofill.
-        // Test: `few_zeroes_are_written_as_data_if_the_node_survives_a_failed_flush`.
-        if range.bytes() <= FEW_ZEROES && self.file.may_resend() {
-            return Err(Errno::ENOTSUP.into());
-        }
-        self.writer.change(rq, Kind::Zeroes, range, None, self.record_fua(fua)).await
+        let zerofill = async |merged| {
+            let change = self.file.begin_change();
+            self.file.zerofill(rq, merged).await.map(|()| change)
+        };
+        // DIVERGES: one zerofill or search at a time. If a brick's file system can't zero a range, the brick
+        // seeks on its descriptor and then writes. A concurrent zerofill or search would move the position in
+        // between. Adjacent requests that wait share a zerofill, and its error. The C driver sends them
+        // concurrently, so zeroes can land on top of data.
+        // Test: `write_zeroes_waits_for_a_zerofill_and_opens_no_descriptor`.
+        let change = self.zeroes.write(rq, &self.data_after_hole, range, zerofill).await?;
+        self.end_change(rq, &change, self.record_fua(fua)).await
     }
 
     /// Deallocates a range, which then reads as zeroes.
@@ -94,9 +101,9 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
-        self.writer
-            .change(rq, Kind::Discard, range, None, self.is_write_through.load(Ordering::Relaxed))
-            .await
+        let change = self.file.begin_change();
+        self.file.discard(rq, range).await?;
+        self.end_change(rq, &change, self.is_write_through.load(Ordering::Relaxed)).await
     }
 
     /// Records whether a write has the flag FUA, and returns whether the flag applies: `cache.no-flush`
@@ -108,10 +115,27 @@ impl Gluster {
         fua
     }
 
+    /// Ends a change whose calls have succeeded. With `is_durable`, waits for an fsync first.
+    // DIVERGES: the driver implements FUA. QEMU emulates FUA with a write and a flush. If that flush fails, a
+    // driver can't tell that the failure concerns only a write that the guest will repeat. With the C driver
+    // the node ends then. Test: `a_node_that_writes_with_fua_survives_a_failed_fsync`.
+    pub(super) async fn end_change(
+        &self,
+        rq: &Request,
+        change: &Change,
+        is_durable: bool,
+    ) -> Result<(), Error> {
+        if is_durable {
+            return Ok(self.file.commit(rq, change).await?);
+        }
+        Ok(self.file.acknowledge(change)?)
+    }
+
     /// Makes everything that was acknowledged durable.
     ///
-    /// If acknowledged changes may be lost and can't be sent again, the node fails all later flushes and
-    /// other requests. Any other failure concerns only this flush and the changes in flight.
+    /// If the fsync fails while acknowledged changes are not durable yet, those changes may be lost: the node
+    /// then fails all later flushes and other requests. Any other failure concerns only this flush and the
+    /// changes in flight.
     ///
     /// # Errors
     /// The server's. Once acknowledged writes may be lost, always the error that caused the loss. `ENOMEM` if
@@ -120,7 +144,7 @@ impl Gluster {
         // DIVERGES: the C driver takes the node away after a failed fsync, so later flushes succeed, and it
         // closes the file under requests in flight. Here the file stays open until the node is closed, when
         // nothing is in flight any more. Test: `flush_after_a_failed_fsync_never_succeeds`.
-        self.writer.flush(rq).await.map_err(|errno| {
+        self.file.fsync(rq).await.map_err(|errno| {
             if self.file.lost().is_some() {
                 self.report_loss(name, "fsync of", errno);
             }

@@ -3,15 +3,16 @@
 
 //! The state of an open gluster node.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 
 use super::error::Error;
 use super::options::Options;
-use super::writer::Writer;
-use crate::backend::gfapi::File;
+use super::zeroes::Zeroes;
+use crate::backend::gfapi::{Change, File};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
+use crate::host::RwLock;
 
 /// The mode in which a node opens its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,17 +41,21 @@ impl Access {
 #[derive(Debug)]
 pub struct Gluster {
     pub(super) file: Arc<File>,
-    pub(super) writer: Arc<Writer>,
     pub(super) options: Options,
     /// The request alignment, in bytes.
     pub(super) alignment: u32,
     pub(super) access: Access,
-    /// Whether the last write had FUA. Discards have no FUA flag, and a guest without a write cache never
-    /// flushes them. So the node syncs each discard while this is set.
+    /// Whether the last write had FUA. Discards and resizes have no FUA flag, and a guest without a write
+    /// cache never flushes them. So the node syncs each discard and resize while this is set.
     pub(super) is_write_through: AtomicBool,
     /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of
     /// date.
-    pub(super) data_after_hole: AtomicI64,
+    ///
+    /// The write lock also serialises block status queries and zerofills. So a server that doesn't answer
+    /// ties up only one thread for a node's queries.
+    pub(super) data_after_hole: RwLock<i64>,
+    /// The writes of zeroes that wait for that lock.
+    pub(super) zeroes: Zeroes<Change>,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,
     pub(super) stats: Stats,
@@ -78,16 +83,14 @@ impl Gluster {
         access: Access,
         stats: Stats,
     ) -> Self {
-        let (keeps, path) =
-            (access.writable && !access.no_flush, options.path.to_string_lossy().into_owned());
         Self {
-            writer: Writer::new(Arc::clone(&file), keeps, path, stats.clone()),
             file,
             options,
             alignment,
             access,
             is_write_through: AtomicBool::new(false),
-            data_after_hole: AtomicI64::new(-1),
+            data_after_hole: RwLock::new(-1),
+            zeroes: Zeroes::new(),
             is_loss_reported: AtomicBool::new(false),
             stats,
         }
@@ -103,7 +106,6 @@ impl Gluster {
     /// lost, `new` becomes unusable, as after a failed fsync.
     pub fn close_for(self, new: &Self, name: impl FnOnce() -> String) {
         new.file.inherit(&self.file);
-        new.set_shared(self.writer.is_shared.load(Ordering::Relaxed));
         if let Some(errno) = self.end(name, NO_MORE_REQUESTS) {
             new.file.lose(errno);
             new.is_loss_reported.store(true, Ordering::Relaxed);
@@ -116,8 +118,7 @@ impl Gluster {
     /// durable, that thread closes the file later: nothing can be lost, and its call may take long while a
     /// brick is down.
     fn end(self, name: impl FnOnce() -> String, consequence: &str) -> Option<Errno> {
-        let Self { file, writer, options, is_loss_reported, stats, .. } = self;
-        drop(writer);
+        let Self { file, options, is_loss_reported, stats, .. } = self;
         file.record_version();
         let lost = file.lost();
         // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held
@@ -136,11 +137,6 @@ impl Gluster {
         if !self.is_loss_reported.swap(true, Ordering::Relaxed) {
             report_loss(&self.stats, &name(), &self.options, work, errno, NO_MORE_REQUESTS);
         }
-    }
-
-    /// Records whether QEMU's permissions allow other writers.
-    pub fn set_shared(&self, is_shared: bool) {
-        self.writer.is_shared.store(is_shared, Ordering::Relaxed);
     }
 
     /// The request alignment, in bytes.

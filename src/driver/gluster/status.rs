@@ -3,7 +3,6 @@
 
 //! Length, size on disk, block status and activation. No query of the monitor waits long for a server.
 
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use super::error::Error;
@@ -30,11 +29,8 @@ impl Gluster {
     /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn length(&self, rq: &Request) -> Result<i64, Error> {
         self.check_usable()?;
-        let length = async || {
-            let file = Arc::clone(&self.file);
-            Ok(spawn_blocking(rq, move || file.length()).await??)
-        };
-        self.writer.read(rq, length).await
+        let file = Arc::clone(&self.file);
+        Ok(spawn_blocking(rq, move || file.length()).await??)
     }
 
     /// Activates the node: another process may have written to the image. QEMU asks for the length next.
@@ -72,32 +68,23 @@ impl Gluster {
         if !want_zero || range.is_empty() {
             return Ok(data);
         }
-        let extent = match self.writer.read(rq, async || self.search(rq, range.offset()).await).await {
-            Err(error) if error.errno() == Errno::ENOMEM => return Err(error),
-            extent => extent.unwrap_or(Extent::Unknown),
-        };
+        let file = Arc::clone(&self.file);
+        // Take the lock before the thread: a thread that waited for the lock would be unavailable to other
+        // requests.
+        let mut data_after_hole = self.data_after_hole.write(rq).await?;
+        // A caller that walks through the image asks next about the end of the last hole, where data is known
+        // to begin.
+        let known_data = *data_after_hole == range.offset();
+        let extent = spawn_blocking(rq, move || find_extent(&file, range.offset(), known_data)).await?;
         Ok(match extent {
             Extent::Unknown => data,
             Extent::Data(end) => aligned(end, range, self.alignment, false),
-            Extent::Hole(Some(end)) => aligned(end, range, self.alignment, true),
+            Extent::Hole(Some(end)) => {
+                *data_after_hole = end;
+                aligned(end, range, self.alignment, true)
+            }
             Extent::Hole(None) => BlockStatus { bytes: range.bytes(), zero: true },
         })
-    }
-
-    /// Asks the server what begins at `offset`.
-    async fn search(&self, rq: &Request, offset: i64) -> Result<Extent, Error> {
-        let file = Arc::clone(&self.file);
-        // Take the lock before the thread: a server that doesn't answer then ties up only one thread for a
-        // node's queries.
-        let _position = self.file.lock_position(rq).await?;
-        // A caller that walks through the image asks next about the end of the last hole, where data is known
-        // to begin.
-        let known_data = self.data_after_hole.load(Ordering::Relaxed) == offset;
-        let extent = spawn_blocking(rq, move || find_extent(&file, offset, known_data)).await?;
-        if let Extent::Hole(Some(end)) = extent {
-            self.data_after_hole.store(end, Ordering::Relaxed);
-        }
-        Ok(extent)
     }
 }
 

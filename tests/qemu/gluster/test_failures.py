@@ -134,11 +134,11 @@ def monitor_answers_while_all_bricks_are_stopped(t):
         check(daemon.quit() == 0, daemon.output())
 
 
-def failing_fsync(t, kind="plain"):
+def failing_fsync(t):
     return volume(
         t,
-        f"nofsync-{kind}",
-        kind,
+        "nofsync",
+        "plain",
         ("debug.error-gen", "posix"),
         ("debug.error-fops", "fsync"),
         ("debug.error-failure", "100"),
@@ -149,8 +149,7 @@ def failing_fsync(t, kind="plain"):
 
 @test(alone=True)
 def failed_fsync_is_told_once_and_never_forgotten(t):
-    """With shards the node can't send its changes again."""
-    name = failing_fsync(t, "shard")
+    name = failing_fsync(t)
     url = t.url(volume=name)
     t.img("create", "-q", "-f", "raw", url, "4M")
     commands = (

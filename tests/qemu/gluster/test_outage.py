@@ -9,7 +9,7 @@ from pathlib import Path
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import Client, NbdError
-from lib.qmp import Daemon
+from lib.qmp import Daemon, QmpError
 from lib.virtio import FLUSH, READ, WRITE, Disk, Mix, QueueGuest, Request, pausing_options, run
 
 SHARD, UNIT, UNITS = 64 << 20, 16384, 24
@@ -161,6 +161,66 @@ cases(
     [
         (f"query during an outage of a {kind} volume leaves the disk usable", query_during_outage, kind)
         for kind in ("plain", "replica3")
+    ],
+    alone=True,
+)
+
+
+def power_cut(t, kind, request):
+    """The bricks lose a write that was not flushed, and no fsync falls into the outage."""
+    name = f"cut-{kind}-{request}"
+    t.gluster.volume(name, kind)
+    # Requests reach the bricks before they are answered.
+    t.gluster.volume_set(name, "performance.strict-o-direct", "on")
+    t.img("create", "-q", "-f", "raw", t.url(volume=name), "1M")
+    # Two of three bricks are enough for an outage.
+    files = [t.brick(volume=name, index=index) for index in range(min(2, len(t.gluster.bricks(name))))]
+
+    def is_connected():
+        try:
+            return daemon.add(t.node(volume=name, node="probe", **{"read-only": True})) or True
+        except QmpError:
+            return False
+
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(t.node(volume=name, cache={"direct": True}))
+        with Client(t.work, daemon.export()) as client:
+            client.write(0, os.urandom(65536))
+            client.flush()
+            old = [Path(file).read_bytes() for file in files]
+            client.write(0, os.urandom(65536))
+            check(Path(files[0]).read_bytes() != old[0], "the write has not reached the brick")
+            for index in range(len(files)):
+                t.gluster.kill_brick(name, index)
+            for file, data in zip(files, old):
+                Path(file).write_bytes(data)
+            error = (
+                fails(client.write, 1 << 19, b"c" * 4096)
+                if request == "write"
+                else fails(client.read, 1 << 19, 4096)
+            )
+            check(error, f"a {request} succeeds without bricks")
+            t.gluster.restart_bricks(name)
+            wait_for(is_connected, 60, "a new connection")
+            wait_for(lambda: not fails(client.read, 0, 4096), 60, "a successful read")
+            # The client of a dispersed volume fails the fsync itself if it could not record the last write.
+            check(not fails(client.flush) or kind == "disperse", daemon.output())
+            losses = [line for line in daemon.output().splitlines() if "have lost power" in line]
+            check(len(losses) == 1, daemon.output())
+            t.note(losses[0])
+
+
+cases(
+    "gluster/outage",
+    [
+        (
+            f"disk continues with a warning after a {request} failed in a power cut of a {kind} volume",
+            power_cut,
+            kind,
+            request,
+        )
+        for kind in ("plain", "shard", "replica3", "disperse")
+        for request in ("write", "read")
     ],
     alone=True,
 )

@@ -92,18 +92,13 @@ def mixed_requests(t, has_slow_seeks=False):
         QueueGuest(t.cell, t.work, 4) as guest,
     ):
         t.gluster.cli("volume", "profile", volume.name, "start")
-        if has_slow_seeks:
-            # Small zeroes are then not written as data.
-            t.gluster.volume_set(volume.name, "features.ctime", "off")
         disk = ThreadedDisk(t, stack, guest, volume, {"write-cache": "on"})
         if has_slow_seeks:
             stack.enter_context(slow_seeks(t.gluster.brick_pids(volume.name)[0]))
         for _ in range(3):
             disk.burst()
             disk.check()
-        counts = t.gluster.operations(volume.name)
-        check(counts["zerofill"] or not has_slow_seeks, counts)
-        t.note(f"{disk.mix.done} requests; at the bricks: {dict(counts)}")
+        t.note(f"{disk.mix.done} requests; at the bricks: {dict(t.gluster.operations(volume.name))}")
 
 
 @test(alone=True)

@@ -15,7 +15,7 @@ from lib.model import compare
 from lib.nbd import READ, Client, NbdError
 from lib.qmp import Daemon, QmpError
 from lib.virtio import FLUSH, WRITE, Disk, Request, pausing_options
-from .test_outage import PausingGuest, call, fails
+from .test_outage import PausingGuest, call
 
 # Longer than a busy host takes for a request.
 PATIENCE = 60
@@ -86,7 +86,6 @@ def requests_are_answered_when_a_brick_was_away_for_a_moment(t):
                 before = guest.ended
                 wait_for(lambda: guest.trouble or guest.ended > before + 20, PATIENCE + 5, "an answer")
             t.note(guest.stop())
-            wait_for(lambda: not fails(client.read, 0, 512), 30, "a successful read")
             answers(daemon)
 
 
@@ -143,7 +142,7 @@ def disk_continues_when_a_full_volume_has_space_again(t):
 
 @test(alone=True)
 def guest_that_fills_a_volume_with_zeroes_continues_when_it_has_space_again(t):
-    """The zeroes reach the client's write-behind, so the flush of the pause fails."""
+    """Zeroes must not reach the client's write-behind, or the flush of the pause fails."""
     size = 72 << 20
     with small_volume(t) as (small, filler), PausingGuest(t.cell, t.work, 0) as guest:
         t.img("create", "-q", "-f", "raw", small.url("tiny", t.image()), str(size))
