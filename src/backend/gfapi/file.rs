@@ -228,7 +228,7 @@ impl File {
         // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the
         // client forget which bricks are good, and a concurrent write is lost. The C driver searches there
         // when it opens an image. Test: `block_status_behind_the_end_is_zero_and_searches_nothing`.
-        if offset >= self.known_length() && offset >= self.stat()? {
+        if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.stat()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
         match target {
@@ -382,20 +382,19 @@ impl File {
         }
     }
 
-    /// A lower bound of the length, in bytes. Does not contact a brick.
-    #[must_use]
-    pub fn known_length(&self) -> i64 {
-        self.known_length.load(Ordering::Relaxed)
-    }
-
-    /// Tests whether the bricks accept a request, by reading the start of the file into `buffer`.
+    /// Tests whether the bricks accept a request of `bytes` bytes, by reading the start of the file into a
+    /// scratch buffer.
     ///
     /// # Errors
-    /// `EINVAL` if the bricks demand a larger alignment (`O_DIRECT`), else the server's.
-    pub fn try_read(&self, buffer: &mut [u8]) -> Result<(), Error> {
-        let (start, bytes) = (buffer.as_mut_ptr().cast(), buffer.len());
+    /// `EINVAL` if the bricks demand a larger alignment (`O_DIRECT`), else the server's; `ENOMEM`.
+    pub fn try_read(&self, bytes: usize) -> Result<(), Error> {
+        const OP: &str = "glfs_pread";
+        let mut buffer: Vec<u8> = Vec::new();
+        buffer.try_reserve_exact(bytes).map_err(|_| Error { op: OP, errno: Errno::ENOMEM })?;
         // SAFETY: `fd` is valid (type invariant), and the buffer has room for `bytes` bytes.
-        self.call("glfs_pread", |fd| unsafe { glfs_pread(fd, start, bytes, 0, 0, ptr::null_mut()) })
+        self.call(OP, |fd| unsafe {
+            glfs_pread(fd, buffer.as_mut_ptr().cast(), bytes, 0, 0, ptr::null_mut())
+        })
     }
 
     /// Registers a call that changes the file but is not a write. The call counts as in flight until the

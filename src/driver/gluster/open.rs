@@ -159,26 +159,22 @@ fn node(file: Arc<File>, options: Options, access: Access, stats: &Stats) -> Glu
 }
 
 /// Probes the request alignment, in bytes, that the bricks need when they bypass their page cache.
-// DIVERGES: the C driver takes 512 for granted, and can't use disks with larger sectors.
+///
+/// Returns 512 if the file's first block is a hole or preallocated: a read of any size succeeds there.
+// DIVERGES: the C driver takes 512 for granted, and can't read from disks with larger sectors.
 // Test: `limits_of_direct_access_follow_the_sectors_of_the_bricks`.
 fn direct_alignment(file: &File) -> u32 {
-    /// The other sector size that disks have.
-    const LARGE_SECTOR: u32 = 4096;
-    let mut sector = [0; 512];
-    match file.try_read(&mut sector) {
-        Err(error) if error.errno() == Errno::EINVAL => LARGE_SECTOR,
-        // A read of any size succeeds in a hole, so the probe has learnt nothing. Large sectors fit all
-        // disks, but QEMU can't write to an image that ends within one.
-        Ok(())
-            if sector == [0; 512]
-                && file.try_read(&mut [0]).is_ok()
-                && is_whole(file.known_length(), LARGE_SECTOR) =>
-        {
-            LARGE_SECTOR
+    /// The sector sizes that disks have.
+    const SECTORS: [u32; 2] = [512, 4096];
+    for sector in SECTORS {
+        let bytes = usize::try_from(sector).unwrap_or(usize::MAX);
+        match file.try_read(bytes) {
+            Err(error) if error.errno() == Errno::EINVAL => {}
+            // Other errors are not about alignment, and the first request will report them.
+            Ok(()) | Err(_) => return sector,
         }
-        // Other errors are not about alignment, and the first request will report them.
-        Ok(()) | Err(_) => SECTOR,
     }
+    4096
 }
 
 /// Whether `errno` means that the file can't be written, but may be readable.

@@ -212,28 +212,6 @@ TEST(limits_without_direct_access_are_those_of_the_c_driver)
     gluster.close(&bs);
 }
 
-TEST(limits_of_direct_access_fit_all_bricks_if_the_probe_learns_nothing)
-{
-    static const struct {
-        int64_t length, data;
-        unsigned sector, alignment;
-    } cases[] = { { 8192, 0, 4096, 4096 }, { 8192, 0, 512, 4096 }, { 8704, 0, 512, 512 },
-                  { 8192, 512, 512, 512 }, { 8192, 512, 1, 512 } };
-
-    fake_holes_take_any_read();
-    for (unsigned i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
-        BlockDriverState bs = { 0 };
-
-        fake_sector(cases[i].sector);
-        fake_image(IMAGE, cases[i].length);
-        fake_image_fill(IMAGE, 0, cases[i].data);
-        node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR | QBR_O_NOCACHE);
-        gluster.refresh_limits(&bs, NULL);
-        CHECK_INT(bs.limits.request_alignment, cases[i].alignment);
-        gluster.close(&bs);
-    }
-}
-
 TEST(limits_of_direct_access_follow_the_sectors_of_the_bricks)
 {
     unsigned sector;
