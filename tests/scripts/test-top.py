@@ -453,7 +453,8 @@ def completion_offers_commands_options_and_harmless_names_of_disks(folder):
         ).stdout.split()
 
     commands = [word for word in offered("") if not word.startswith("-")]
-    assert commands == "check disk help metrics quorum rebuild run select status top".split(), commands
+    wanted = "bench check disable disk enable help metrics quorum rebuild run select status top"
+    assert commands == wanted.split(), commands
     for words in (
         ["-h"],
         *(
