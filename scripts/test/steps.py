@@ -342,6 +342,10 @@ def cells(host):
         options = f"--cell {cell} --pool {pool} --jobs 2 --effort repeat --seed {SMALL_WRITES}"
         command = f"python3 tests/differential/run.py rbd {options}"
         yield Step(f"differential-{pool}@{cell}", ALL, 1, command, (f"build@{cell}",), drivers=("rbd",))
+    # The pool gets the flag eio under a backup, which crashed the librados of Ceph 20.
+    options = "--cell debian13-forky --jobs 1 --sides ours --effort repeat --seed 937094361 --only 1 2 2f"
+    command, needs = f"python3 tests/differential/run.py rbd {options}", ("build@debian13-forky",)
+    yield Step("differential-eio@debian13-forky", ALL, 0.3, command, needs, drivers=("rbd",))
     # What needs an emulator that is built here.
     yield qemu_tests("rbd-own", ALL, 0.5, "qemu-10.0", "rbd", host, "--own")
     # It counts at the OSD, so it has a cluster of its own.

@@ -3,7 +3,7 @@
 
 //! A connection to a cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{c_char, CStr, CString};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,6 +37,8 @@ pub struct Cluster {
     /// See [`Cluster::keep`].
     kept: BTreeMap<&'static CStr, Option<CString>>,
     blocklisted: AtomicBool,
+    /// The pools in which an operation has failed with `EIO`; see `PoolHandle::check_no_eio_flag`.
+    pub(super) failing_pools: Mutex<BTreeSet<i64>>,
     /// Set when the client connects, if the library limits what is in flight.
     queue: OnceLock<SubmitQueue>,
     pending: PendingOperations,
@@ -67,6 +69,7 @@ impl Cluster {
             raw,
             kept: BTreeMap::new(),
             blocklisted: AtomicBool::new(false),
+            failing_pools: Mutex::default(),
             queue: OnceLock::new(),
             pending: PendingOperations::default(),
             questions: Questions::default(),

@@ -450,11 +450,28 @@ impl PoolHandle {
         Errno::check(done.await?).map(drop)
     }
 
+    /// Fails if the pool may have the flag `eio`. librados then fails each operation at once, but crashes
+    /// after it has refused a watch or a notification.
+    ///
+    /// # Errors
+    /// `EIO`. Any other error is left to the caller's next operation.
+    pub async fn check_no_eio_flag(&self, rq: &Request, object: &CStr) -> Result<(), Errno> {
+        if self.exists(rq, object).await.and_then(Errno::check) == Err(Errno::EIO) {
+            return Err(Errno::EIO);
+        }
+        self.cluster().failing_pools.lock().remove(&self.id());
+        Ok(())
+    }
+
     /// Notifies all watchers of the object, and waits for their acknowledgements or for the timeout. Returns
     /// the replies that have arrived, even if some watchers timed out.
     pub async fn notify(&self, rq: &Request, object: &CStr, message: Vec<u8>, timeout_ms: u64) -> Answers {
         let length = c_int::try_from(message.len()).unwrap_or(c_int::MAX);
         let mut reply = Output::new(Vec::new());
+        let has_failed = self.cluster().failing_pools.lock().contains(&self.id());
+        if has_failed && self.check_no_eio_flag(rq, object).await.is_err() {
+            return Answers(reply);
+        }
         let (data, data_length) = (&raw mut reply.data, &raw mut reply.length);
         let mut pending = self.submit_with(rq, object, reply, move |io, object, completion| {
             let message = message.as_ptr().cast();

@@ -89,6 +89,11 @@ impl IoContext {
         if ret <= -4095 {
             return (-libc::EILSEQ).into();
         }
+        if Errno::check(ret) == Err(Errno::EIO) {
+            // SAFETY: the handle is valid (type invariant).
+            let id = unsafe { rados_ioctx_get_id(self.raw.as_ptr()) };
+            self.cluster.failing_pools.lock().insert(id);
+        }
         if Errno::check(ret) == Err(Errno::ENOENT) && self.check_not_deleted().is_err() {
             return Errno::ENODEV.to_ret().into();
         }

@@ -14,7 +14,7 @@ use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::is_object_or_pool_gone;
 use crate::errno::Errno;
-use crate::host::{clock, Alarm, Condvar, Mutex, Request};
+use crate::host::{block_on, clock, Alarm, Condvar, Mutex, Request};
 
 /// The pause after a failed attempt to register the watch.
 const RETRY: Duration = Duration::from_secs(1);
@@ -157,7 +157,10 @@ impl ImageWatcher {
             state = self.state.lock();
             (state.is_lost, state.refusal) = (false, None);
             drop(state);
-            let watch = Watch::new(&header.pool, &header.object, Arc::clone(events));
+            let checked = block_on(async |rq| header.pool.check_no_eio_flag(rq, &header.object).await);
+            let watch = checked
+                .unwrap_or(Err(Errno::EIO))
+                .and_then(|()| Watch::new(&header.pool, &header.object, Arc::clone(events)));
             state = self.state.lock();
             match watch {
                 Ok(watch) => {
