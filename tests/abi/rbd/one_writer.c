@@ -157,6 +157,8 @@ TEST(rbd_vms_that_share_a_disk_continue_when_the_setting_comes)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
     start_vm(&first);
     start_vm(&second);
+    /* A VM that is still looking for other writers when the setting comes may be refused. */
+    clock_pass(0);
     ceph_image_setting(IMAGE, SETTING, "exclusive");
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
     ceph_wait_for_log(" lock [", 2);
