@@ -256,8 +256,11 @@ static void start(struct test *test)
     }
     dup2(test->errors, STDERR_FILENO);
     alarm(TIMEOUT_S);
-    /* A random trial has to pass whenever a timer fires. */
-    if (test->file) {
+    /*
+     * A random trial of the runner has to pass whenever a timer fires. A trial of a test inherits the test's
+     * clock, but not the thread that moves it.
+     */
+    if (test->file || clock_is_simulated()) {
         clock_simulate();
     }
     test->run(test->opaque);

@@ -346,6 +346,11 @@ static void *keep(void *started)
     return NULL;
 }
 
+bool clock_is_simulated(void)
+{
+    return is_simulated;
+}
+
 void clock_simulate(void)
 {
     static pthread_barrier_t started;

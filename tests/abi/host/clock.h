@@ -12,8 +12,11 @@
 #ifndef QBR_TEST_CLOCK_H
 #define QBR_TEST_CLOCK_H
 
+#include <stdbool.h>
+
 /* Replaces the host's clock for the rest of the process. For the runner, before any thread exists. */
 void clock_simulate(void);
+bool clock_is_simulated(void);
 /* Returns when the drivers have done all that is due within @seconds. With 0: all that they can do now. */
 void clock_pass(double seconds);
 /* The host was suspended for @seconds, which only CLOCK_BOOTTIME counts. */
