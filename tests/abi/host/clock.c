@@ -252,7 +252,7 @@ WRAPPED(ssize_t, recv, int fd, void *bytes, size_t length, int flags)
 /* --- The keeper: the thread that moves the clock -------------------------------------------------------- */
 
 /* A number that changes whenever a thread runs, or 0 unless that thread sleeps. */
-static uint64_t mark_of_sleeper(DIR *threads, const char *id)
+static uint64_t mark_of_sleeper(int threads, const char *id)
 {
     static const char *const counts[] = { "\nvoluntary_ctxt_switches:", "\nnonvoluntary_ctxt_switches:" };
     char path[NAME_MAX + sizeof("/status")], status[8192];
@@ -261,7 +261,7 @@ static uint64_t mark_of_sleeper(DIR *threads, const char *id)
     int fd;
 
     strcpy(stpcpy(path, id), "/status");
-    fd = openat(dirfd(threads), path, O_RDONLY);
+    fd = openat(threads, path, O_RDONLY);
     if (fd < 0) {
         return 0;
     }
@@ -280,16 +280,20 @@ static uint64_t mark_of_sleeper(DIR *threads, const char *id)
     return mark;
 }
 
-/* The same for all other threads. */
-static uint64_t mark_of_sleepers(DIR *threads)
+/* The same for all other threads. The memory of an opendir() would be a leak in each forked trial. */
+static uint64_t mark_of_sleepers(int threads)
 {
+    struct dirent64 entries[16], *entry;
     uint64_t sum = 0, mark = 1;
-    struct dirent *entry;
+    ssize_t length;
 
-    rewinddir(threads);
-    while (mark && (entry = readdir(threads))) {
-        if (entry->d_name[0] != '.' && atoi(entry->d_name) != gettid()) {
-            sum += mark = mark_of_sleeper(threads, entry->d_name);
+    lseek(threads, 0, SEEK_SET);
+    while (mark && (length = getdents64(threads, entries, sizeof(entries))) > 0) {
+        for (ssize_t at = 0; mark && at < length; at += entry->d_reclen) {
+            entry = (struct dirent64 *)((char *)entries + at);
+            if (entry->d_name[0] != '.' && atoi(entry->d_name) != gettid()) {
+                sum += mark = mark_of_sleeper(threads, entry->d_name);
+            }
         }
     }
     return mark ? sum : 0;
@@ -322,12 +326,12 @@ static void jump(uint64_t known)
 
 static void *keep(void *started)
 {
-    DIR *threads;
+    int threads;
 
     /* With files of its own, as tests count theirs. */
     CHECK(!close_range(3, ~0u, CLOSE_RANGE_UNSHARE));
-    threads = opendir("/proc/self/task");
-    CHECK(threads);
+    threads = open("/proc/self/task", O_RDONLY | O_DIRECTORY);
+    CHECK(threads >= 0);
     pthread_barrier_wait(started);
     for (long pause = SHORT_PAUSE;;) {
         uint64_t known, mark;
