@@ -86,10 +86,12 @@ link_args = [
   '-Wl,-z,now',
   '-Wl,-z,relro',
   '-Wl,-z,noexecstack',
-  # Panic messages name file and line without it, and it is many times the size of the rest.
-  '-Wl,--strip-debug',
   '-Wl,--allow-shlib-undefined',
 ]
+# Panic messages name file and line without it, and it is many times the size of the rest.
+if not get_option('debug')
+  link_args += '-Wl,--strip-debug'
+endif
 # `qemu-block-rs status` reads it, also from the module that a VM has loaded before an update.
 if get_option('package_version') != ''
   link_args += ['-Xlinker', '--package-metadata={"type":"deb","name":"qemu-block-rs","version":"@0@"}'.format(get_option('package_version'))]

@@ -3,6 +3,7 @@
 """Print debian/copyright for an unpacked source package: this project, and what each crate says of itself.
 
 usage: copyright.py FOLDER
+       copyright.py --modules COPYRIGHT     for the modules' source package, given that of the library
 """
 
 import glob
@@ -68,7 +69,26 @@ def licence_text(crate, expression):
     )
 
 
+def of_modules(library):
+    """The crates are in the modules, but not among the files of their source. So their paragraphs become a
+    comment."""
+    with open(library, encoding="utf-8") as file:
+        crates = file.read().removeprefix(HEAD).removesuffix(TAIL)
+    return f"""{HEAD}Comment: The modules also have these crates of qemu-block-rs in them.
+{text_field(crates)}
+
+Files: qemu.tar.gz
+Copyright: 2003-2026 Fabrice Bellard and the QEMU developers
+License: GPL-2
+ QEMU as a whole is under version 2 of the GNU General Public License: /usr/share/common-licenses/GPL-2.
+ The file debian/copyright in the tarball has the details.
+{TAIL}"""
+
+
 def main():
+    if sys.argv[1] == "--modules":
+        print(of_modules(sys.argv[2]), end="")
+        return
     folder = sys.argv[1]
     print(HEAD, end="")
     for crate in sorted(glob.glob(os.path.join(folder, "vendor", "*"))):

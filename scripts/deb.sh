@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/. All but the
-# modules have a source package.
+# make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/. Their source
+# packages and dbgsym packages are beside them.
 #
 # Usage: deb.sh [--tree|--current] [SUITE...]      bookworm, trixie, trixie-arm64 (a cross build); default:
 #                                                  the first two
@@ -17,6 +17,8 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/build/source-package.sh
+source "$QBR_TOP/scripts/build/source-package.sh"
 
 need_root "$@"
 need_mounts
@@ -30,104 +32,33 @@ need_package_suites "$@"
 OUT=$QBR_BUILD/deb
 [[ ! -e $QBR_TOP/.git ]] || try_packages git || say "$harm. So this counts as a source without git"
 take_lock deb
-mkdir -p "$OUT/cache"
+mkdir -p "$OUT"
 
 # The host may be a hypervisor, so Rust, Python and the other tools are those of the tree $suite.
 in_tree() { "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"; }
 
-# Everything that git knows, as it is now; or everything, in a source that was unpacked from an archive.
-# The modes don't depend on the umask of the checkout.
-copy_project() {
-    mkdir -p "$1"
-    if git -C "$QBR_TOP" rev-parse > /dev/null 2>&1; then
-        git -C "$QBR_TOP" ls-files -z --cached --others --exclude-standard | (cd "$QBR_TOP" &&
-            tar -c --null --files-from=- --ignore-failed-read) | tar -x -C "$1"
-    else
-        tar -c -C "$QBR_TOP" --exclude=./{build,.git} . | tar -x -C "$1"
-    fi
-    chmod -R u+w,go=rX "$1"
-}
-
-# The crates of Cargo.lock, once for all suites. Programs for other systems, which some bring
-# for their tests, are left out.
-vendor() {
-    local folder=$OUT/vendor
-    if [[ -f $folder.lock ]] && cmp -s "$QBR_TOP/Cargo.lock" "$folder.lock"; then return; fi
-    step "downloading the crates of Cargo.lock into $folder"
-    rm -rf "$folder" "$folder.lock"
-    run_logged deb-vendor in_tree env -C "$QBR_TOP" bash -ec \
-        "source scripts/lib.sh; need_rust; cargo vendor --locked --versioned-dirs ${folder@Q}" ||
-        die "the crates could not be fetched"
-    in_tree python3 - "$folder" << 'END'
-import glob, json, os, sys
-for name in glob.glob(sys.argv[1] + "/*/.cargo-checksum.json"):
-    crate = os.path.dirname(name)
-    with open(name, encoding="utf-8") as file:
-        sums = json.load(file)
-    for path in list(sums["files"]):
-        if path.endswith((".dll", ".exe", ".lib", ".a", ".so", ".o")):
-            os.remove(os.path.join(crate, path))
-            del sums["files"][path]
-    with open(name, "w", encoding="utf-8") as file:
-        json.dump(sums, file)
-END
-    rm -f "$OUT/cache/vendor.tar.xz"
-    cp "$QBR_TOP/Cargo.lock" "$folder.lock"
-}
-
-# pack FOLDER ARCHIVE: the same bytes for the same files; nothing if it is there already.
-pack() {
-    [[ ! -f $2 ]] || return 0
-    tar -c -C "$(dirname "$1")" --sort=name --owner=0 --group=0 --numeric-owner \
-        --mtime="@$SOURCE_DATE_EPOCH" "$(basename "$1")" | in_tree xz -T0 -1 > "$2.new" && mv "$2.new" "$2"
-}
-
 # All packages but those with the modules.
 package() {
-    local suite=$1 out=$OUT/$1 tree folder version revision work number architecture inputs cross=''
+    local suite=$1 out=$OUT/$1 tree version revision work number architecture inputs cross=''
     tree=$("$QBR_TOP/scripts/servers/root.sh" path "$suite")
-    number=$(sed -n 's/^VERSION_ID="\(.*\)"/\1/p' "$tree/etc/os-release")
+    number=$(release_number "$suite")
     architecture=$(tree_architecture "$suite")
     [[ $architecture == "$(dpkg --print-architecture)" ]] || cross="-a$architecture -Pcross"
     version=$("$QBR_TOP/scripts/build/version.sh") revision=1+deb$number
     if [[ $qemus == current ]] &&
         compgen -G "$out/qemu-block-rs_$version-${revision}_*.deb" > /dev/null; then return; fi
-    folder=qemu-block-rs-$version
     # In the tree, where a user without rights can get to.
     work=$tree/build/qemu-block-rs
     rm -rf "$work"
-    mkdir -p "$work/$folder"
-
-    copy_project "$work/$folder"
-    SOURCE_DATE_EPOCH=$(git -C "$QBR_TOP" log -1 --format=%ct 2> /dev/null ||
-        stat -c %Y "$QBR_TOP/Cargo.lock")
-    export SOURCE_DATE_EPOCH
-    pack "$work/$folder" "$work/qemu-block-rs_$version.orig.tar.xz"
+    pack_project "$work" "$version"
     inputs=$(cat "$work"/*.orig.tar.xz ${QBR_ARCHIVE:+"$QBR_ARCHIVE"} - <<< "${DEB_BUILD_OPTIONS-nocheck}" |
         sha256sum)
     if [[ -f $out/.inputs && $(< "$out/.inputs") == "$inputs" ]]; then
         rm -rf "$work"
         return
     fi
-    vendor
-    step "source package qemu-block-rs $version-$revision"
     rm -rf "$out" "$out.new"
-    cp -a "$OUT/vendor" "$work/$folder/"
-    run_logged "deb-$suite" pack "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
-    cp "$OUT/cache/vendor.tar.xz" "$work/qemu-block-rs_$version.orig-vendor.tar.xz"
-
-    cp -a "$work/$folder/packaging/debian" "$work/$folder/"
-    cat > "$work/$folder/debian/changelog" << END
-qemu-block-rs ($version-$revision) ${suite%%-*}; urgency=medium
-
-  * Built for Debian $number.
-
- -- $(sed -n 's/^Maintainer: //p' "$work/$folder/debian/control")  $(date -u -R -d "@$SOURCE_DATE_EPOCH")
-END
-    in_tree python3 "$QBR_TOP/packaging/copyright.py" "$work/$folder" > "$work/$folder/debian/copyright"
-    run_logged "deb-$suite" in_tree env -C "${work#"$tree"}" dpkg-source -b "$folder" ||
-        die "the source package for $suite could not be made"
-    rm -rf "${work:?}/$folder"
+    source_package "$work" "${work#"$tree"}" "$version" "$suite"
 
     step "installing in the private tree: the package's build dependencies, and lintian"
     # shellcheck disable=SC2016
@@ -148,11 +79,11 @@ END
             dpkg-buildpackage $cross -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
         die "the packages for $suite could not be built"
     chown -R root:root "$work"
-    # What the crates bring along is their affair.
+    rm -rf "$work/source" "$work/archive.a"
+    # The source takes minutes, with its crates. make check-all checks it.
     run_logged "lintian-$suite" in_tree env -C "${work#"$tree"}" \
         sh -ec "lintian --allow-root --fail-on error ./*_$architecture.changes" ||
         die "lintian finds errors in the packages for $suite"
-    rm -rf "$work/source" "$work/archive.a"
     echo "$inputs" > "$work/.inputs"
     mv "$work" "$out.new"
     mv "$out.new" "$out"

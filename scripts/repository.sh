@@ -67,8 +67,8 @@ add() {
 add_metapackage() {
     local architecture depends
     architecture=$(dpkg-deb -f "$2" Architecture)
-    depends=$(published "$1" "$architecture" "$ALL-*" '${package} (>= ${version})' | LC_ALL=C sort |
-        paste -sd , | sed 's/,/, /g')
+    depends=$(published "$1" "$architecture" "$ALL-*" '${package} (>= ${version})' | sed '/-dbgsym /d' |
+        LC_ALL=C sort | paste -sd , | sed 's/,/, /g')
     [[ -n $depends && $depends != "$(published "$1" "$architecture" "$ALL" '${Depends}')" ]] || return 0
     install -d -m 755 "$WORK/package/DEBIAN"
     cat > "$WORK/package/DEBIAN/control" << END

@@ -85,21 +85,30 @@ install_qemu() {
         die "QEMU $1 could not be installed"
 }
 
-# Writes debian/ in the current directory, for QEMU $1 and our package $2.
-write_packaging() {
-    local name maintainer
-    name=$(package_name "$1") maintainer=$(dpkg-deb -f "$2" Maintainer)
-    cp -r "$QBR_TOP/packaging/modules" debian
-    sed -i "s|@PACKAGE@|$name|; s|@MAINTAINER@|$maintainer|; s|@QEMU@|$1|;
-        s|@QEMU_SOURCE@|$(installed_qemu source:Version)|" debian/control
-    cp kit/usr/share/doc/libqemu-block-rs-dev/copyright debian/
-    cat > debian/changelog << END
-$name ($(dpkg-deb -f "$2" Version)) ${suite%%-*}; urgency=medium
+# write_source QEMU_VERSION QEMU_SOURCE OUR_PACKAGE: the source package of the modules, in the current
+# directory, and unpacked in source/. Debian has no binary package with QEMU's source, so it is in here.
+write_source() {
+    local name maintainer version copyright=kit/usr/share/doc/libqemu-block-rs-dev/copyright
+    name=$(package_name "$1") maintainer=$(dpkg-deb -f "$3" Maintainer) version=$(dpkg-deb -f "$3" Version)
+    local tar=(tar --sort=name --owner=0 --group=0 --numeric-owner "--mtime=./$copyright" -I 'gzip -n1')
+    mkdir source
+    "${tar[@]}" -cf source/qemu.tar.gz --exclude=./.pc -C "$2" .
+    "${tar[@]}" -cf "${name}_${version%-*}.orig.tar.gz" source
+    cp -r "$QBR_TOP/packaging/modules" source/debian
+    chmod -R u+w,go=rX source/debian
+    sed -i "s|@PACKAGE@|$name|; s|@MAINTAINER@|$maintainer|; s|@QEMU@|$1|; s|@VERSION@|$version|;
+        s|@QEMU_SOURCE@|$(installed_qemu source:Version)|;
+        s|@RUST@|$(dpkg-deb -f "$3" Static-Built-Using)|" source/debian/control
+    python3 "$QBR_TOP/packaging/copyright.py" --modules "$copyright" > source/debian/copyright
+    cat > source/debian/changelog << END
+$name ($version) ${suite%%-*}; urgency=medium
 
   * Modules for QEMU $1.
 
- -- $maintainer  $(date -u -R -r kit/usr/share/doc/libqemu-block-rs-dev/copyright)
+ -- $maintainer  $(date -u -R -r "$copyright")
 END
+    run_logged "modules-$suite" dpkg-source -b source ||
+        die "the source package of the modules for QEMU $1 could not be made"
 }
 
 # build VERSION [DEBIAN_SUITE]
@@ -117,21 +126,21 @@ build() {
         need_packages debhelper $(qemu_packages "$(< "$source/VERSION")") $(blkio_packages \
         "$(< "$source/VERSION")")
 
-    # The user of the build may have no access to the checkout.
-    mkdir -p /build/qemu /build/modules/source
-    mount --bind "$source" /build/qemu
-    cd /build/modules/source
+    mkdir -p /build/modules
+    cd /build/modules
+    # They may be of another architecture, so they are unpacked instead of installed.
     for package in "${kit[@]}"; do dpkg-deb -x "$package" kit; done
-    write_packaging "$qemu" "${kit[0]}"
+    write_source "$qemu" "$source" "${kit[0]}"
     hand_to_builder /build/modules
     run_logged "modules-$suite" unshare --net "${AS_BUILDER[@]}" \
-        env QEMU_SOURCE=/build/qemu dpkg-buildpackage "-a$ARCHITECTURE" -us -uc -b -nc ||
+        env -C source KIT=/build/modules/kit dpkg-buildpackage "-a$ARCHITECTURE" -us -uc -b -nc -d ||
         die "the modules for QEMU $qemu could not be built"
-    run_logged "lintian-modules-$suite" lintian --allow-root --fail-on error ../*.deb ||
+    run_logged "lintian-modules-$suite" lintian --allow-root --fail-on error ./*.deb ||
         die "lintian finds errors in the package for QEMU $qemu"
+    install -m 644 -t "$OUT" ./*.dsc ./*.tar.* ./*-dbgsym_*.deb
     # An interrupted copy must not count as a package.
-    package=$(basename ../*.deb)
-    install -m 644 "../$package" "$OUT/new"
+    package=$(echo "$(package_name "$qemu")"_*.deb)
+    install -m 644 "$package" "$OUT/new"
     mv "$OUT/new" "$OUT/$package"
 }
 

@@ -9,7 +9,7 @@ import subprocess
 
 # In place of a digest: the inputs are unknown, or have changed during the run.
 UNKNOWN = "-"
-PACKAGES = ("fleet", "security", "domains", "install", "switch")
+PACKAGES = ("fleet", "security", "domains", "install", "switch", "life", "follow", "upgrade", "lintian")
 # Besides the steps of make quick, only these steps read these files. Every other file is an input of all
 # steps.
 READERS = {

@@ -290,8 +290,7 @@ def others(driver, host):
 
 
 def packages():
-    """The Debian packages: the roll-out to a fleet, attacks of local users, libvirt's domains, and those for
-    arm64 under qemu-user."""
+    """The Debian packages: tests/packages, lintian, and those for arm64 under qemu-user."""
     # The package's own build would take a quarter of an hour to compile the same archive.
     archive = '$(realpath "$QBR_BUILD/in-trixie/tested.a")'
     deb = f'QBR_ARCHIVE="{archive}" scripts/deb.sh --tree trixie'
@@ -300,7 +299,10 @@ def packages():
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("domains", ALL, 1, "python3 tests/packages/domains.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("install", ALL, 1, "python3 tests/packages/install.py", ("deb-trixie",), drivers=("rbd",))
-    yield Step("switch", ALL, 1, "python3 tests/packages/switch.py", ("deb-trixie",), drivers=("rbd",))
+    for name, words in (("switch", "switch.py"), ("life", "run.py trixie"), ("follow", "follow.py")):
+        yield Step(name, ALL, 1, f"python3 tests/packages/{words}", ("deb-trixie",), drivers=("rbd",))
+    yield Step("lintian", ALL, 1, "scripts/test/lintian.sh trixie", ("deb-trixie",), drivers=())
+    yield Step("upgrade", ALL, 1, "python3 tests/packages/upgrade.py", ("deb-trixie",))
     yield Step("build@debian13-arm64", SETUP, 1, "scripts/test/cell.sh --prepare-only debian13-arm64")
     for driver in ("rbd", "quorum"):
         yield qemu_tests(

@@ -266,7 +266,8 @@ class RollOut:
         self.repository.create_key()
         done = self.repository.publish("unshare", "--net")
         check(done.returncode == 1 and "not all packages could be built" in done.stderr, done)
-        check("Package: qemu-block-rs-modules-10.0." in self.repository.index(), done)
+        found = re.findall(r"Package: qemu-block-rs-modules-10\.0\.\S*?(-dbgsym)?\n", self.repository.index())
+        check(set(found) == {"", "-dbgsym"}, done)
 
     def other_key_than_the_published_one_is_refused(self):
         self.repository.create_key("other@example.org")
@@ -296,6 +297,7 @@ class RollOut:
         self.first.write_disk("web", 1)
         for host in (self.first, self.second):
             self.follow_manual(host, manual.block("fleet-install"))
+        check_equal(self.first.module_packages(), {self.first.modules_package()})
         self.first.start_domain("plain")
         self.first.expect(0, web=STOCK, plain=STOCK)
 

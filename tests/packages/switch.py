@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A new operator with the built packages and without the source: the switch, and the way back. And the same
-packages beside the QEMU of Proxmox VE.
+"""A new operator with the built packages and without the source: the switch, the way back, a core dump, and
+the manual. And the same packages beside the QEMU of Proxmox VE.
 
 usage: switch.py     (after scripts/deb.sh --tree trixie)
 
@@ -91,6 +91,33 @@ class Operator:
         self.host.restart_domain("web")
         self.host.expect(0, web=STOCK)
 
+    def core_dump_names_our_functions_with_the_dbgsym_package(self):
+        def frames():
+            said = self.host.shell("gdb", "-batch", "-ex", "thread apply all bt", "qemu-io", "/root/core")
+            return re.findall(r"(?m)^#\d+ .* in (qemu_block_rs::\S+)", said)
+
+        self.host.apt("install", "gdb")
+        # As if librados had crashed in a read.
+        crash = ("set breakpoint pending on", "break rados_aio_read_op_operate", "run", "gcore /root/core")
+        self.host.shell(
+            *("gdb", "-batch", *(word for line in crash for word in ("-ex", line)), "--args"),
+            *("qemu-io", "-f", "raw", "-c", "read 0 4k", self.ceph.url("rbd/good")),
+            QEMU_MODULE_DIR="/usr/lib/qemu-block-rs/on",
+        )
+        check_equal(frames(), [])
+        self.host.apt("install", *glob.glob(f"{PACKAGES}/debug/{self.host.modules_package()}-dbgsym_*.deb"))
+        found = frames()
+        check(any(name.startswith("qemu_block_rs::driver::rbd::") for name in found), found)
+
+    def installed_manual_has_no_dead_link(self):
+        links = [
+            page.parent / target
+            for page in Path(self.host.path("/usr/share/doc/qemu-block-rs")).rglob("*.md")
+            for target in re.findall(r"\]\(([^():#]+)[#)]", page.read_text(encoding="utf-8"))
+        ]
+        check(len(links) > 100, links)
+        check_equal([link for link in links if not link.exists()], [])
+
     def no_package_removes_the_qemu_of_proxmox(self):
         tree = self.proxmox
         tree.mount()
@@ -124,6 +151,8 @@ class Operator:
         user_without_root_is_told_so,
         disable_leads_back_and_status_warns_until_the_restart,
         reinstalled_qemu_is_not_switched_without_the_setting,
+        core_dump_names_our_functions_with_the_dbgsym_package,
+        installed_manual_has_no_dead_link,
         no_package_removes_the_qemu_of_proxmox,
         tools_work_without_the_qemu_of_debian,
         qemu_of_debian_that_comes_later_can_be_switched,
