@@ -1,26 +1,58 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 #
-# The drop-in modules: block-DRIVER.so for a QEMU that somebody else has built. scripts/modules.sh fetches and
-# configures the right QEMU source and then runs this; by hand it needs the options of meson_options.txt.
+# The library for C programs, and with -Dqemu_source and -Dqemu_build the drop-in modules: block-DRIVER.so for a QEMU that
+# somebody else has built. scripts/modules.sh fetches and configures the right QEMU source and then runs this.
 # (Inside a QEMU tree this file plays no part: scripts/build/integrate.py adds the drivers to QEMU's own meson.build.)
 
 project('qemu-block-rs', 'c',
         version: '0.7.5',
         license: 'GPL-2.0-or-later',
         meson_version: '>=1.0.1',
-        # Optimisation and warnings are those that QEMU compiles its own drivers with.
-        default_options: ['buildtype=plain', 'warning_level=0', 'werror=true', 'b_lundef=false'])
+        # Optimisation and warnings of the adapters are those that QEMU compiles its own drivers with.
+        default_options: ['buildtype=release', 'warning_level=0', 'werror=true', 'b_lundef=false'])
 
 drivers = get_option('drivers')
+qemu_source = get_option('qemu_source')
+qemu_build = get_option('qemu_build')
+if (qemu_source == '') != (qemu_build == '')
+  error('the modules need both -Dqemu_source=DIRECTORY and -Dqemu_build=DIRECTORY')
+endif
+modules = qemu_source == '' ? [] : drivers
+is_optimised = get_option('optimization') not in ['0', 'g']
+# The project's scripts then install nothing, and write only to meson's build directory.
+script_environment = {'QBR_BUILD': meson.current_build_dir() / 'scripts', 'QBR_NO_INSTALL': '1', 'QBR_NO_ROOT': '1'}
 
-# Without drivers only the loader and the files for programmers are left, which need no QEMU.
-if drivers.length() > 0
-  qemu_source = get_option('qemu_source')
-  qemu_build = get_option('qemu_build')
-  if qemu_source == '' or qemu_build == ''
-    error('give -Dqemu_source=FOLDER and -Dqemu_build=FOLDER (or run scripts/modules.sh, which does)')
+module_dir = get_option('module_dir')
+if module_dir == ''
+  module_dir = get_option('prefix') / get_option('libdir') / 'qemu'
+  if modules.length() > 0
+    qemu_module_dir = run_command('sed', '-n', 's/^#define CONFIG_QEMU_MODDIR "\\(.*\\)"/\\1/p', qemu_build / 'config-host.h',
+                                  check: true).stdout().strip()
+    if qemu_module_dir.startswith(get_option('prefix') / '')
+      module_dir = qemu_module_dir
+    elif not get_option('modules_only')
+      warning('QEMU looks for modules in @0@, which is outside the prefix. Set QEMU_MODULE_DIR=@1@ for QEMU, or give -Dmodule_dir'
+              .format(qemu_module_dir, module_dir))
+    endif
   endif
+endif
+summary({'drivers': drivers,
+         'modules': modules.length() > 0 ? module_dir : 'none; they need -Dqemu_source and -Dqemu_build'})
 
+# For the modules that a distribution's QEMU never looks for. It is the same for every build of QEMU.
+shared_module('qbr-loader', 'adapter/qbr-loader.c',
+              name_prefix: '',
+              c_args: ['-O2', '-Wall', '-Wextra', '-Wno-unused-parameter', '-fstack-protector-strong'],
+              gnu_symbol_visibility: 'hidden',
+              link_args: ['-Wl,-z,now', '-Wl,-z,relro'],
+              install: true,
+              install_dir: module_dir)
+
+if drivers.length() == 0
+  subdir_done()
+endif
+
+if modules.length() > 0
   # With these files among the arguments, the check runs again when they change.
   run_command('true', files(qemu_source / 'block/io.c', qemu_source / 'block/nbd.c'), check: true)
   review = run_command(find_program('python3'), files('scripts/build/review-qemu.py'), '--check', qemu_source, drivers,
@@ -40,7 +72,7 @@ if drivers.length() > 0
   stamp = static_library('module-common', files(qemu_source / 'module-common.c'), c_args: qemu_cflags, pic: true)
 endif
 
-# The Rust archive with all drivers, and the header it comes with.
+# The Rust archive, and the header it comes with.
 if get_option('archive') != ''
   archive = custom_target('archive',
                           input: files(get_option('archive')),
@@ -48,34 +80,36 @@ if get_option('archive') != ''
                           command: ['cp', '@INPUT@', '@OUTPUT@'],
                           install: true,
                           install_dir: get_option('libdir'))
+elif meson.is_cross_build()
+  error('a cross build needs -Darchive=FILE, with a libqemu_block_rs.a for the target')
 else
+  find_program('cargo')
   archive = custom_target('archive',
                           output: 'libqemu_block_rs.a',
-                          command: [files('scripts/build/archive.sh'), '@OUTPUT@'],
+                          command: [files('scripts/build/archive.sh'), is_optimised ? [] : '--dev', '@OUTPUT@', '@DEPFILE@'],
+                          env: script_environment + {'QBR_FEATURES': ','.join(drivers),
+                                                     'CARGO_PROFILE_RELEASE_DEBUG': get_option('debug').to_string()},
+                          depfile: 'archive.d',
+                          depend_files: ['Cargo.toml', 'Cargo.lock'],
                           console: true,
-                          build_always_stale: true,
                           install: true,
                           install_dir: get_option('libdir'))
 endif
-qemu_block_rs = declare_dependency(include_directories: include_directories('include', 'adapter'),
-                                   link_with: archive,
-                                   dependencies: dependency('threads'))
-
-module_dir = get_option('module_dir')
-if module_dir == ''
-  module_dir = run_command('sed', '-n', 's/^#define CONFIG_QEMU_MODDIR "\\(.*\\)"/\\1/p', qemu_build / 'config-host.h',
-                           check: true).stdout().strip()
-endif
+headers = include_directories('include', 'adapter')
+qemu_block_rs = declare_dependency(include_directories: headers, link_with: archive, dependencies: dependency('threads'))
 
 libraries = {}
+libs = []
 services = {'rbd': ['adapter/qbr-image.c'],
             'quorum': ['adapter/qbr-child.c', 'adapter/qbr-quorum.c'],
             'replication': ['adapter/qbr-child.c', 'adapter/qbr-replication.c']}
 if 'gluster' in drivers
   libraries += {'gluster': [dependency('glusterfs-api')]}
+  libs += '-lgfapi'
 endif
 if 'rbd' in drivers
   libraries += {'rbd': [meson.get_compiler('c').find_library('rados')]}
+  libs += '-lrados'
 endif
 
 # Only the two symbols that QEMU looks for in a module are visible; what the archive holds is kept to itself, and
@@ -97,7 +131,7 @@ if get_option('package_version') != ''
   link_args += ['-Xlinker', '--package-metadata={"type":"deb","name":"qemu-block-rs","version":"@0@"}'.format(get_option('package_version'))]
 endif
 
-foreach driver : drivers
+foreach driver : modules
   shared_module('block-' + driver,
                 files('adapter' / driver + '.c', 'adapter/qbr-host.c', services.get(driver, [])),
                 name_prefix: '',
@@ -111,15 +145,6 @@ foreach driver : drivers
                 install_dir: module_dir)
 endforeach
 
-# For the modules that a distribution's QEMU never looks for. It is the same for every build of QEMU.
-shared_module('qbr-loader', 'adapter/qbr-loader.c',
-              name_prefix: '',
-              c_args: ['-O2', '-Wall', '-Wextra', '-Wno-unused-parameter', '-fstack-protector-strong'],
-              gnu_symbol_visibility: 'hidden',
-              link_args: ['-Wl,-z,now', '-Wl,-z,relro'],
-              install: true,
-              install_dir: module_dir)
-
 if get_option('modules_only')
   subdir_done()
 endif
@@ -127,16 +152,21 @@ endif
 # For programs that call the archive, and for QEMU trees that get the drivers from it: scripts/build/integrate.py finds the rest
 # beside itself.
 data = get_option('datadir') / 'qemu-block-rs'
-headers = files('include/qemu-block-rs.h', 'adapter/qbr-host.h')
-install_headers(headers, subdir: 'qemu-block-rs')
+install_headers('include/qemu-block-rs.h', 'adapter/qbr-host.h', subdir: 'qemu-block-rs')
 install_data('include/qemu-block-rs.h', install_dir: data / 'include')
 install_subdir('adapter', install_dir: data)
 install_data('scripts/build/integrate.py', 'scripts/build/review-qemu.py', install_dir: data / 'scripts/build',
              install_mode: 'rwxr-xr-x')
 install_data('scripts/build/review-qemu.json', install_dir: data / 'scripts/build')
 install_man('docs/qemu-block-rs.7')
-configure_file(input: 'packaging/qemu-block-rs.pc.in',
-               output: 'qemu-block-rs.pc',
-               configuration: {'prefix': get_option('prefix'), 'libdir': get_option('libdir'),
-                               'includedir': get_option('includedir'), 'version': meson.project_version()},
+pc_template = files('packaging/qemu-block-rs.pc.in')
+pc = {'name': 'qemu-block-rs', 'description': 'Block drivers for QEMU in Rust (@0@)'.format(', '.join(drivers)),
+      'version': meson.project_version(), 'prefix': get_option('prefix'), 'libs': ' '.join(libs + ['-lpthread', '-ldl', '-lm'])}
+foreach directory : ['libdir', 'includedir', 'datadir']
+  # An absolute directory replaces the prefix.
+  pc += {directory: '${prefix}' / get_option(directory)}
+endforeach
+configure_file(input: pc_template, output: 'qemu-block-rs.pc', configuration: pc,
                install_dir: get_option('libdir') / 'pkgconfig')
+
+subdir('tests/abi/library')

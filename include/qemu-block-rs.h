@@ -164,16 +164,6 @@ uint32_t qbr_abi_version(void);
 uint32_t qbr_host_version(void);
 
 /*
- For tests: makes the next call of the export named @name panic, once. NULL cancels the panic.
-
- No part of QEMU calls this. Any thread, but only while no other export runs.
-
- # Safety
- `name` is NULL or a string that is valid for ever.
- */
-void qbr_test_panic_in(const char *name);
-
-/*
  `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's
  options from the dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp
  set.

@@ -86,7 +86,7 @@ if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$ke
     mkdir -p "$WORK"
     [[ -z $CROSS ]] || run_logged modules meson env2mfile --cross --debarch "$DEB_HOST_ARCH" -o "$WORK/cross"
     run_logged modules meson setup ${CROSS:+"--cross-file=$WORK/cross"} "$WORK/build" "$QBR_TOP" \
-        -Dqemu_source="$src" -Dqemu_build="$headers" \
+        --buildtype=plain -Dqemu_source="$src" -Dqemu_build="$headers" \
         -Darchive="$QBR_ARCHIVE" -Ddrivers="$drivers" -Dmodules_only=true \
         -Dpackage_version="${QBR_PACKAGE_VERSION:-}" ${QBR_PACKAGE_VERSION:+-Ddebug=true} ||
         die "the modules could not be configured"

@@ -2,7 +2,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Builds the Rust archive: build/lib/libqemu_block_rs.a, one object in which nothing but qbr_* is visible.
 #
-# Usage: archive.sh [--dev] [OUTPUT]     a copy of the archive goes to OUTPUT
+# Usage: archive.sh [--dev] [OUTPUT [DEPFILE]]     a copy of the archive goes to OUTPUT, and a rule of make
+#                                                  with its sources to DEPFILE
 # --dev: build/lib/dev/libqemu_block_rs.a, for tests and the demo only: not optimised, with debug assertions,
 # rebuilt in seconds.
 # Variables: QBR_BUILD (folder for everything that is built), QBR_FEATURES (drivers, default: all).
@@ -63,4 +64,7 @@ if [ "$raw" -nt "$lib/libqemu_block_rs.a" ]; then
 fi
 if [ $# -ge 1 ]; then
     cp "$lib/libqemu_block_rs.a" "$1"
+fi
+if [ $# -ge 2 ]; then
+    { printf %s "$1" && sed 's/^[^:]*//' "${raw%.a}.d"; } > "$2"
 fi

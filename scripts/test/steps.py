@@ -265,6 +265,9 @@ def others(driver, host):
     yield Step("local-users", EXTRA, 1, "tests/scripts/local-users.py", ("tree-trixie",), drivers=())
     dev = (f"build@{DEV_CELLS[host]}",)
     yield Step("abi-example", EXTRA, 1, f"tests/abi/example.py {DEV_CELLS[host]}", dev, drivers=("rbd",))
+    yield Step(
+        "abi-meson", ALL, 1.3, f"tests/abi/example.py {DEV_CELLS[host]} --from-source", dev, drivers=()
+    )
     yield Step("terminal", EXTRA, 1, "tests/scripts/terminal.py host", dev, drivers=())
     for place in ("sudo", "container"):
         needs = ("build@debian13", "tree-trixie-bare")

@@ -9,7 +9,7 @@
 # VARIANT is plain, asan or valgrind (which takes longest); default: the first two.
 # -d: the tests in that driver's folder, and those beside this file. --chaos: random trials of
 # all drivers side by side, or of one (chaos.h).
-# Variables: QBR_BUILD (folder for everything that is built; here: abi/).
+# Variables: QBR_BUILD (folder for everything that is built; here: abi/), QBR_ABI_ARCHIVE (a ready archive).
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck source=scripts/lib.sh
@@ -29,12 +29,13 @@ while [[ ${1:-} == -* ]]; do
     shift
 done
 failed=0
+archive=${QBR_ABI_ARCHIVE:-$archive}
 
 need_packages gcc libc6-dev binutils pkg-config libglusterfs-dev librados-dev libxxhash-dev make python3
 [[ ${variants[*]} != valgrind ]] || need_packages valgrind
 # Outside of a tree of its own this builds what is not up to date; with QBR_ABI_NO_ARCHIVE=1 the archive is
 # taken as it is.
-[[ -n ${QBR_ABI_NO_ARCHIVE:-} ]] || "$QBR_TOP/scripts/build/archive.sh" "${dev[@]}"
+[[ -n ${QBR_ABI_NO_ARCHIVE:-}${QBR_ABI_ARCHIVE:-} ]] || "$QBR_TOP/scripts/build/archive.sh" "${dev[@]}"
 mkdir -p "$out" "$QBR_LOG"
 # Runs share the objects and generated files, so one builds at a time. Their tests run side by side.
 take_lock abi
@@ -74,8 +75,8 @@ example() (
     ln -s "$QBR_TOP"/{adapter,examples,include,examples/rbd-name.c} .
     ln -s "$QBR_TOP"/{adapter/qbr-host.h,include/qemu-block-rs.h} build/include/qemu-block-rs
     ln -s "$(realpath "$archive")" build/lib
-    sed "s|@prefix@|build|; s|@libdir@|lib|; s|@includedir@|include|" \
-        "$QBR_TOP/packaging/qemu-block-rs.pc.in" > qemu-block-rs.pc
+    sed "s|@prefix@|build|; s|@libdir@|build/lib|; s|@includedir@|build/include|;
+        s|@libs@|-lgfapi -lrados -lm|" "$QBR_TOP/packaging/qemu-block-rs.pc.in" > qemu-block-rs.pc
     if grep -E 'unresolved|undefined|noinhibit' - qemu-block-rs.pc <<< "$2"; then exit 1; fi
     PKG_CONFIG_PATH=. bash -ec "cc() { command cc -Wall -Werror \"\$@\"; }; $2" 2>&1 || exit
     diff <(sed -n 's/^ \*   \([a-z]*=\)/\1/p' rbd-name.c) <("$1" rbd:vms/disk@monday:id=alice)

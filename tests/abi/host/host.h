@@ -18,6 +18,12 @@
 #include "qbr-host.h"
 #include "qemu-block-rs.h"
 
+/*
+ * The archive's hook for tests: the next call of the export @name panics, once. NULL cancels that. @name
+ * stays valid for ever. Any thread, but only while no other export runs.
+ */
+void qbr_test_panic_in(const char *name);
+
 /* --- Event loops and coroutines (loop.c, coroutine.c) --------------------------------------------------- */
 
 struct loop;
