@@ -29,7 +29,7 @@ from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, TOP, Tree, kill_all, spawn  # noqa: E402
 from lib.harness import Failure, Skip, check, check_equal, check_server, wait_for  # noqa: E402
 from lib.qmp import QmpError  # noqa: E402
-from run import LIBVIRT, MODULES, Emulator, Scratch, in_own_mount_namespace, run_steps  # noqa: E402
+from run import LIBVIRT, MODULES, NOBODY, Emulator, Scratch, in_own_mount_namespace, run_steps  # noqa: E402
 import virt  # noqa: E402
 
 PACKAGES = os.path.join(BUILD, "deb", "trixie")
@@ -41,7 +41,6 @@ SERVICE, TIMER, BOOT_SERVICE = (
 SETTINGS, WORK = "/etc/default/qemu-block-rs", "/var/cache/qemu-block-rs/work"
 OURS, USER = f"{MODULES}-block-rs", "_qemu-block-rs"
 QEMU = ("qemu-system-x86", "qemu-system-common", "qemu-system-data", "qemu-utils", "qemu-block-extra")
-NOBODY = ("setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "env")
 QUORUM = (
     "<qemu:arg value='-blockdev'/><qemu:arg "
     "value='driver=quorum,node-name=q,vote-threshold=1,children.0.driver=null-co'/><qemu:env "

@@ -33,6 +33,7 @@ from lib.qmp import Daemon, Machine, QmpError  # noqa: E402
 import virt  # noqa: E402
 
 MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
+NOBODY = ("setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "env")
 LOCAL = [
     "-o",
     "Dir::Etc::sourcelist=/repo/sources.list",
@@ -311,6 +312,23 @@ class Life:
             "its output",
         )
 
+    def example_reads_an_image_with_the_installed_host(self):
+        source = "/usr/share/doc/libqemu-block-rs-dev/examples/rbd-read.c"
+        build = f"cc -Wall -Werror {source} $(pkg-config --cflags --libs qemu-block-rs-host) -o /repo/read"
+        self.tree.shell("sh", "-ec", build)
+        self.tree.shell("qemu-io", "-f", "raw", "-c", "write -P 65 0 16M", self.ceph.url("rbd/b"))
+        check(self.tree.shell("/repo/read", self.ceph.url("rbd/b")) == "A" * (16 << 20), "other data")
+
+    def user_without_root_makes_the_source_package(self):
+        self.tree.shell("install", "-d", "-o", "nobody", "/packager")
+        self.tree.shell("cp", *glob.glob(f"{self.packages}/qemu-block-rs_*.orig.tar.xz"), "/packager")
+        script = """tar -xf *.tar.xz; cd qemu-block-rs-*/
+            dpkg-source -x "$(scripts/dsc.sh ../made)" ../unpacked; cd ../unpacked
+            debian/rules override_dh_auto_configure
+            CARGO_HOME=$PWD/build/home/cargo cargo fetch --locked --offline"""
+        user = ("-u", "QBR_BUILD", "-u", "CARGO_HOME", "HOME=/packager")
+        self.tree.shell(*NOBODY, *user, "sh", "-ec", script, cwd="/packager")
+
     def installed_script_puts_the_drivers_into_a_qemu_tree(self):
         (source,) = [
             path for path in glob.glob(os.path.join(BUILD, "src", "qemu-*")) if self.tree.release in path
@@ -455,6 +473,8 @@ class Life:
         interrupted_apt_leaves_ours_selected,
         modules_and_archive_do_not_tell_where_they_were_built,
         example_compiles_against_the_installed_archive,
+        example_reads_an_image_with_the_installed_host,
+        user_without_root_makes_the_source_package,
         installed_script_puts_the_drivers_into_a_qemu_tree,
         update_of_qemu_is_not_held_back,
         images_can_be_opened_in_the_middle_of_the_update,

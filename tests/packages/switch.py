@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A new operator with the built packages and without the source: the switch, the way back, a core dump, and
-the manual. And the same packages beside the QEMU of Proxmox VE.
+the manual. The same packages beside the QEMU of Proxmox VE. And a packager, who builds the modules again.
 
 usage: switch.py     (after scripts/deb.sh --tree trixie)
 
@@ -24,10 +24,10 @@ import virt
 from domains import create_images
 from fleet import STOCK, US, Host
 from follow import PACKAGES, SETTINGS, built_packages, create_bare_tree
-from lib.cell import Tree, kill_all
+from lib.cell import TOP, Tree, kill_all
 from lib.ceph import Ceph
 from lib.harness import check, check_equal
-from run import Scratch, in_own_mount_namespace, run_steps
+from run import NOBODY, Scratch, in_own_mount_namespace, run_steps
 
 # The relations of the real package that concern Debian's QEMU.
 PROXMOX = """Package: pve-qemu-kvm
@@ -54,7 +54,10 @@ class Operator:
     def installation_changes_no_vm(self):
         self.host.libvirt.is_secret_private = False
         self.host.set_up()
-        self.host.apt("install", "python3-rados", "python3-rbd", *self.host.packages_for_qemu(PACKAGES))
+        # Each tree sees the checkout.
+        for name in ("docs", "packaging", "scripts", "tools"):
+            self.host.shell("mount", "-t", "tmpfs", "nothing", f"{TOP}/{name}")
+        self.host.apt("install", "--install-recommends", *self.host.packages_for_qemu(PACKAGES))
         self.host.start_domain("web")
         self.host.expect(0, web=STOCK)
 
@@ -105,9 +108,10 @@ class Operator:
             QEMU_MODULE_DIR="/usr/lib/qemu-block-rs/on",
         )
         check_equal(frames(), [])
-        self.host.apt("install", *glob.glob(f"{PACKAGES}/debug/{self.host.modules_package()}-dbgsym_*.deb"))
+        self.host.apt("install", *glob.glob(f"{PACKAGES}/{self.host.modules_package()}-dbgsym_*.deb"))
         found = frames()
         check(any(name.startswith("qemu_block_rs::driver::rbd::") for name in found), found)
+        print("# " + "\n# ".join(found))
 
     def installed_manual_has_no_dead_link(self):
         links = [
@@ -144,6 +148,18 @@ class Operator:
         self.proxmox.apt("purge", "qemu-block-rs")
         check_equal(self.proxmox.shell("dpkg", "--verify", "qemu-block-extra"), "")
 
+    def modules_build_from_their_source_package_and_its_build_dependencies(self):
+        tree, name = self.proxmox, self.proxmox.modules_package()
+        (source,) = glob.glob(f"{PACKAGES}/{name}_*.dsc")
+        tree.apt("install", *(path for path in built_packages() if name not in path))
+        tree.apt("build-dep", source)
+        tree.shell("install", "-d", "-o", "nobody", "/packager")
+        tree.shell("cp", *glob.glob(f"{PACKAGES}/{name}_*.tar.*"), source, "/packager")
+        build = "dpkg-source -x *.dsc source; cd source; dpkg-buildpackage -us -uc"
+        tree.shell("unshare", "--net", *NOBODY, "sh", "-ec", build, cwd="/packager")
+        tree.shell("sh", "-ec", f"dpkg -i /packager/{name}*.deb")
+        tree.enable()
+
     STEPS = (
         installation_changes_no_vm,
         enable_stops_at_a_refused_image,
@@ -156,6 +172,7 @@ class Operator:
         no_package_removes_the_qemu_of_proxmox,
         tools_work_without_the_qemu_of_debian,
         qemu_of_debian_that_comes_later_can_be_switched,
+        modules_build_from_their_source_package_and_its_build_dependencies,
     )
 
 

@@ -34,36 +34,40 @@ from lib.quorum_tool import HEADER  # noqa: E402
 from lib.virtio import Mix, QueueGuest, storm  # noqa: E402
 from run import Scratch, in_own_mount_namespace, run_steps  # noqa: E402
 
-# Version 0.7.3.
-RELEASE = "314570c4"
 SIZE, UNITS, QUEUES = 4 << 20, 256, 2
+
+
+def last_release():
+    """The commit of the last release before HEAD, which may be a release itself."""
+    words = ["git", "-C", TOP, "log", "-1", "--format=%H", "-E", r"--grep=^release: [0-9.]+$", "HEAD^"]
+    commit = subprocess.run(words, capture_output=True, text=True, check=False).stdout.strip()
+    if not commit:
+        raise Skip("this source lacks the history with the last release")
+    return commit
 
 
 def build_release(archive):
     """The directory with the release's packages. Its own deb.sh builds them, with this checkout's private
     tree."""
-    base = os.path.join(BUILD, "upgrade", RELEASE)
+    release = last_release()
+    base = os.path.join(BUILD, "upgrade", release)
     source, packages, usual = (
         os.path.join(base, "source"),
         os.path.join(base, "deb"),
         os.path.join(BUILD, "deb"),
     )
     if not glob.glob(os.path.join(packages, "trixie", "qemu-block-rs-modules-*.deb")):
-        if subprocess.run(
-            ["git", "-C", TOP, "cat-file", "-e", RELEASE], capture_output=True, check=False
-        ).returncode:
-            raise Skip(f"this checkout lacks the commit {RELEASE}")
         shutil.rmtree(source, ignore_errors=True)
         for folder in (packages, usual):
             os.makedirs(folder, exist_ok=True)
         # deb.sh always writes to build/deb, which has the new packages.
         script = (
             'git clone -q -n "$1" "$2"; git -C "$2" checkout -q "$3"; mount --bind "$4" "$5"; exec '
-            '"$2/scripts/deb.sh" trixie'
+            '"$2/scripts/deb.sh" --tree trixie'
         )
         check_server(
             subprocess.run(
-                ["unshare", "--mount", "sh", "-ec", script, "-", TOP, source, RELEASE, packages, usual],
+                ["unshare", "--mount", "sh", "-ec", script, "-", TOP, source, release, packages, usual],
                 env={**os.environ, "QBR_BUILD": BUILD, "QBR_ARCHIVE": archive},
                 capture_output=True,
                 check=False,
