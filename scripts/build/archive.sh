@@ -48,7 +48,10 @@ else
 fi
 
 raw=$QBR_BUILD/cargo/${target:+$target/}$profile/libqemu_block_rs.a
-if [ "$raw" -nt "$lib/libqemu_block_rs.a" ]; then
+# Not "newer": after a change of the drivers and back, cargo brings its older file again.
+identity=$(stat -c '%n %s %y' "$raw")
+if [[ ! -f $lib/libqemu_block_rs.a || ! -f $work/input || $(< "$work/input") != "$identity" ]]; then
+    rm -f "$work/input"
     # One relocatable object, so that symbols can become local to it. Sections stay apart: a module drops what
     # it doesn't use, such as the drivers that it isn't for.
     # Without --unique, constants of different crates that have the same name would share a section.
@@ -61,6 +64,7 @@ if [ "$raw" -nt "$lib/libqemu_block_rs.a" ]; then
     "${CROSS}ar" crs "$work/libqemu_block_rs.a" "$work/qemu_block_rs.o"
     mv "$work/libqemu_block_rs.a" "$lib/libqemu_block_rs.a"
     rm -f "$work/all.o" "$work/qemu_block_rs.o"
+    echo "$identity" > "$work/input"
 fi
 if [ $# -ge 1 ]; then
     cp "$lib/libqemu_block_rs.a" "$1"
