@@ -215,9 +215,10 @@ def extra(e, *kinds):
     return sum(more[kind] for kind in kinds)
 
 
-def serial_zeroes(e):
-    """Each zerofill has its own lock, and its own update of the changelog."""
-    return min(extra(e, "finodelk", "fxattrop"), 4 * e.ours.cost.operations["zerofill"])
+def zerofill_descriptors(e):
+    """Each descriptor has a lookup, an open, an fstat, a flush and a release."""
+    kinds = "lookup", "open", "fstat", "flush", "release"
+    return min(extra(e, *kinds), len(kinds) * e.ours.cost.operations["zerofill"])
 
 
 def has_failed_child(e, *stalls):
@@ -385,7 +386,7 @@ OPERATIONS = {
     # Each second: the lock's owner, the watchers, and the pool's space.
     "full-pool-checks": (RBD, lambda e: e.has_logged(FULL_POOL) * 3 * e.fault_seconds),
     "hole-searches": (GLUSTER, lambda e: min(extra(e, "seek"), 2 * e.c.cost.operations["seek"])),
-    "serial-zeroes": (GLUSTER, serial_zeroes),
+    "zerofill-descriptors": (GLUSTER, zerofill_descriptors),
     "backing-reads": (GLUSTER, lambda e: e.has_logged("takes no more requests") * extra(e, "read")),
     "stall-fstat": (GLUSTER, lambda e: min(extra(e, "fstat"), 3 * e.fault_seconds)),
     "resync": (QUORUM, operations_of_resync),

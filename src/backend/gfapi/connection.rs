@@ -17,10 +17,11 @@ use super::exit::wait_at_exit;
 use super::reaper::{end, need_reaper, wait_for_backlog};
 use super::registry::{registry, Entry};
 use super::server::{Family, Server};
+use super::sessions::Sessions;
 use super::state::open_files;
 use super::volume::{Volume, VolumeSpec};
 use crate::errno::Errno;
-use crate::host::{qemu, spawn_thread};
+use crate::host::{qemu, spawn_blocking, spawn_thread, Request};
 
 /// How long an open waits for its own servers, if other servers already provide a volume of the same name.
 const OTHER_SERVERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -191,6 +192,15 @@ impl Connection {
     /// client's background work.
     pub(super) fn mark_changed(&self) -> Result<(), Error> {
         self.volume().map(Volume::mark_changed)
+    }
+
+    /// The client's connections to its bricks.
+    pub(super) async fn sessions(&self, request: &Request) -> Result<Arc<Sessions>, Errno> {
+        if let Some(sessions) = self.volume.get().and_then(Volume::try_sessions) {
+            return Ok(sessions);
+        }
+        let connection = self.share();
+        spawn_blocking(request, move || connection.volume.get().map(Volume::sessions).ok_or(Errno::EIO)).await?
     }
 
     /// The client.

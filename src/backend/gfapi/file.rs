@@ -7,7 +7,6 @@
 //! caller may be a coroutine.
 
 use std::ffi::{c_int, CStr};
-use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::Arc;
@@ -18,19 +17,21 @@ use once_cell::sync::OnceCell;
 
 use super::calls::Call;
 use super::connection::Connection;
+use super::descriptor::{close, fstat, open_again};
 use super::durability::Change;
 use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
+use super::spares::Spare;
 use super::state::{State, Unblock, DISCONNECTED};
 use super::transfer::{Operation, Transfer, Vector};
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{Mutex, Request, RwLock};
+use crate::host::{spawn_blocking, Mutex, Request, RwLock, WriteGuard};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
-    glfs_close, glfs_dup, glfs_fallocate, glfs_fd, glfs_fstat, glfs_ftruncate, glfs_lseek, glfs_pread,
+    glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread,
     glfs_zerofill,
 };
 
@@ -51,9 +52,6 @@ pub enum Target {
 
 /// An open file.
 ///
-/// The file is opened only once. A descriptor that was opened while a brick was down may skip that brick in
-/// its first zerofill or discard afterwards, even if the brick was healed long ago.
-///
 /// # Invariants
 /// `fd` and `seeker` are valid until `close` or drop. Operations in flight hold their own reference to `fd`
 /// inside the library.
@@ -63,6 +61,10 @@ pub struct File {
     /// A duplicate of `fd`, used only for seeks: `glfs_lseek` returns the descriptor's position, which every
     /// read and write moves when it completes. On the bricks, both are the same descriptor.
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
+    /// The flags of `open(2)` for another descriptor.
+    flags: i32,
+    /// Held by the call that may move the position of the bricks' descriptor (see `spares.rs`).
+    position: RwLock<()>,
     /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates
     /// since then.
     known_length: AtomicI64,
@@ -96,7 +98,7 @@ impl File {
         if flags & libc::O_ACCMODE != libc::O_RDONLY {
             connection.mark_changed()?;
         }
-        let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path);
+        let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path, flags);
         // SAFETY: `fd` is valid (type invariant).
         let seeker = connection.volume()?.descriptor("glfs_dup", || unsafe { glfs_dup(file.fd.as_ptr()) })?;
         // INVARIANT: the descriptor is new, and only this file has it.
@@ -127,15 +129,17 @@ impl File {
     /// The server's.
     pub fn create(connection: &Connection, path: &CStr, flags: i32) -> Result<Arc<Self>, Error> {
         connection.mark_changed()?;
-        Ok(Self::new(connection.volume()?.create(path, flags)?, connection, path).listed())
+        Ok(Self::new(connection.volume()?.create(path, flags)?, connection, path, flags).listed())
     }
 
     /// Wraps a new descriptor of `connection`'s.
-    fn new(fd: NonNull<glfs_fd>, connection: &Connection, path: &CStr) -> Self {
+    fn new(fd: NonNull<glfs_fd>, connection: &Connection, path: &CStr, flags: i32) -> Self {
         // INVARIANT: the caller has just opened `fd`.
         Self {
             fd,
             seeker: None,
+            flags: flags & (libc::O_ACCMODE | libc::O_DIRECT),
+            position: RwLock::new(()),
             known_length: AtomicI64::new(0),
             allocated: Mutex::new(None),
             last_hole: Mutex::new(None),
@@ -213,6 +217,14 @@ impl File {
     /// Records that acknowledged writes may be lost.
     pub fn lose(&self, errno: Errno) {
         self.state.durability.lose(errno);
+    }
+
+    /// Takes the lock that [`File::seek`] and [`File::zero`] need on a file with concurrent requests.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub async fn lock_position(&self, request: &Request) -> Result<WriteGuard<'_, ()>, Errno> {
+        self.position.write(request).await
     }
 
     /// Searches for data or a hole from `offset` on, and returns its offset in bytes. Searches of one file
@@ -349,12 +361,8 @@ impl File {
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
         let (began, mark) = (self.now(), Mark::now());
-        let mut stat = MaybeUninit::<libc::stat>::zeroed();
-        // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
-        let fstat = || unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
-        self.connection.volume()?.call("glfs_fstat", fstat)?;
-        // SAFETY: zeroed is a valid struct stat, and the call filled it.
-        let stat = unsafe { stat.assume_init() };
+        // SAFETY: `fd` is valid (type invariant).
+        let stat = unsafe { fstat(&self.connection, self.fd) }?;
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
         self.state.clear_held_back(mark);
@@ -446,21 +454,6 @@ impl File {
         let closed = Arc::clone(&self.closed);
         drop(self);
         closed.wait().clone()
-    }
-
-    /// Closes both descriptors, even if one close fails. Returns the first error.
-    ///
-    /// # Safety
-    /// The descriptors are not used again.
-    unsafe fn close_descriptors(&self) -> Result<(), Error> {
-        let seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
-        let mut result = Ok(());
-        for fd in seeker.into_iter().chain([self.fd]) {
-            // SAFETY: the caller's promise.
-            let closed = self.connection.volume()?.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) });
-            result = result.and(closed.map(drop));
-        }
-        result
     }
 
     /// Reads from `offset` on into `iov`, skipping the first `skip` bytes of `iov`. Returns the number of
@@ -556,11 +549,42 @@ impl File {
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
+    // DIVERGES: each zerofill in flight has a descriptor of its own. The C driver sends all on one, so on
+    // some file systems zeroes land on top of data. Test: `concurrent_zerofills_have_a_descriptor_each`.
     pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        // SAFETY: the operation has no memory.
-        let zeroed = unsafe { self.transfer(request, Operation::Zero(range)) };
-        self.state.noticed(zeroed.await).map(drop)
+        let mut position = self.position.try_write();
+        let spare = if position.is_none() { self.spare(request).await? } else { None };
+        if position.is_none() && spare.is_none() {
+            position = Some(self.lock_position(request).await?);
+        }
+        let fd = spare.as_ref().map_or(self.fd, |spare| spare.fd);
+        // SAFETY: both descriptors are valid (type invariant; only idle spares are closed), and the operation
+        // has no memory.
+        let transfer = unsafe { Transfer::new(fd, Operation::Zero(range)) };
+        let zeroed = transfer.run(request, &self.connection, &self.state).await;
+        drop(position);
+        if spare.is_some() {
+            self.state.spares.put(spare);
+        }
+        self.state.noticed(zeroed).map(drop)
+    }
+
+    /// Takes or opens a spare descriptor; `None` if there are too many, or the path no longer leads to the
+    /// file.
+    async fn spare(&self, request: &Request) -> Result<Option<Spare>, Errno> {
+        let (spares, sessions) = (&self.state.spares, self.connection.sessions(request).await?.number);
+        let idle = spares.take(sessions);
+        if idle.is_some() || !spares.reserve() {
+            return Ok(idle);
+        }
+        let (connection, state, flags) = (self.connection.share(), Arc::clone(&self.state), self.flags);
+        let open = move || open_again(&connection, &state, flags).map(|fd| Spare { fd, sessions });
+        let spare = spawn_blocking(request, open).await.unwrap_or(None);
+        if spare.is_none() {
+            spares.put(None);
+        }
+        Ok(spare)
     }
 
     /// Runs a request's synchronous call with the file's descriptor.
@@ -607,16 +631,23 @@ impl Unblock for File {
         // has to unblock it like any other, because `File::close` waits for it.
         drop(self.stat());
     }
+
+    fn close_spares(&self) {
+        // A close makes the client drop the writes that it can't send, and an fstat waits for them.
+        if self.state.first_held_back(0).is_none() || self.stat().is_ok() {
+            let spares = self.state.spares.remove(false).into_iter().map(|spare| spare.fd);
+            // SAFETY: nobody else has these descriptors. An error is recorded in the state.
+            drop(unsafe { close(&self.connection, &self.state, spares) });
+        }
+    }
 }
 
 impl Drop for File {
     fn drop(&mut self) {
-        // A close is a sync call (see `state.rs`): its error may report lost writes.
-        let id = Arc::as_ptr(&self.state).addr();
-        State::begin_sync(&self.state, id);
+        let spares = self.state.spares.remove(true).into_iter().map(|spare| spare.fd);
+        let seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
         // SAFETY: no descriptor is used again.
-        let mut closed = unsafe { self.close_descriptors() };
-        State::end_sync(id, closed.as_ref().err().map(|error| error.errno));
+        let mut closed = unsafe { close(&self.connection, &self.state, spares.chain(seeker).chain([self.fd])) };
         if self.is_at_risk() {
             State::wait_for_syncs(&self.state);
             if let (Ok(()), Some(errno)) = (&closed, self.lost()) {

@@ -91,6 +91,11 @@ impl Gate {
         Arc::clone(&self.state.lock().graph)
     }
 
+    /// Whether [`Gate::pass`] would block.
+    pub(super) fn is_changing(&self, meta: Meta) -> bool {
+        self.current(meta).is_changing
+    }
+
     /// Locks the state, and looks for a change of the volume.
     fn current(&self, meta: Meta) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();

@@ -5,6 +5,7 @@
 
 mod calls;
 mod connection;
+mod descriptor;
 mod durability;
 mod error;
 mod exit;
@@ -18,6 +19,8 @@ mod meta;
 mod reaper;
 mod registry;
 mod server;
+mod sessions;
+mod spares;
 mod state;
 mod transfer;
 mod volume;

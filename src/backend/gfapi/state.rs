@@ -17,6 +17,7 @@ use std::sync::{mpsc, Arc, MutexGuard, Weak};
 use super::calls::Calls;
 use super::durability::Durability;
 use super::held_back::{HeldBack, Mark};
+use super::spares::Spares;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, Mutex, RwLock, Signal};
 
@@ -24,10 +25,12 @@ use crate::host::{qemu, Mutex, RwLock, Signal};
 /// again.
 pub(super) const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
 
-/// The watchdog's way to unblock calls that hang.
+/// What the watchdog does with a file.
 pub(super) trait Unblock: Send + Sync {
     /// Makes the client retry the writes that it has acknowledged and holds back. Blocks, and may hang too.
     fn retry_writes(&self);
+    /// Closes the spare descriptors that have expired. Blocks.
+    fn close_spares(&self);
 }
 
 /// The state of one open file.
@@ -46,6 +49,9 @@ pub(super) struct State {
     pub(super) number: AtomicU64,
     /// Which changes are not durable yet.
     pub(super) durability: Durability,
+    pub(super) spares: Spares,
+    /// Whether a thread is in [`Unblock::close_spares`].
+    pub(super) is_closing_spares: AtomicBool,
     /// Held during a transfer while the volume changes.
     pub(super) turn: RwLock<()>,
     /// Whether a thread is in [`Unblock::retry_writes`].
@@ -129,6 +135,8 @@ impl State {
             path: path.to_owned(),
             number: AtomicU64::new(0),
             durability: Durability::default(),
+            spares: Spares::default(),
+            is_closing_spares: AtomicBool::new(false),
             turn: RwLock::new(()),
             is_retried: AtomicBool::new(false),
             is_refreshed: AtomicBool::new(false),

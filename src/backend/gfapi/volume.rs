@@ -8,6 +8,7 @@ use std::ffi::{CStr, CString};
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::Error;
@@ -15,6 +16,7 @@ use super::frames;
 use super::gate::Gate;
 use super::meta::Meta;
 use super::server::{Family, Server};
+use super::sessions::{session, LastLook, Sessions};
 use crate::errno::Errno;
 use crate::host::Mutex;
 use crate::sys::gfapi::{
@@ -88,6 +90,7 @@ pub(super) struct Volume {
     fs: NonNull<glfs>,
     /// Every call after `init` goes through it.
     gate: Gate,
+    last_look: LastLook,
     /// Whether a file may have been changed through this client.
     is_changed: AtomicBool,
     /// The last version that this client has seen of each file, by path.
@@ -109,6 +112,7 @@ impl Volume {
         let volume = |fs| Self {
             fs,
             gate: Gate::new(),
+            last_look: LastLook::default(),
             is_changed: AtomicBool::new(false),
             versions: Mutex::default(),
         };
@@ -263,10 +267,28 @@ impl Volume {
     pub(super) fn has_all_bricks(&self) -> bool {
         self.pass(|| {
             let graph = self.gate.graph();
-            let state = |brick| self.meta().of_translator(&graph.name, brick, "private");
-            let has_all = graph.bricks().all(|brick| state(brick).contains("\nconnected = 1\n"));
+            let has_all = graph.bricks().all(|brick| session(self.meta(), &graph, brick).is_some());
             has_all
         })
+    }
+
+    /// As [`Volume::sessions`]; `None` if the answer has to wait for a change of the volume.
+    pub(super) fn try_sessions(&self) -> Option<Arc<Sessions>> {
+        let look = || (!self.gate.is_changing(self.meta())).then(|| self.sessions());
+        self.last_look.recent(&self.gate.graph()).or_else(look)
+    }
+
+    /// The connections to the bricks. Does not contact a brick, but blocks while the volume changes.
+    pub(super) fn sessions(&self) -> Arc<Sessions> {
+        loop {
+            let graph = self.gate.graph();
+            let look = || self.pass(|| self.last_look.look(self.meta(), Arc::clone(&graph)));
+            let sessions = self.last_look.recent(&graph).unwrap_or_else(look);
+            // The look itself may have switched the graph.
+            if Arc::ptr_eq(&graph, &self.gate.graph()) {
+                return sessions;
+            }
+        }
     }
 
     /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.

@@ -79,16 +79,8 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
-        let zerofill = async |merged| {
-            let change = self.file.begin_change();
-            self.file.zerofill(rq, merged).await.map(|()| change)
-        };
-        // DIVERGES: one zerofill or search at a time. If a brick's file system can't zero a range, the brick
-        // seeks on its descriptor and then writes. A concurrent zerofill or search would move the position in
-        // between. Adjacent requests that wait share a zerofill, and its error. The C driver sends them
-        // concurrently, so zeroes can land on top of data.
-        // Test: `write_zeroes_waits_for_a_zerofill_and_opens_no_descriptor`.
-        let change = self.zeroes.write(rq, &self.data_after_hole, range, zerofill).await?;
+        let change = self.file.begin_change();
+        self.file.zerofill(rq, range).await?;
         self.end_change(rq, &change, self.record_fua(fua)).await
     }
 

@@ -21,7 +21,6 @@ mod open;
 mod resize;
 mod state;
 mod status;
-mod zeroes;
 
 pub use create::{create, parse_create_options, parse_create_opts, Create};
 pub use error::Error;

@@ -63,9 +63,9 @@ impl Gluster {
         // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that
         // waits for a server while the node is open. Test: `truncate_does_not_block_the_event_loop`.
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
-        // Full preallocation uses zerofills, which need the lock: see `write_zeroes`.
+        // Full preallocation uses zerofills, which move the descriptor's position.
         let _guard = match truncate.preallocation {
-            Preallocation::Full => Some(self.data_after_hole.write(rq).await?),
+            Preallocation::Full => Some(self.file.lock_position(rq).await?),
             Preallocation::Off | Preallocation::Falloc => None,
         };
         let change = self.file.begin_change();

@@ -3,16 +3,14 @@
 
 //! The state of an open gluster node.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::Arc;
 
 use super::error::Error;
 use super::options::Options;
-use super::zeroes::Zeroes;
-use crate::backend::gfapi::{Change, File};
+use crate::backend::gfapi::File;
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
-use crate::host::RwLock;
 
 /// The mode in which a node opens its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,12 +48,7 @@ pub struct Gluster {
     pub(super) is_write_through: AtomicBool,
     /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of
     /// date.
-    ///
-    /// The write lock also serialises block status queries and zerofills. So a server that doesn't answer
-    /// ties up only one thread for a node's queries.
-    pub(super) data_after_hole: RwLock<i64>,
-    /// The writes of zeroes that wait for that lock.
-    pub(super) zeroes: Zeroes<Change>,
+    pub(super) data_after_hole: AtomicI64,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,
     pub(super) stats: Stats,
@@ -89,8 +82,7 @@ impl Gluster {
             alignment,
             access,
             is_write_through: AtomicBool::new(false),
-            data_after_hole: RwLock::new(-1),
-            zeroes: Zeroes::new(),
+            data_after_hole: AtomicI64::new(-1),
             is_loss_reported: AtomicBool::new(false),
             stats,
         }

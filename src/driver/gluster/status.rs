@@ -3,6 +3,7 @@
 
 //! Length, size on disk, block status and activation. No query of the monitor waits long for a server.
 
+use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use super::error::Error;
@@ -69,18 +70,18 @@ impl Gluster {
             return Ok(data);
         }
         let file = Arc::clone(&self.file);
-        // Take the lock before the thread: a thread that waited for the lock would be unavailable to other
-        // requests.
-        let mut data_after_hole = self.data_after_hole.write(rq).await?;
+        // Take the lock before the thread: a server that doesn't answer then ties up only one thread for a
+        // node's queries.
+        let _position = self.file.lock_position(rq).await?;
         // A caller that walks through the image asks next about the end of the last hole, where data is known
         // to begin.
-        let known_data = *data_after_hole == range.offset();
+        let known_data = self.data_after_hole.load(Ordering::Relaxed) == range.offset();
         let extent = spawn_blocking(rq, move || find_extent(&file, range.offset(), known_data)).await?;
         Ok(match extent {
             Extent::Unknown => data,
             Extent::Data(end) => aligned(end, range, self.alignment, false),
             Extent::Hole(Some(end)) => {
-                *data_after_hole = end;
+                self.data_after_hole.store(end, Ordering::Relaxed);
                 aligned(end, range, self.alignment, true)
             }
             Extent::Hole(None) => BlockStatus { bytes: range.bytes(), zero: true },

@@ -258,25 +258,6 @@ static struct request *hold_zerofill(BlockDriverState *bs)
     return rq;
 }
 
-/* The fake library takes two concurrent zerofills on one descriptor for a violation. */
-TEST(write_zeroes_waits_for_a_zerofill_and_opens_no_descriptor)
-{
-    BlockDriverState bs = { 0 };
-    struct request *first, *second;
-
-    node_with_image(&bs, 1 << 20);
-    first = hold_zerofill(&bs);
-    second = request_start(loop_default(), (struct request) {
-        .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = 4096 });
-    co_wait_parked(second->co, 1);
-    CHECK(fake_release(0));
-    CHECK_INT(request_finish(first), 0);
-    CHECK_INT(request_finish(second), 0);
-    CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), 2);
-    CHECK_INT(fake_count(FAKE_OPEN), 1);
-    gluster.close(&bs);
-}
-
 TEST(full_preallocation_waits_for_a_zerofill)
 {
     BlockDriverState bs = { 0 };
@@ -294,11 +275,11 @@ TEST(full_preallocation_waits_for_a_zerofill)
     gluster.close(&bs);
 }
 
-/* And so it takes one during a search. */
-TEST(write_zeroes_waits_for_a_search)
+/* The fake library takes a zerofill on the descriptor of a search for a violation. */
+TEST(write_zeroes_does_not_wait_for_a_search)
 {
     BlockDriverState bs = { 0 };
-    struct request *status, *zero;
+    struct request *status;
     int64_t pnum = -1;
     unsigned asked;
 
@@ -308,12 +289,9 @@ TEST(write_zeroes_waits_for_a_search)
     status = request_start(loop_default(), (struct request) {
         .op = OP_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = 4096, .pnum = &pnum });
     fake_wait_for(FAKE_LSEEK_ANSWER, asked + 1);
-    zero = request_start(loop_default(), (struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 });
-    co_wait_parked(zero->co, 1);
-    CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), 0);
+    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 }), 0);
     fake_open_gate(FAKE_LSEEK_ANSWER);
     CHECK_INT(request_finish(status), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
-    CHECK_INT(request_finish(zero), 0);
     gluster.close(&bs);
 }
 

@@ -123,6 +123,8 @@ void fake_image_move(const char *path, unsigned calls);
 /* An image's bytes; NULL if there is no such image. */
 const unsigned char *fake_image_bytes(const char *path, int64_t *length);
 bool fake_image_exists(const char *path);
+/* Another host has written to an image just now. The writes of the clients leave the mtime at 0. */
+void fake_image_touch(const char *path);
 /*
  * From now on the fake knows what of an image, which is all hole and gets no longer than @size, is on disk.
  * Writes get there when their client syncs or closes the file. If that fails, all that it holds back of the
@@ -175,6 +177,10 @@ void fake_break_volumes(void);
 void fake_change_volume(bool has_new_graph);
 /* The newest graph is connected: the next call of each client switches to it. */
 void fake_connect_graph(void);
+/* The volume's mtimes show each write. Call it before the first client starts. */
+void fake_date_writes(void);
+/* All clients have lost their brick, and have it back. */
+void fake_reconnect(void);
 /* What nobody may do; NULL if nobody did. */
 const char *fake_violation(void);
 

@@ -277,6 +277,7 @@ int glfs_fstat(struct glfs_fd *fd, struct stat *buf)
     memset(buf, 0, sizeof(*buf));
     buf->st_ino = (uintptr_t)fd->image;
     buf->st_size = fake_seek_in(fd->image, 0, SEEK_END);
+    buf->st_mtim = fake_mtime(fd->image);
     buf->st_blocks = fake_allocated(fd->image) / 512;
     return end(0);
 }

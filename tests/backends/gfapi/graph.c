@@ -9,6 +9,8 @@
 #include "internal.h"
 
 static unsigned changes, newest_graph, connected_graph;
+static unsigned session;
+static bool dates_writes;
 
 void fake_enter(struct glfs *fs)
 {
@@ -26,8 +28,8 @@ ssize_t glfs_get_volfile(struct glfs *fs, void *buf, size_t len)
     (void)fs;
     fake_acquire();
     length = snprintf(text, sizeof(text),
-                      "volume vol-client-3\n    type protocol/client\n    option change %u\nend-volume\n",
-                      changes);
+                      "volume vol-client-3\n    type protocol/client\n    option change %u\nend-volume\n%s",
+                      changes, dates_writes ? "volume vol-utime\n    type features/utime\nend-volume\n" : "");
     if (len > length) {
         fake_violate("the buffer is longer than the volfile: the library reads beyond its memory");
     }
@@ -54,11 +56,15 @@ struct glfs_fd *fake_graph_file(struct glfs *fs, const char *path)
 {
     static struct glfs_fd in_use = { .text = "[vol-client-3.priv]\nfd.0.remote_fd = 0\nconnected = 1\n" };
     static struct glfs_fd unused = { .text = "[vol-client-3.priv]\nconnected = 1\n" };
+    static struct glfs_fd sessions[] = { { .text = "0" }, { .text = "1" }, { .text = "2" }, { .text = "3" } };
     struct glfs_fd *fd;
 
     fake_acquire();
     fake_enter(fs);
     fd = strtoul(path + strlen(FAKE_GRAPHS), NULL, 10) == fs->graph ? &in_use : &unused;
+    if (strstr(path, "process-uuid")) {
+        fd = &sessions[(session + fs->graph) % 4];
+    }
     fake_release_lock();
     return fd;
 }
@@ -77,5 +83,19 @@ void fake_connect_graph(void)
 {
     fake_acquire();
     connected_graph = newest_graph;
+    fake_release_lock();
+}
+
+void fake_date_writes(void)
+{
+    fake_acquire();
+    dates_writes = true;
+    fake_release_lock();
+}
+
+void fake_reconnect(void)
+{
+    fake_acquire();
+    session++;
     fake_release_lock();
 }

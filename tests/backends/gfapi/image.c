@@ -7,6 +7,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/uio.h>
+#include <time.h>
 
 #include "internal.h"
 
@@ -19,6 +20,7 @@ struct fake_image {
     char *path;
     bool unlinked;
     off_t length;
+    struct timespec mtime;
     unsigned char *bytes;
     /* How many of the bytes can be accessed: leak checkers look at all that can. */
     off_t open;
@@ -314,6 +316,11 @@ off_t fake_allocated(struct fake_image *image)
     return bytes;
 }
 
+struct timespec fake_mtime(struct fake_image *image)
+{
+    return image->mtime;
+}
+
 void fake_follow(struct fake_image *image)
 {
     if (image->moved) {
@@ -378,6 +385,13 @@ const unsigned char *fake_image_bytes(const char *path, int64_t *length)
 bool fake_image_exists(const char *path)
 {
     return fake_image_bytes(path, NULL);
+}
+
+void fake_image_touch(const char *path)
+{
+    fake_acquire();
+    clock_gettime(CLOCK_REALTIME, &fake_find(path)->mtime);
+    fake_release_lock();
 }
 
 void fake_image_keep_disk(const char *path, int64_t size)

@@ -42,7 +42,7 @@ def mirror_of_unflushed_writes_is_complete_and_thin(t):
 
 def operations_of_backup(t, cell, volume):
     """Copies an empty disk over an image with some data, with a round trip of 10 ms."""
-    name, size = "c" if cell is t.stock else "ours", 256 * MIB
+    name, size = "c" if cell is t.stock else "ours", 1024 * MIB
     url = t.url(name, volume)
     for image in (t.path("empty"), url):
         t.img("create", "-q", "-f", "raw", image, str(size))
@@ -60,7 +60,7 @@ def operations_of_backup(t, cell, volume):
 
 
 @test(alone=True)
-def backup_of_an_empty_disk_merges_its_zeroes(t):
+def backup_of_an_empty_disk_reuses_its_descriptors(t):
     with Volume(t, "replica3") as volume:
         t.gluster.cli("volume", "profile", volume.name, "start")
         ours, theirs = (operations_of_backup(t, cell, volume.name) for cell in (t.cell, t.stock))
