@@ -145,7 +145,7 @@ fn retire(metadata: &Metadata, name: &str) -> Result<(), &'static str> {
 /// Whether the other members and the kept writes can't restore the member's data. The VM couldn't continue
 /// without the member, and giving it up would also make the next start fail.
 fn has_only_flushed_copy(metadata: &Metadata, child: ChildId) -> bool {
-    let (kept, whole) = (metadata.kept().ranges(), metadata.mirror().whole());
+    let (kept, whole) = (metadata.kept().ranges::<Ranges>(), metadata.mirror().whole());
     let ledger = metadata.mirror().ledger();
     ledger.with_flushed_data().iter().all(|other| *other == child)
         && !ledger.irreplaceable(child, whole).without(&kept).is_empty()

@@ -16,7 +16,7 @@ mod size;
 mod start;
 mod store;
 
-pub(crate) use kept::Room;
+pub(crate) use kept::Content;
 pub(crate) use open::{find_members, open, Opening};
 pub(crate) use reconcile::{reconcile, warn_of_tie, Reconciliation, Urgency};
 pub(crate) use size::{grow, resize};

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::header;
-use super::kept::{Kept, Write};
+use super::kept::{repetition, Content};
 use super::lease::Lease;
 use super::plain::Plain;
 use crate::driver::quorum::fanout::Fanout;
-use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Stamp};
+use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Ranges, Stamp};
 use crate::driver::quorum::mirror::{Mirror, Replica};
 use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
 use crate::driver::quorum::superblock::{
@@ -20,7 +20,7 @@ use crate::driver::quorum::superblock::{
 };
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
-use crate::host::{clock, random, Mutex, RangeLock, Request, RwLock};
+use crate::host::{clock, random, Kept, KeptWrite, Mutex, RangeLock, Request, RwLock};
 use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 
@@ -44,7 +44,7 @@ pub(crate) struct Metadata {
     /// One flush of members at a time: the ledger's last flush has to be the one that is acknowledged. Taken
     /// before the lock of `kept`, which is taken before `updates`.
     flushes: RwLock<()>,
-    kept: Kept,
+    kept: Kept<Content>,
     lease: Lease,
     /// The children that are being identified, or get a record: a header must not change between its read and
     /// its judgement. Taken last. An identification takes no other lock, whose holder could wait for a silent
@@ -118,7 +118,7 @@ impl Metadata {
             state: Mutex::default(),
             updates: RwLock::new(()),
             flushes: RwLock::new(()),
-            kept: Kept::new(),
+            kept: Kept::default(),
             lease: Lease::default(),
             busy_headers: RangeLock::default(),
             votes: RangeLock::default(),
@@ -140,7 +140,7 @@ impl Metadata {
     }
 
     #[inline]
-    pub(crate) fn kept(&self) -> &Kept {
+    pub(crate) fn kept(&self) -> &Kept<Content> {
         &self.kept
     }
 
@@ -315,11 +315,11 @@ impl Metadata {
 
     /// Repeats a write, and returns whether it has succeeded. It goes to all members: a failed write may have
     /// changed those that had it.
-    async fn send(&self, rq: &Request, write: &Write) -> Result<bool, Errno> {
+    async fn send(&self, rq: &Request, write: &KeptWrite<Content>) -> Result<bool, Errno> {
         let _intent = self.mark(rq, write.range).await?;
         let _writing = self.fanout.repairs().exclude(rq, write.range).await?;
         let (mut operations, began) = (self.fanout.slots()?, self.mirror().now());
-        self.fanout.run(rq, &mut operations, write.job(), |_| true).await?;
+        self.fanout.run(rq, &mut operations, repetition(write), |_| true).await?;
         Ok(self.mirror().end_write(write.range, began, &self.fanout.failed_children(&operations)))
     }
 
@@ -581,7 +581,7 @@ impl Metadata {
                 "quorum node '{}': too few members work to flush the last writes, {} bytes; they may be lost \
                  if QEMU closes the node",
                 self.mirror().bs().name(),
-                self.kept.ranges().bytes_within(ByteRange::ALL)
+                self.kept.ranges::<Ranges>().bytes_within(ByteRange::ALL)
             ));
         }
     }

@@ -14,12 +14,12 @@ use crate::abi::QBR_REQ_NO_FALLBACK;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::Writing;
 use crate::driver::quorum::ledger::Stamp;
-use crate::driver::quorum::metadata::{self, FlushFailure, Intent, Retries, Room};
+use crate::driver::quorum::metadata::{self, Content, FlushFailure, Intent, Retries};
 use crate::driver::quorum::roster::Kind;
 use crate::driver::quorum::superblock::LABEL_MAGIC;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
-use crate::host::{Arena, Request};
+use crate::host::{Arena, Request, Room};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
@@ -268,7 +268,12 @@ impl Requests {
     ) -> bool {
         let has_succeeded =
             self.mirror().end_write(job.range, began, &self.fanout().failed_children(operations));
-        if has_succeeded && change.room.as_ref().is_some_and(|room| self.metadata.kept().add(room, job)) {
+        if has_succeeded
+            && change
+                .room
+                .as_ref()
+                .is_some_and(|room| self.metadata.kept().add(room, job.range, Content::of(job)))
+        {
             self.mirror().node().start_flush();
         }
         has_succeeded
