@@ -374,6 +374,17 @@ void qbr_gluster_co_invalidate_cache(BlockDriverState *bs,
 void qbr_gluster_refresh_limits(BlockDriverState *bs, Error **_errp);
 
 /*
+ `.bdrv_set_perm`. Other writers are allowed from here on if @shared has `QBR_PERM_WRITE`. Main loop; does
+ not block.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+void qbr_gluster_set_perm(BlockDriverState *bs,
+                          uint64_t _perm,
+                          uint64_t shared);
+
+/*
  `.bdrv_open`. Opens the children that @options describe or name. Main loop, not in a coroutine; children
  may block.
  0, or -errno with @errp set.

@@ -10,8 +10,8 @@ use super::guard::{self, Explain};
 use super::out;
 use super::reopen;
 use crate::abi::{
-    QBR_O_NOCACHE, QBR_O_NO_FLUSH, QBR_O_RDWR, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA,
-    QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_WANT_ZERO,
+    QBR_O_NOCACHE, QBR_O_NO_FLUSH, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL,
+    QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_WANT_ZERO,
 };
 use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
 use crate::errno::Errno;
@@ -455,4 +455,16 @@ pub unsafe extern "C" fn qbr_gluster_refresh_limits(bs: *mut BlockDriverState, _
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_gluster_refresh_limits", bs, drop, body) }
+}
+
+/// `.bdrv_set_perm`. Other writers are allowed from here on if @shared has `QBR_PERM_WRITE`. Main loop; does
+/// not block.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_gluster_set_perm(bs: *mut BlockDriverState, _perm: u64, shared: u64) {
+    let body = |_, state: &Gluster| state.set_shared(shared & QBR_PERM_WRITE != 0);
+    // SAFETY: the block layer passes a valid node.
+    unsafe { guard::query(c"qbr_gluster_set_perm", bs, drop, body) }
 }

@@ -153,6 +153,13 @@ impl Extent {
         }
     }
 
+    /// The bytes.
+    #[must_use]
+    pub fn as_slice(&self) -> &[u8] {
+        // SAFETY: the extent lies within its block, whose memory is initialised. It doesn't change any more.
+        unsafe { &*std::ptr::slice_from_raw_parts(self.as_ptr(), self.bytes) }
+    }
+
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.bytes

@@ -14,8 +14,8 @@ use crate::errno::Errno;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
-/// The memory for the kept writes and the writes in flight, in bytes. A change without data takes one page, so
-/// this limits the number of writes too.
+/// The memory for the kept writes and the writes in flight, in bytes. A change without data takes one page,
+/// so this limits the number of writes too.
 pub const KEPT_LIMIT: usize = 64 << 20;
 
 /// A flush is due when the writes since the beginning of the last one take this many bytes. The rest is for
@@ -168,6 +168,12 @@ impl<K: Copy + Send> Kept<K> {
         self.state.lock().writes.iter().map(|write| write.range).collect()
     }
 
+    /// Whether a write has changed a byte of `range`.
+    pub fn overlaps(&self, range: ByteRange) -> bool {
+        let overlaps = |other: ByteRange| other.offset().max(range.offset()) < other.end().min(range.end());
+        self.state.lock().writes.iter().any(|write| overlaps(write.range))
+    }
+
     /// Whether no write is kept.
     pub fn is_empty(&self) -> bool {
         self.state.lock().writes.is_empty()
@@ -218,13 +224,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn newest_has_the_last_write_of_each_byte(writes in prop::collection::vec((0..32_i64, 0..32_i64), 0..12)) {
+        fn newest_has_the_last_write_of_each_byte(
+            writes in prop::collection::vec((0..32_i64, 0..32_i64), 0..12),
+        ) {
             let (kept, mut expected) = (Kept::default(), BTreeMap::new());
             for (number, (start, end)) in writes.into_iter().enumerate() {
                 add(&kept, ByteRange::between(start, end), number);
                 expected.extend((start..end).map(|at| (at, number)));
             }
-            let bytes = |part: KeptWrite<usize>| (part.range.offset()..part.range.end()).map(move |at| (at, part.kind));
+            let bytes = |part: KeptWrite<usize>| {
+                (part.range.offset()..part.range.end()).map(move |at| (at, part.kind))
+            };
             let found: Vec<_> = kept.newest().into_iter().flat_map(bytes).collect();
             prop_assert_eq!(found, Vec::from_iter(expected));
         }

@@ -205,7 +205,7 @@ def slow_exit(e):
 
 
 def tool_status(e):
-    has_failed_fsync = bool(re.match("status 1: .*fsync of .* failed", e.now.message))
+    has_failed_fsync = bool(re.match("status 1: .*(fsync of|closing) .* failed", e.now.message))
     return e.rule == "failed" and has_fault(e.now, *FAILURES) and has_failed_fsync
 
 
@@ -219,6 +219,14 @@ def zerofill_descriptors(e):
     """Each descriptor has a lookup, an open, an fstat, a flush and a release."""
     kinds = "lookup", "open", "fstat", "flush", "release"
     return min(extra(e, *kinds), len(kinds) * e.ours.cost.operations["zerofill"])
+
+
+def kept_writes(e):
+    """A change may bring an fstat or an fsync. After a fault it may be sent once more."""
+    changes = e.c.cost.operations["write"] + e.c.cost.operations["zerofill"]
+    has_outage = any(has_fault(one, *FAILURES) for one in e.past)
+    repeated = has_outage * min(extra(e, "write", "zerofill"), changes)
+    return repeated + min(extra(e, "fsync", "fstat"), changes + e.c.cost.operations["ftruncate"])
 
 
 def has_failed_child(e, *stalls):
@@ -387,6 +395,7 @@ OPERATIONS = {
     "full-pool-checks": (RBD, lambda e: e.has_logged(FULL_POOL) * 3 * e.fault_seconds),
     "hole-searches": (GLUSTER, lambda e: min(extra(e, "seek"), 2 * e.c.cost.operations["seek"])),
     "zerofill-descriptors": (GLUSTER, zerofill_descriptors),
+    "kept-writes": (GLUSTER, kept_writes),
     "backing-reads": (GLUSTER, lambda e: e.has_logged("takes no more requests") * extra(e, "read")),
     "stall-fstat": (GLUSTER, lambda e: min(extra(e, "fstat"), 3 * e.fault_seconds)),
     "resync": (QUORUM, operations_of_resync),

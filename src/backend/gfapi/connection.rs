@@ -200,7 +200,8 @@ impl Connection {
             return Ok(sessions);
         }
         let connection = self.share();
-        spawn_blocking(request, move || connection.volume.get().map(Volume::sessions).ok_or(Errno::EIO)).await?
+        spawn_blocking(request, move || connection.volume.get().map(Volume::sessions).ok_or(Errno::EIO))
+            .await?
     }
 
     /// The client.

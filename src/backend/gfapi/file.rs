@@ -8,9 +8,9 @@
 
 use std::ffi::{c_int, CStr};
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use libc::off_t;
 use once_cell::sync::OnceCell;
@@ -18,21 +18,22 @@ use once_cell::sync::OnceCell;
 use super::calls::Call;
 use super::connection::Connection;
 use super::descriptor::{close, fstat, open_again};
-use super::durability::Change;
+use super::durability::{Change, Doubt, Standing};
 use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
 use super::spares::Spare;
 use super::state::{State, Unblock, DISCONNECTED};
 use super::transfer::{Operation, Transfer, Vector};
+use super::volume::Volume;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
 use crate::host::{spawn_blocking, Mutex, Request, RwLock, WriteGuard};
+use crate::invariant::OrBroken;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
-    glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread,
-    glfs_zerofill,
+    glfs_close, glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_zerofill,
 };
 
 /// The name of the seek call in errors.
@@ -50,16 +51,27 @@ pub enum Target {
     Hole,
 }
 
+/// The data of a write.
+#[derive(Debug, Clone, Copy)]
+pub enum Source<'a> {
+    /// The guest's memory.
+    Guest(&'a GuestIov<'a>),
+    /// Begins with the data.
+    Copy(&'a [u8]),
+}
+
 /// An open file.
 ///
 /// # Invariants
-/// `fd` and `seeker` are valid until `close` or drop. Operations in flight hold their own reference to `fd`
-/// inside the library.
+/// `fd`, `retired` and `seeker` are valid until `close` or drop. Operations in flight hold their own
+/// reference to `fd` inside the library.
 #[derive(Debug)]
 pub struct File {
-    fd: NonNull<glfs_fd>,
-    /// A duplicate of `fd`, used only for seeks: `glfs_lseek` returns the descriptor's position, which every
-    /// read and write moves when it completes. On the bricks, both are the same descriptor.
+    fd: Mutex<NonNull<glfs_fd>>,
+    /// The earlier values of `fd`, which calls in flight may still use.
+    retired: Mutex<Vec<NonNull<glfs_fd>>>,
+    /// A duplicate of the first `fd`, used only for seeks: `glfs_lseek` returns the descriptor's position,
+    /// which every read and write moves when it completes. On the bricks, both are the same descriptor.
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
     /// The flags of `open(2)` for another descriptor.
     flags: i32,
@@ -75,6 +87,8 @@ pub struct File {
     /// Held during the fsync of [`File::commit`], so that the changes which complete meanwhile share the next
     /// one.
     committing: RwLock<()>,
+    /// See [`File::look_for_outages`].
+    looks_for_outages: AtomicBool,
     state: Arc<State>,
     /// The result of closing the file. `Drop` sets it, and [`File::close`] waits for it.
     closed: Arc<OnceCell<Result<(), Error>>>,
@@ -100,7 +114,8 @@ impl File {
         }
         let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path, flags);
         // SAFETY: `fd` is valid (type invariant).
-        let seeker = connection.volume()?.descriptor("glfs_dup", || unsafe { glfs_dup(file.fd.as_ptr()) })?;
+        let seeker =
+            connection.volume()?.descriptor("glfs_dup", || unsafe { glfs_dup(file.fd().as_ptr()) })?;
         // INVARIANT: the descriptor is new, and only this file has it.
         file.seeker = Some(Mutex::new(seeker));
         if connection.was_idle() {
@@ -136,7 +151,8 @@ impl File {
     fn new(fd: NonNull<glfs_fd>, connection: &Connection, path: &CStr, flags: i32) -> Self {
         // INVARIANT: the caller has just opened `fd`.
         Self {
-            fd,
+            fd: Mutex::new(fd),
+            retired: Mutex::default(),
             seeker: None,
             flags: flags & (libc::O_ACCMODE | libc::O_DIRECT),
             position: RwLock::new(()),
@@ -144,9 +160,24 @@ impl File {
             allocated: Mutex::new(None),
             last_hole: Mutex::new(None),
             committing: RwLock::new(()),
+            looks_for_outages: AtomicBool::new(false),
             state: Arc::new(State::new(connection.name(), path)),
             closed: Arc::default(),
             connection: connection.share(),
+        }
+    }
+
+    fn fd(&self) -> NonNull<glfs_fd> {
+        *self.fd.lock()
+    }
+
+    /// Replaces the descriptor, if the file can be opened again. Once the client of a dispersed volume has
+    /// failed to record a write, it fails each fsync of an older descriptor with `EBADF`.
+    async fn renew(&self, request: &Request) {
+        if let Some(Spare { fd, .. }) = self.open_spare(request, 0).await {
+            // INVARIANT: the descriptor is new, and the old one stays open.
+            let old = std::mem::replace(&mut *self.fd.lock(), fd);
+            self.retired.lock().push(old);
         }
     }
 
@@ -178,8 +209,9 @@ impl File {
         }
     }
 
-    /// Begins a request that changes the file, before its first call.
-    pub fn begin_change(&self) -> Change {
+    /// Begins a request that changes the file, before its first call; `None` if the file is in doubt.
+    #[must_use]
+    pub fn begin_change(&self) -> Option<Change> {
         self.state.durability.begin()
     }
 
@@ -192,20 +224,77 @@ impl File {
         self.state.durability.acknowledge(change)
     }
 
-    /// Ends a change whose calls have succeeded, and makes it durable. The change is never at risk.
+    /// Ends a change whose calls have succeeded, and makes it durable. The change is never at risk. Returns
+    /// false if the file is in doubt: the change may be gone.
     ///
     /// # Errors
     /// As for [`File::acknowledge`] and [`File::fsync`].
-    pub async fn commit(&self, request: &Request, change: &Change) -> Result<(), Errno> {
+    pub async fn commit(&self, request: &Request, change: &Change) -> Result<bool, Errno> {
         let durability = &self.state.durability;
         let sequence = durability.complete();
         let _guard = self.committing.write(request).await?;
         // Changes that queue up during an outage don't each wait for an fsync of their own.
         durability.check(change)?;
-        if !durability.is_synced(sequence) {
-            self.fsync(request).await?;
+        let is_durable = durability.is_synced(sequence) || self.fsync(request).await?;
+        durability.check(change).map(|()| is_durable)
+    }
+
+    /// From here on an outage counts as a failed fsync, and a switch of the graph puts the file in doubt.
+    pub fn look_for_outages(&self) {
+        self.looks_for_outages.store(true, Ordering::Relaxed);
+    }
+
+    /// Looks for outages, and returns the standing. It holds for the calls that have ended.
+    ///
+    /// # Errors
+    /// That of [`File::lost`]; `ENOMEM`.
+    #[inline]
+    pub async fn standing(&self, request: &Request) -> Result<Standing, Errno> {
+        if !self.looks_for_outages.load(Ordering::Relaxed) {
+            return Ok(Standing::default());
         }
-        durability.check(change)
+        let standing = self.state.durability.observe(self.connection.sessions(request).await?);
+        self.check_lost().map(|()| standing)
+    }
+
+    /// Ends the doubt of `standing`, unless another one has arisen. The bricks have all changes.
+    pub fn end_doubt(&self, standing: Standing) {
+        self.state.durability.end_doubt(standing);
+    }
+
+    /// Says whether the caller can send the changes again that it acknowledges from now on. That has no
+    /// effect on a volume where [`File::last_change`] misses writes.
+    pub fn set_resendable(&self, is_resendable: bool) {
+        let dates_writes = self.connection.volume().is_ok_and(Volume::dates_writes);
+        self.state.durability.set_resendable(is_resendable && dates_writes);
+    }
+
+    /// Records that the caller can't send the changes again that it has acknowledged so far.
+    pub fn outdate_changes(&self) {
+        self.state.durability.outdate();
+    }
+
+    /// Whether the caller can send all changes again that are at risk. A failure then only puts the file in
+    /// doubt.
+    #[must_use]
+    pub fn may_resend(&self) -> bool {
+        self.state.durability.may_resend()
+    }
+
+    /// When the file or its attributes were last changed, by the writer's clock; `None` if that time might
+    /// hide another writer. Waits for the writes that the client holds back. Blocks on the network.
+    ///
+    /// # Errors
+    /// The server's.
+    pub fn last_change(&self) -> Result<Option<SystemTime>, Error> {
+        let stat = self.attributes()?;
+        let (seconds, nanos) = (stat.st_mtime, stat.st_mtime_nsec).max((stat.st_ctime, stat.st_ctime_nsec));
+        let time = || {
+            SystemTime::UNIX_EPOCH
+                .checked_add(Duration::new(seconds.try_into().ok()?, nanos.try_into().ok()?))
+        };
+        let is_telling = self.connection.volume()?.dates_writes() && !self.state.has_other_writer();
+        Ok(time().filter(|_| is_telling))
     }
 
     /// The error because of which acknowledged writes may be lost, if any.
@@ -357,12 +446,16 @@ impl File {
     /// As [`File::length`], for queries and for the watchdog. Their failures reach no guest, and leave the
     /// file as it was.
     fn stat(&self) -> Result<i64, Error> {
+        self.attributes().map(|stat| stat.st_size)
+    }
+
+    fn attributes(&self) -> Result<libc::stat, Error> {
         /// The unit of `st_blocks`, in bytes.
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
         let (began, mark) = (self.now(), Mark::now());
         // SAFETY: `fd` is valid (type invariant).
-        let stat = unsafe { fstat(&self.connection, self.fd) }?;
+        let stat = unsafe { fstat(&self.connection, self.fd()) }?;
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
         self.state.clear_held_back(mark);
@@ -370,7 +463,7 @@ impl File {
         self.connection.volume()?.versions.lock().insert(self.state.path.clone(), version);
         let allocated = stat.st_blocks.saturating_mul(BLOCK);
         *self.allocated.lock() = Some((allocated, began));
-        Ok(stat.st_size)
+        Ok(stat)
     }
 
     /// Forgets what is known of the file's content, as another client may have written to it. Blocks on the
@@ -472,7 +565,21 @@ impl File {
         self.vectored(request, iov, skip, offset, Operation::Read).await
     }
 
-    /// Writes `iov`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of
+    /// Reads from `offset` on into `buffer`. Returns the number of bytes read.
+    ///
+    /// # Errors
+    /// The server's.
+    pub async fn pread(&self, request: &Request, buffer: &mut [u8], offset: i64) -> Result<i64, Errno> {
+        let _call = begin_call(&self.state);
+        let element = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+        let operation = Operation::Read(Vector { elements: &raw const element, count: 1, offset });
+        // SAFETY: this future has the element and borrows the buffer, and `block_on` keeps the future until
+        // the operation has ended.
+        let read = unsafe { self.transfer(request, operation) };
+        self.state.noticed(read.await)
+    }
+
+    /// Writes `source`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of
     /// bytes written.
     ///
     /// # Errors
@@ -480,27 +587,51 @@ impl File {
     pub async fn pwritev(
         &self,
         request: &Request,
-        iov: &GuestIov<'_>,
+        source: Source<'_>,
         skip: usize,
         range: ByteRange,
     ) -> Result<i64, Errno> {
-        let _call = begin_call(&self.state);
-        self.state.count_change();
-        let result = self.vectored(request, iov, skip, range.offset(), Operation::Write).await;
+        let (_call, offset) = (self.begin_changing_call(), range.offset());
+        let result = match source {
+            Source::Guest(iov) => self.vectored(request, iov, skip, offset, Operation::Write).await,
+            Source::Copy(bytes) => {
+                let bytes = bytes.get(skip..).and_then(|rest| rest.get(..range.len())).or_broken()?;
+                let element =
+                    libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
+                let operation = Operation::Write(Vector { elements: &raw const element, count: 1, offset });
+                // SAFETY: as in `pread`; the library only reads the bytes.
+                let written = unsafe { self.transfer(request, operation) };
+                self.state.noticed(written.await)
+            }
+        };
         self.state.held_back.add(range);
         self.state.count_change();
         result
     }
 
-    /// Makes everything durable that was acknowledged.
+    /// Makes everything durable that was acknowledged. Returns false if the file is in doubt: changes may be
+    /// gone although the call has succeeded.
     ///
     /// # Errors
     /// The server's; `ENOMEM` if memory ran out before libgfapi was called. Once acknowledged changes may be
     /// lost, always the error of [`File::lost`].
-    pub async fn fsync(&self, request: &Request) -> Result<(), Errno> {
+    pub async fn fsync(&self, request: &Request) -> Result<bool, Errno> {
+        self.sync(request, None).await
+    }
+
+    /// As [`File::fsync`], and ends the doubt of `standing`, unless another one has arisen. The caller has
+    /// sent all changes again that are at risk, and has no change in flight.
+    ///
+    /// # Errors
+    /// As for [`File::fsync`].
+    pub async fn fsync_resent(&self, request: &Request, standing: Standing) -> Result<bool, Errno> {
+        self.sync(request, Some(standing)).await
+    }
+
+    async fn sync(&self, request: &Request, resent: Option<Standing>) -> Result<bool, Errno> {
         self.check_lost()?;
         let _call = begin_call(&self.state);
-        let covered = self.state.durability.completed();
+        let covered = self.state.durability.covered();
         // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the
         // earlier fsync is syncing, even if they were written since it began. When the second call begins,
         // every fsync in flight began after the changes in `covered`. The C driver calls fsync once, so its
@@ -512,9 +643,12 @@ impl File {
             synced = self.sync_once(request).await;
         }
         self.check_lost()?;
+        if synced == Err(Errno::from_code(libc::EBADF)) {
+            self.renew(request).await;
+        }
         synced?;
-        self.state.durability.mark_synced(covered);
-        Ok(())
+        self.standing(request).await?;
+        Ok(self.state.durability.mark_synced(covered, resent))
     }
 
     /// Fails if acknowledged changes may be lost.
@@ -545,20 +679,26 @@ impl File {
         self.state.noticed(discarded.await).map(drop)
     }
 
-    /// Writes zeroes to a range.
+    /// Writes zeroes to a range. Calls `begin` when the waiting for a descriptor has ended.
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
     // DIVERGES: each zerofill in flight has a descriptor of its own. The C driver sends all on one, so on
     // some file systems zeroes land on top of data. Test: `concurrent_zerofills_have_a_descriptor_each`.
-    pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
+    pub async fn zerofill(
+        &self,
+        request: &Request,
+        range: ByteRange,
+        begin: impl FnOnce(),
+    ) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
         let mut position = self.position.try_write();
         let spare = if position.is_none() { self.spare(request).await? } else { None };
         if position.is_none() && spare.is_none() {
             position = Some(self.lock_position(request).await?);
         }
-        let fd = spare.as_ref().map_or(self.fd, |spare| spare.fd);
+        begin();
+        let fd = spare.as_ref().map_or_else(|| self.fd(), |spare| spare.fd);
         // SAFETY: both descriptors are valid (type invariant; only idle spares are closed), and the operation
         // has no memory.
         let transfer = unsafe { Transfer::new(fd, Operation::Zero(range)) };
@@ -578,13 +718,17 @@ impl File {
         if idle.is_some() || !spares.reserve() {
             return Ok(idle);
         }
-        let (connection, state, flags) = (self.connection.share(), Arc::clone(&self.state), self.flags);
-        let open = move || open_again(&connection, &state, flags).map(|fd| Spare { fd, sessions });
-        let spare = spawn_blocking(request, open).await.unwrap_or(None);
+        let spare = self.open_spare(request, sessions).await;
         if spare.is_none() {
             spares.put(None);
         }
         Ok(spare)
+    }
+
+    async fn open_spare(&self, request: &Request, sessions: u64) -> Option<Spare> {
+        let (connection, state, flags) = (self.connection.share(), Arc::clone(&self.state), self.flags);
+        let open = move || open_again(&connection, &state, flags).map(|fd| Spare { fd, sessions });
+        spawn_blocking(request, open).await.unwrap_or(None)
     }
 
     /// Runs a request's synchronous call with the file's descriptor.
@@ -593,7 +737,7 @@ impl File {
         op: &'static str,
         call: impl FnOnce(*mut glfs_fd) -> T,
     ) -> Result<(), Error> {
-        self.state.noticed(self.connection.volume()?.call(op, || call(self.fd.as_ptr()))).map(drop)
+        self.state.noticed(self.connection.volume()?.call(op, || call(self.fd().as_ptr()))).map(drop)
     }
 
     /// Transfers `iov` without its first `skip` bytes, from `offset` on.
@@ -621,7 +765,7 @@ impl File {
     /// The operation's memory is valid until the operation has ended.
     async unsafe fn transfer(&self, request: &Request, operation: Operation) -> Result<i64, Errno> {
         // SAFETY: `fd` is valid (type invariant), and the caller promises the rest.
-        unsafe { Transfer::new(self.fd, operation) }.run(request, &self.connection, &self.state).await
+        unsafe { Transfer::new(self.fd(), operation) }.run(request, &self.connection, &self.state).await
     }
 }
 
@@ -645,11 +789,22 @@ impl Unblock for File {
 impl Drop for File {
     fn drop(&mut self) {
         let spares = self.state.spares.remove(true).into_iter().map(|spare| spare.fd);
-        let seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
+        let mut seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
+        let retired = std::mem::take(&mut *self.retired.lock());
+        if let (false, Ok(volume)) = (retired.is_empty(), self.connection.volume()) {
+            for fd in retired.into_iter().chain(seeker.take()) {
+                // SAFETY: the descriptor is not used again. Its error is the old one.
+                drop(volume.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) }));
+            }
+        }
         // SAFETY: no descriptor is used again.
-        let mut closed = unsafe { close(&self.connection, &self.state, spares.chain(seeker).chain([self.fd])) };
+        let mut closed =
+            unsafe { close(&self.connection, &self.state, spares.chain(seeker).chain([self.fd()])) };
         if self.is_at_risk() {
             State::wait_for_syncs(&self.state);
+            if let Some(Doubt::Failure(errno)) = self.state.durability.standing().doubt {
+                self.lose(errno);
+            }
             if let (Ok(()), Some(errno)) = (&closed, self.lost()) {
                 closed = Err(Error { op: "glfs_close", errno });
             }

@@ -27,8 +27,8 @@ mod volume;
 mod watch;
 
 pub use connection::Connection;
-pub use durability::Change;
+pub use durability::{Change, Doubt, Standing};
 pub use error::Error;
-pub use file::{File, Target};
+pub use file::{File, Source, Target};
 pub use server::Server;
 pub use volume::VolumeSpec;

@@ -15,7 +15,8 @@ use super::meta::Meta;
 use crate::host::Mutex;
 
 /// How long a look is valid. The client waits three seconds before it reconnects, so a call that succeeds
-/// within this time has used no new connection in place of one that the look has seen.
+/// within this time has used no new connection in place of one that the look has seen. But a brick that
+/// is down may return at any time, so a look that finds a set down is never used again.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The connections at one time.
@@ -23,9 +24,33 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 pub(super) struct Sessions {
     /// Grows whenever a connection has ended or begun.
     pub(super) number: u64,
+    /// Whether a set of bricks lacks its quorum.
+    pub(super) is_set_down: bool,
     graph: Arc<Graph>,
     /// The session of each connected brick.
     names: BTreeMap<String, String>,
+}
+
+impl Sessions {
+    fn new(number: u64, graph: Arc<Graph>, names: BTreeMap<String, String>) -> Self {
+        let is_set_down = graph.sets().iter().any(|set| !set.has_quorum(|brick| names.contains_key(brick)));
+        Self { number, is_set_down, graph, names }
+    }
+
+    /// Whether the client has not switched its graph since `earlier`.
+    pub(super) fn has_graph_of(&self, earlier: &Self) -> bool {
+        self.graph.name == earlier.graph.name
+    }
+
+    /// Whether an fsync could succeed without the changes since `earlier`: a brick that had them is back,
+    /// and its set has not kept a quorum meanwhile.
+    pub(super) fn follows_outage(&self, earlier: &Self) -> bool {
+        let is_same = |brick: &str| Some(self.names.get(brick)? == earlier.names.get(brick)?);
+        self.graph.sets().iter().any(|set| {
+            set.bricks.iter().any(|brick| is_same(brick) == Some(false))
+                && !set.has_quorum(|brick| is_same(brick) == Some(true))
+        })
+    }
 }
 
 /// The last look at a client's connections, and when it began. Any thread.
@@ -37,7 +62,9 @@ impl LastLook {
     pub(super) fn recent(&self, graph: &Graph) -> Option<Arc<Sessions>> {
         let last = self.0.lock();
         let (sessions, began) = last.as_ref()?;
-        let recent = (sessions.graph.name == graph.name && began.elapsed() < MAX_AGE).then(|| Arc::clone(sessions));
+        let is_valid =
+            sessions.graph.name == graph.name && !sessions.is_set_down && began.elapsed() < MAX_AGE;
+        let recent = is_valid.then(|| Arc::clone(sessions));
         drop(last);
         recent
     }
@@ -53,8 +80,8 @@ impl LastLook {
         let sessions = match &*last {
             Some((old, time)) if *time > began => return Arc::clone(old),
             Some((old, _)) if old.graph.name == graph.name && old.names == names => Arc::clone(old),
-            Some((old, _)) => Arc::new(Sessions { number: old.number.saturating_add(1), graph, names }),
-            None => Arc::new(Sessions { number: 0, graph, names }),
+            Some((old, _)) => Arc::new(Sessions::new(old.number.saturating_add(1), graph, names)),
+            None => Arc::new(Sessions::new(0, graph, names)),
         };
         *last = Some((Arc::clone(&sessions), began));
         sessions
@@ -71,4 +98,33 @@ pub(super) fn session(meta: Meta, graph: &Graph, brick: &str) -> Option<String> 
     state
         .contains("\nconnected = 1\n")
         .then(|| meta.of_translator(&graph.name, brick, "options/process-uuid"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One letter for the session of each of three replicas; a dash for none.
+    fn sessions(text: &str) -> Sessions {
+        let graph = Graph::new(String::new(), b"volume set\ntype cluster/replicate\nsubvolumes 0 1 2\n");
+        let connected = text.char_indices().filter(|(_, session)| *session != '-');
+        let names = connected.map(|(brick, session)| (brick.to_string(), session.to_string()));
+        Sessions::new(0, Arc::new(graph), names.collect())
+    }
+
+    #[test]
+    fn outage_ends_with_a_brick_that_returns_to_a_set_without_a_quorum() {
+        for (before, now) in [("aaa", "aa-"), ("aaa", "aab"), ("aaa", "---"), ("aa-", "-ab"), ("---", "bbb")]
+        {
+            assert!(!sessions(now).follows_outage(&sessions(before)), "{before} {now}");
+        }
+        for (before, now) in [("aaa", "bbb"), ("aaa", "ab-"), ("aaa", "b--"), ("aa-", "abb")] {
+            assert!(sessions(now).follows_outage(&sessions(before)), "{before} {now}");
+        }
+    }
+
+    #[test]
+    fn set_is_down_without_a_quorum() {
+        assert_eq!(["aaa", "a-a", "-a-"].map(|text| sessions(text).is_set_down), [false, false, true]);
+    }
 }

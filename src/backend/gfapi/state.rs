@@ -152,6 +152,9 @@ impl State {
     pub(super) fn unlist(&self) {
         let mut files = files();
         files.open.retain(|(state, _)| !std::ptr::eq(&raw const **state, self));
+        if self.has_changes() {
+            self.others(&files.open).for_each(|other| other.durability.outdate());
+        }
         files.changes_of_closed = files.changes_of_closed.wrapping_add(self.changes.load(Ordering::Acquire));
     }
 
@@ -164,6 +167,11 @@ impl State {
     /// Whether a call has begun that changes the file.
     pub(super) fn has_changes(&self) -> bool {
         self.changes.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether another open node of this process has changed the image.
+    pub(super) fn has_other_writer(&self) -> bool {
+        self.others(&files().open).any(Self::has_changes)
     }
 
     /// A counter that grows with every change by any node of the same image. It may also grow when any file
@@ -204,7 +212,7 @@ impl State {
     /// Passes the result of a request's other calls on. After a lost connection the bricks may have lost
     /// power, and the next fsync would succeed all the same.
     // DIVERGES: a lost connection fails the changes in flight, and is logged if acknowledged changes are not
-    // durable. The C driver continues silently.
+    // durable and not kept. The C driver continues silently.
     // Test: `a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed_writes`.
     pub(super) fn noticed<T, E: ToErrno>(&self, result: Result<T, E>) -> Result<T, E> {
         result.inspect_err(|error| {

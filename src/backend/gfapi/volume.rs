@@ -291,6 +291,11 @@ impl Volume {
         }
     }
 
+    /// See [`Graph::dates_writes`](super::graph::Graph::dates_writes).
+    pub(super) fn dates_writes(&self) -> bool {
+        self.gate.graph().dates_writes()
+    }
+
     /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.
     pub(super) fn fini(self) {
         // During `glfs_fini` the client would log the disconnection of its bricks as an error. The log level

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use super::error::Error;
 use super::state::Gluster;
-use crate::backend::gfapi::Change;
+use super::unflushed::Kind;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::GuestIov;
@@ -21,6 +21,10 @@ impl Gluster {
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
+        self.writer.read(rq, async || self.read_once(rq, iov, range).await).await
+    }
+
+    async fn read_once(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         let mut rest = range;
         // DIVERGES: a short read goes on, and the end of the file is zero-padded. The C driver fails the last
         // partial sector and takes a read of nothing for a success that leaves old data in the buffer.
@@ -55,18 +59,7 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
-        let change = self.file.begin_change();
-        let mut rest = range;
-        // DIVERGES: a short write goes on, so the next call returns the real error; the C driver returns EIO.
-        // Test: `short_writes_go_on_where_they_stopped`.
-        while !rest.is_empty() {
-            let skip = range.len().saturating_sub(rest.len());
-            match checked(self.file.pwritev(rq, iov, skip, rest).await?, rest)? {
-                0 => return Err(Errno::EIO.into()),
-                done => rest = rest.advance(done),
-            }
-        }
-        self.end_change(rq, &change, self.record_fua(fua)).await
+        self.writer.change(rq, Kind::Data, range, Some(iov), self.record_fua(fua)).await
     }
 
     /// Writes zeroes; with `fua` they are durable when this returns.
@@ -79,9 +72,7 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
-        let change = self.file.begin_change();
-        self.file.zerofill(rq, range).await?;
-        self.end_change(rq, &change, self.record_fua(fua)).await
+        self.writer.change(rq, Kind::Zeroes, range, None, self.record_fua(fua)).await
     }
 
     /// Deallocates a range, which then reads as zeroes.
@@ -93,9 +84,8 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
-        let change = self.file.begin_change();
-        self.file.discard(rq, range).await?;
-        self.end_change(rq, &change, self.is_write_through.load(Ordering::Relaxed)).await
+        let is_durable = self.is_write_through.load(Ordering::Relaxed);
+        self.writer.change(rq, Kind::Discard, range, None, is_durable).await
     }
 
     /// Records whether a write has the flag FUA, and returns whether the flag applies: `cache.no-flush`
@@ -107,27 +97,10 @@ impl Gluster {
         fua
     }
 
-    /// Ends a change whose calls have succeeded. With `is_durable`, waits for an fsync first.
-    // DIVERGES: the driver implements FUA. QEMU emulates FUA with a write and a flush. If that flush fails, a
-    // driver can't tell that the failure concerns only a write that the guest will repeat. With the C driver
-    // the node ends then. Test: `a_node_that_writes_with_fua_survives_a_failed_fsync`.
-    pub(super) async fn end_change(
-        &self,
-        rq: &Request,
-        change: &Change,
-        is_durable: bool,
-    ) -> Result<(), Error> {
-        if is_durable {
-            return Ok(self.file.commit(rq, change).await?);
-        }
-        Ok(self.file.acknowledge(change)?)
-    }
-
     /// Makes everything that was acknowledged durable.
     ///
-    /// If the fsync fails while acknowledged changes are not durable yet, those changes may be lost: the node
-    /// then fails all later flushes and other requests. Any other failure concerns only this flush and the
-    /// changes in flight.
+    /// If acknowledged changes may be lost and can't be sent again, the node fails all later flushes and
+    /// other requests. Any other failure concerns only this flush and the changes in flight.
     ///
     /// # Errors
     /// The server's. Once acknowledged writes may be lost, always the error that caused the loss. `ENOMEM` if
@@ -136,7 +109,7 @@ impl Gluster {
         // DIVERGES: the C driver takes the node away after a failed fsync, so later flushes succeed, and it
         // closes the file under requests in flight. Here the file stays open until the node is closed, when
         // nothing is in flight any more. Test: `flush_after_a_failed_fsync_never_succeeds`.
-        self.file.fsync(rq).await.map_err(|errno| {
+        self.writer.flush(rq).await.map_err(|errno| {
             if self.file.lost().is_some() {
                 self.report_loss(name, "fsync of", errno);
             }

@@ -17,10 +17,14 @@ pub mod uri;
 mod create;
 mod error;
 mod io;
+mod keeper;
 mod open;
+mod own_times;
 mod resize;
 mod state;
 mod status;
+mod unflushed;
+mod writer;
 
 pub use create::{create, parse_create_options, parse_create_opts, Create};
 pub use error::Error;

@@ -3,7 +3,6 @@
 
 //! Changing the length of a file, with and without preallocation. Everything here blocks.
 
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use super::error::Error;
@@ -53,7 +52,7 @@ pub struct Truncate {
 }
 
 impl Gluster {
-    /// Sets the length of the image.
+    /// Sets the length of the image, durably.
     ///
     /// # Errors
     /// The server's; `ENOTSUP` for preallocation when the image shrinks; `EINVAL` for an exact length that is
@@ -62,20 +61,24 @@ impl Gluster {
         self.check_usable()?;
         // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that
         // waits for a server while the node is open. Test: `truncate_does_not_block_the_event_loop`.
+        self.writer.change_without_copy(rq, async || self.truncate_once(rq, truncate).await).await
+    }
+
+    async fn truncate_once(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
         // Full preallocation uses zerofills, which move the descriptor's position.
         let _guard = match truncate.preallocation {
             Preallocation::Full => Some(self.file.lock_position(rq).await?),
             Preallocation::Off | Preallocation::Falloc => None,
         };
-        let change = self.file.begin_change();
-        spawn_blocking(rq, move || {
+        let length = spawn_blocking(rq, move || {
             let old = file.length()?;
             let length = fitting(old, truncate.length, alignment, truncate.exact)?;
-            resize(&file, old, length, truncate.preallocation)
+            resize(&file, old, length, truncate.preallocation).map(|()| length)
         })
         .await??;
-        self.end_change(rq, &change, self.is_write_through.load(Ordering::Relaxed)).await
+        self.writer.truncate(length);
+        Ok(())
     }
 }
 

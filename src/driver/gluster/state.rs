@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::options::Options;
+use super::writer::Writer;
 use crate::backend::gfapi::File;
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
@@ -39,12 +40,13 @@ impl Access {
 #[derive(Debug)]
 pub struct Gluster {
     pub(super) file: Arc<File>,
+    pub(super) writer: Writer,
     pub(super) options: Options,
     /// The request alignment, in bytes.
     pub(super) alignment: u32,
     pub(super) access: Access,
-    /// Whether the last write had FUA. Discards and resizes have no FUA flag, and a guest without a write
-    /// cache never flushes them. So the node syncs each discard and resize while this is set.
+    /// Whether the last write had FUA. Discards have no FUA flag, and a guest without a write cache never
+    /// flushes them. So the node syncs each discard while this is set.
     pub(super) is_write_through: AtomicBool,
     /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of
     /// date.
@@ -76,7 +78,10 @@ impl Gluster {
         access: Access,
         stats: Stats,
     ) -> Self {
+        let (keeps, path) =
+            (access.writable && !access.no_flush, options.path.to_string_lossy().into_owned());
         Self {
+            writer: Writer::new(Arc::clone(&file), keeps, path, stats.clone()),
             file,
             options,
             alignment,
@@ -98,6 +103,7 @@ impl Gluster {
     /// lost, `new` becomes unusable, as after a failed fsync.
     pub fn close_for(self, new: &Self, name: impl FnOnce() -> String) {
         new.file.inherit(&self.file);
+        new.set_shared(self.writer.is_shared());
         if let Some(errno) = self.end(name, NO_MORE_REQUESTS) {
             new.file.lose(errno);
             new.is_loss_reported.store(true, Ordering::Relaxed);
@@ -110,7 +116,8 @@ impl Gluster {
     /// durable, that thread closes the file later: nothing can be lost, and its call may take long while a
     /// brick is down.
     fn end(self, name: impl FnOnce() -> String, consequence: &str) -> Option<Errno> {
-        let Self { file, options, is_loss_reported, stats, .. } = self;
+        let Self { file, writer, options, is_loss_reported, stats, .. } = self;
+        drop(writer);
         file.record_version();
         let lost = file.lost();
         // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held
@@ -129,6 +136,11 @@ impl Gluster {
         if !self.is_loss_reported.swap(true, Ordering::Relaxed) {
             report_loss(&self.stats, &name(), &self.options, work, errno, NO_MORE_REQUESTS);
         }
+    }
+
+    /// Says whether QEMU's permissions allow other writers from now on.
+    pub fn set_shared(&self, is_shared: bool) {
+        self.writer.set_shared(is_shared);
     }
 
     /// The request alignment, in bytes.

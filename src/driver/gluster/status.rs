@@ -30,8 +30,11 @@ impl Gluster {
     /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn length(&self, rq: &Request) -> Result<i64, Error> {
         self.check_usable()?;
-        let file = Arc::clone(&self.file);
-        Ok(spawn_blocking(rq, move || file.length()).await??)
+        let length = async || {
+            let file = Arc::clone(&self.file);
+            Ok(spawn_blocking(rq, move || file.length()).await??)
+        };
+        self.writer.read(rq, length).await
     }
 
     /// Activates the node: another process may have written to the image. QEMU asks for the length next.
@@ -69,23 +72,32 @@ impl Gluster {
         if !want_zero || range.is_empty() {
             return Ok(data);
         }
+        let extent = match self.writer.read(rq, async || self.search(rq, range.offset()).await).await {
+            Err(error) if error.errno() == Errno::ENOMEM => return Err(error),
+            extent => extent.unwrap_or(Extent::Unknown),
+        };
+        Ok(match extent {
+            Extent::Unknown => data,
+            Extent::Data(end) => aligned(end, range, self.alignment, false),
+            Extent::Hole(Some(end)) => aligned(end, range, self.alignment, true),
+            Extent::Hole(None) => BlockStatus { bytes: range.bytes(), zero: true },
+        })
+    }
+
+    /// Asks the server what begins at `offset`.
+    async fn search(&self, rq: &Request, offset: i64) -> Result<Extent, Error> {
         let file = Arc::clone(&self.file);
         // Take the lock before the thread: a server that doesn't answer then ties up only one thread for a
         // node's queries.
         let _position = self.file.lock_position(rq).await?;
         // A caller that walks through the image asks next about the end of the last hole, where data is known
         // to begin.
-        let known_data = self.data_after_hole.load(Ordering::Relaxed) == range.offset();
-        let extent = spawn_blocking(rq, move || find_extent(&file, range.offset(), known_data)).await?;
-        Ok(match extent {
-            Extent::Unknown => data,
-            Extent::Data(end) => aligned(end, range, self.alignment, false),
-            Extent::Hole(Some(end)) => {
-                self.data_after_hole.store(end, Ordering::Relaxed);
-                aligned(end, range, self.alignment, true)
-            }
-            Extent::Hole(None) => BlockStatus { bytes: range.bytes(), zero: true },
-        })
+        let known_data = self.data_after_hole.load(Ordering::Relaxed) == offset;
+        let extent = spawn_blocking(rq, move || find_extent(&file, offset, known_data)).await?;
+        if let Extent::Hole(Some(end)) = extent {
+            self.data_after_hole.store(end, Ordering::Relaxed);
+        }
+        Ok(extent)
     }
 }
 

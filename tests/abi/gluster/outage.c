@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Which failed flushes a node survives: those that can't have lost an acknowledged change. */
+/* Which failed flushes a node survives that sends nothing again: those that can't have lost a change. */
 
 #include "../request.h"
 
@@ -94,7 +94,7 @@ TEST(a_node_whose_changes_have_all_failed_survives_a_failed_flush)
 /* Also past the page caches: a brick that loses power forgets the blocks that it has just allocated. */
 TEST(a_failed_flush_ends_a_node_after_any_kind_of_unflushed_change)
 {
-    static const enum op ops[] = { OP_WRITE, OP_ZERO, OP_DISCARD, OP_TRUNCATE };
+    static const enum op ops[] = { OP_WRITE, OP_ZERO, OP_DISCARD };
     unsigned i;
 
     fake_image(IMAGE, 4096);
@@ -108,7 +108,7 @@ TEST(a_failed_flush_ends_a_node_after_any_kind_of_unflushed_change)
     }
 }
 
-/* The bricks may have lost power, and the next fsync would succeed. */
+/* The bricks may have lost power, and a node with cache.no-flush keeps no copies. */
 TEST(a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed_writes)
 {
     static const struct {
@@ -122,7 +122,7 @@ TEST(a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed
     for (unsigned i = 0; i < sizeof(requests) / sizeof(requests[0]); i++) {
         BlockDriverState writer = { 0 }, other = { 0 };
 
-        node_open_ok(&writer, IMAGE_URI, QBR_O_RDWR);
+        node_open_ok(&writer, IMAGE_URI, QBR_O_RDWR | QBR_O_NO_FLUSH);
         node_open_ok(&other, IMAGE_URI, QBR_O_RDWR);
         CHECK_INT(request_run(change(&writer, OP_WRITE)), 0);
         if (requests[i].call >= FAKE_PREADV) {

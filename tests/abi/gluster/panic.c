@@ -106,6 +106,12 @@ REQUEST(co_flush_to_os, OP_FLUSH_TO_OS)
 REQUEST(co_block_status, OP_STATUS)
 REQUEST(co_invalidate_cache, OP_INVALIDATE)
 
+static int64_t call_set_perm(struct scene *scene)
+{
+    qbr_gluster_set_perm(&scene->bs, 0, 0);
+    return 0;
+}
+
 static const struct export known[] = {
     { "qbr_gluster_open", call_open, -EIO, true, UNTOUCHED },
     { "qbr_gluster_close", call_close, 0, false, POISONED },
@@ -127,6 +133,7 @@ static const struct export known[] = {
     { "qbr_gluster_co_block_status", call_co_block_status, -EIO, false, POISONED },
     { "qbr_gluster_co_invalidate_cache", call_co_invalidate_cache, 0, true, POISONED },
     { "qbr_gluster_refresh_limits", call_refresh_limits, 0, false, POISONED },
+    { "qbr_gluster_set_perm", call_set_perm, 0, false, POISONED },
 };
 
 static void set_up(struct scene *scene)

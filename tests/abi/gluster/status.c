@@ -472,6 +472,7 @@ TEST(length_status_and_resize_need_no_new_thread)
 
     open_with_hole_for(&bs, QBR_O_RDWR);
     loop_default();
+    fake_mode(FAKE_IN_SUBMIT);
     threads_run_out(true);
     CHECK_INT(gluster.getlength(&bs), 65536);
     CHECK_INT(request_finish(start_status(&bs, &pnum)), ZERO);

@@ -179,6 +179,8 @@ void fake_change_volume(bool has_new_graph);
 void fake_connect_graph(void);
 /* The volume's mtimes show each write. Call it before the first client starts. */
 void fake_date_writes(void);
+/* All clients say that they have lost their brick. Their calls still succeed. */
+void fake_disconnect(void);
 /* All clients have lost their brick, and have it back. */
 void fake_reconnect(void);
 /* What nobody may do; NULL if nobody did. */

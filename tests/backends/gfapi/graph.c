@@ -10,7 +10,7 @@
 
 static unsigned changes, newest_graph, connected_graph;
 static unsigned session;
-static bool dates_writes;
+static bool dates_writes, is_disconnected;
 
 void fake_enter(struct glfs *fs)
 {
@@ -56,6 +56,7 @@ struct glfs_fd *fake_graph_file(struct glfs *fs, const char *path)
 {
     static struct glfs_fd in_use = { .text = "[vol-client-3.priv]\nfd.0.remote_fd = 0\nconnected = 1\n" };
     static struct glfs_fd unused = { .text = "[vol-client-3.priv]\nconnected = 1\n" };
+    static struct glfs_fd down = { .text = "[vol-client-3.priv]\nconnected = 0\n" };
     static struct glfs_fd sessions[] = { { .text = "0" }, { .text = "1" }, { .text = "2" }, { .text = "3" } };
     struct glfs_fd *fd;
 
@@ -64,6 +65,8 @@ struct glfs_fd *fake_graph_file(struct glfs *fs, const char *path)
     fd = strtoul(path + strlen(FAKE_GRAPHS), NULL, 10) == fs->graph ? &in_use : &unused;
     if (strstr(path, "process-uuid")) {
         fd = &sessions[(session + fs->graph) % 4];
+    } else if (is_disconnected) {
+        fd = &down;
     }
     fake_release_lock();
     return fd;
@@ -93,9 +96,17 @@ void fake_date_writes(void)
     fake_release_lock();
 }
 
+void fake_disconnect(void)
+{
+    fake_acquire();
+    is_disconnected = true;
+    fake_release_lock();
+}
+
 void fake_reconnect(void)
 {
     fake_acquire();
+    is_disconnected = false;
     session++;
     fake_release_lock();
 }

@@ -4,11 +4,13 @@
 import os
 from pathlib import Path
 
-from lib.harness import LONG_PAUSE, check, test, wait_for
-from lib.model import Load, Model
+from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
+from lib.model import Load, Model, compare
 from lib.nbd import Client
 from lib.qmp import Daemon
+from lib.virtio import FLUSH, READ, WRITE, Disk, QueueGuest, Request
 
+from .test_outage import call
 from .test_reboots import SIZE, Volume
 
 # A tenth of the reads take 300 ms on the brick.
@@ -25,8 +27,7 @@ def changes(t, volume):
         yield "set", volume.name, "performance.open-behind", ("off", "on")[number % 2]
 
 
-@test(alone=True)
-def busy_guest_survives_changes_of_its_volume(t):
+def survive_changes(t, options):
     log = Path(t.path("client.log"))
 
     def switches():
@@ -38,7 +39,7 @@ def busy_guest_survives_changes_of_its_volume(t):
         wait_for(lambda: switches() > before or daemon.process.poll(), 90, "the switch", LONG_PAUSE)
 
     with Volume(t, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
-        t.gluster.cli("volume", "set", volume.name, *(word for pair in SLOW_READS.items() for word in pair))
+        t.gluster.cli("volume", "set", volume.name, *(word for pair in options.items() for word in pair))
         t.gluster.cli("volume", "stop", volume.name, "force")
         t.gluster.volume(volume.name, "replica3")
         volume.create()
@@ -52,3 +53,44 @@ def busy_guest_survives_changes_of_its_volume(t):
             model.check_all(client)
         t.note(f"{switches() - 1} switches; requests: {model.counts}")
         check(daemon.quit(90) == 0, daemon.output())
+
+
+@test(alone=True)
+def busy_guest_survives_changes_of_its_volume(t):
+    survive_changes(t, SLOW_READS)
+
+
+@test(alone=True)
+def busy_guest_with_shards_survives_changes_of_its_volume(t):
+    survive_changes(t, SLOW_READS | {"features.shard": "on", "features.shard-block-size": "4MB"})
+
+
+@test(alone=True)
+def change_of_the_volume_does_not_undo_another_hosts_write_to_a_shared_disk(t):
+    log = Path(t.path("client.log"))
+
+    def switches():
+        call(disk, Request(READ, 8192, 4096))
+        return log.read_text(errors="replace").count("switched to graph")
+
+    with Volume(t, "plain") as volume, QueueGuest(t.cell, t.work, 0) as guest:
+        volume.create()
+        guest.add(volume.node() | {"debug": 7, "logfile": str(log)})
+        disk = Disk(guest, 0, "g", 1, 8, (), {"share-rw": True, "write-cache": "on"})
+        t.gluster.cli("volume", "profile", volume.name, "start")
+        before = t.gluster.operations(volume.name)["fstat"]
+        check_equal(call(disk, Request(WRITE, 0, data=b"a" * 4096))[0], 0)
+        wait_for(lambda: t.gluster.operations(volume.name)["fstat"] > before, 30, "an fstat", LONG_PAUSE)
+        with Daemon(t.stock, t.work) as other:
+            other.add(volume.node())
+            with Client(t.work, other.export()) as client:
+                client.write(0, b"o" * 4096)
+                client.flush()
+        # The mtime is this guest's again.
+        check_equal(call(disk, Request(WRITE, 8192, data=b"b" * 4096))[0], 0)
+        before = switches()
+        t.gluster.volume_set(volume.name, "performance.open-behind", "off")
+        wait_for(lambda: switches() > before, 90, "the switch", LONG_PAUSE)
+        check_equal(call(disk, Request(FLUSH, 0, 512))[0], 0)
+        compare(b"o" * 4096, t.gluster_bytes("a.img", volume.name, 0)[:4096], "the other host's block")
+        guest.unmap()

@@ -4,12 +4,13 @@ lost."""
 
 import os
 import signal
+import time
 from pathlib import Path
 
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import Client, NbdError
-from lib.qmp import Daemon, QmpError
+from lib.qmp import Daemon
 from lib.virtio import FLUSH, READ, WRITE, Disk, Mix, QueueGuest, Request, pausing_options, run
 
 SHARD, UNIT, UNITS = 64 << 20, 16384, 24
@@ -69,8 +70,7 @@ def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
         busy = plug(t, guest, 0, "busy", "off")
         flushed = plug(t, guest, 1, "flushed", "on")
         unflushed = plug(t, guest, 2, "unflushed", "on", "report")
-        for disk in (flushed, unflushed):
-            check_equal(call(disk, Request(WRITE, SHARD, data=b"a" * 4096))[0], 0)
+        check_equal(call(flushed, Request(WRITE, SHARD, data=b"a" * 4096))[0], 0)
         check_equal(call(flushed, Request(FLUSH, 0, 512))[0], 0)
         mix = Mix(1, UNITS, UNIT, place, kinds="wwwwrzD")
         mix.left = 1 << 30
@@ -85,6 +85,12 @@ def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
         wait_for(lambda: work() >= 50, 60, "50 requests")
         # The second brick dies under requests in flight.
         t.gluster.kill_brick("virt", 0)
+        # A node syncs its changes when it first misses a brick.
+        killed = time.monotonic()
+        wait_for(lambda: work() and time.monotonic() > killed + 1, 60, "a look at the bricks")
+        write = Request(WRITE, SHARD, data=b"a" * 4096)
+        for request in write, Request(FLUSH, 0, 512), write:
+            check_equal(call(unflushed, request)[0], 0)
         (second, _) = t.gluster.brick_pids("virt")
         work()
         os.kill(second, signal.SIGKILL)
@@ -124,7 +130,7 @@ def fails(request, *arguments):
 
 
 def query_during_outage(t, kind):
-    """An idle guest has an unflushed write, and a management tool asks for the sizes of its disks."""
+    """An idle guest has written, and a management tool asks for the sizes of its disks."""
     name = f"asked-{kind}"
     t.gluster.volume(name, kind)
     t.img("create", "-q", "-f", "raw", t.url(volume=name), "1M")
@@ -137,8 +143,7 @@ def query_during_outage(t, kind):
         daemon.add(t.node(volume=name, cache={"direct": True}, debug=8, logfile=str(log)))
         with Client(t.work, daemon.export()) as client:
             client.write(0, b"a" * 4096)
-            # The read waits until the write is on the bricks.
-            client.read(0, 4096)
+            client.flush()
             bricks = range(len(t.gluster.bricks(name)))
             for index in bricks:
                 t.gluster.kill_brick(name, index)
@@ -161,66 +166,6 @@ cases(
     [
         (f"query during an outage of a {kind} volume leaves the disk usable", query_during_outage, kind)
         for kind in ("plain", "replica3")
-    ],
-    alone=True,
-)
-
-
-def power_cut(t, kind, request):
-    """The bricks lose a write that was not flushed, and no fsync falls into the outage."""
-    name = f"cut-{kind}-{request}"
-    t.gluster.volume(name, kind)
-    # Requests reach the bricks before they are answered.
-    t.gluster.volume_set(name, "performance.strict-o-direct", "on")
-    t.img("create", "-q", "-f", "raw", t.url(volume=name), "1M")
-    # Two of three bricks are enough for an outage.
-    files = [t.brick(volume=name, index=index) for index in range(min(2, len(t.gluster.bricks(name))))]
-
-    def is_connected():
-        try:
-            return daemon.add(t.node(volume=name, node="probe", **{"read-only": True})) or True
-        except QmpError:
-            return False
-
-    with Daemon(t.cell, t.work) as daemon:
-        daemon.add(t.node(volume=name, cache={"direct": True}))
-        with Client(t.work, daemon.export()) as client:
-            client.write(0, os.urandom(65536))
-            client.flush()
-            old = [Path(file).read_bytes() for file in files]
-            client.write(0, os.urandom(65536))
-            check(Path(files[0]).read_bytes() != old[0], "the write has not reached the brick")
-            for index in range(len(files)):
-                t.gluster.kill_brick(name, index)
-            for file, data in zip(files, old):
-                Path(file).write_bytes(data)
-            error = (
-                fails(client.write, 1 << 19, b"c" * 4096)
-                if request == "write"
-                else fails(client.read, 1 << 19, 4096)
-            )
-            check(error, f"a {request} succeeds without bricks")
-            t.gluster.restart_bricks(name)
-            wait_for(is_connected, 60, "a new connection")
-            wait_for(lambda: not fails(client.read, 0, 4096), 60, "a successful read")
-            # The client of a dispersed volume fails the fsync itself if it could not record the last write.
-            check(not fails(client.flush) or kind == "disperse", daemon.output())
-            losses = [line for line in daemon.output().splitlines() if "have lost power" in line]
-            check(len(losses) == 1, daemon.output())
-            t.note(losses[0])
-
-
-cases(
-    "gluster/outage",
-    [
-        (
-            f"disk continues with a warning after a {request} failed in a power cut of a {kind} volume",
-            power_cut,
-            kind,
-            request,
-        )
-        for kind in ("plain", "shard", "replica3", "disperse")
-        for request in ("write", "read")
     ],
     alone=True,
 )

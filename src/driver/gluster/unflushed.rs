@@ -1,0 +1,226 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Sends a node's changes, keeps copies of the unflushed ones, and ends the file's doubts with them.
+//! Runs in coroutines, on any thread.
+//!
+//! An old change must never land on another writer's data: a host that was only cut off may have a
+//! successor by now. So the copies are sent again only if both of these hold, and else count as lost:
+//!
+//! - The node's writer has not shared the image since the first of the changes.
+//! - The file's last change is the node's own (see `own_times.rs`).
+//!
+//! A switch of the client's graph sends nothing. The copies only show whether it has dropped a write.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use super::own_times::OwnTimes;
+use crate::backend::gfapi::{Change, Doubt, File, Source, Standing};
+use crate::errno::Errno;
+use crate::host::stats::Stats;
+use crate::host::{spawn_blocking, Kept, KeptWrite, Mutex, Request};
+use crate::range::ByteRange;
+
+/// How many copies are sent or compared at a time.
+const BATCH: usize = 16;
+
+/// What a change does to its range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Data,
+    Zeroes,
+    Discard,
+}
+
+/// The changes of a file that no fsync has covered yet.
+#[derive(Debug)]
+pub(super) struct Unflushed {
+    pub(super) file: Arc<File>,
+    pub(super) kept: Kept<Kind>,
+    pub(super) times: Mutex<OwnTimes>,
+    /// The image, for messages.
+    path: String,
+    stats: Stats,
+}
+
+impl Unflushed {
+    pub(super) fn new(file: Arc<File>, path: String, stats: Stats) -> Self {
+        let times = Mutex::new(OwnTimes::new(SystemTime::now()));
+        Self { file, kept: Kept::default(), times, path, stats }
+    }
+
+    /// Sends a change once.
+    pub(super) async fn send(
+        &self,
+        rq: &Request,
+        kind: Kind,
+        range: ByteRange,
+        source: Source<'_>,
+    ) -> Result<(), Errno> {
+        match kind {
+            Kind::Zeroes => return self.file.zerofill(rq, range, || self.date_change()).await,
+            Kind::Discard => return self.file.discard(rq, range).await,
+            Kind::Data => {}
+        }
+        let mut rest = range;
+        // DIVERGES: a short write goes on, so the next call returns the real error; the C driver returns EIO.
+        // Test: `short_writes_go_on_where_they_stopped`.
+        while !rest.is_empty() {
+            self.date_change();
+            let done = self.file.pwritev(rq, source, range.len().saturating_sub(rest.len()), rest).await?;
+            if !(1..=rest.bytes()).contains(&done) {
+                return Err(Errno::EIO);
+            }
+            rest = rest.advance(done);
+        }
+        Ok(())
+    }
+
+    /// Records that the client is about to date a change.
+    fn date_change(&self) {
+        if self.file.may_resend() {
+            self.times.lock().add(SystemTime::now());
+        }
+    }
+
+    /// Runs `sync`, which returns whether it has made the acknowledged changes durable, and forgets their
+    /// copies then.
+    pub(super) async fn cover(&self, sync: impl Future<Output = Result<bool, Errno>>) -> Result<bool, Errno> {
+        let (covered, began) = (self.kept.begin_flush(), SystemTime::now());
+        let is_durable = sync.await?;
+        if is_durable {
+            self.kept.end_flush(covered);
+            self.times.lock().settle(began);
+        }
+        Ok(is_durable)
+    }
+
+    /// Makes a change durable whose calls have succeeded. Returns false if the file is in doubt.
+    pub(super) async fn commit(&self, rq: &Request, change: &Change) -> Result<bool, Errno> {
+        self.cover(self.file.commit(rq, change)).await
+    }
+
+    /// Frees the copies: by an fsync if they may be sent again. Returns false if the file is in doubt.
+    pub(super) async fn free(&self, rq: &Request) -> Result<bool, Errno> {
+        if self.file.may_resend() {
+            return self.cover(self.file.fsync(rq)).await;
+        }
+        self.confirm(rq).await
+    }
+
+    /// Waits until the client has sent the writes that it holds back. That is an answer of the bricks. The
+    /// copies are then needed no more, unless they may be sent again. Returns false if the file is in doubt.
+    pub(super) async fn confirm(&self, rq: &Request) -> Result<bool, Errno> {
+        let (before, began) = (self.file.standing(rq).await?, SystemTime::now());
+        if before.doubt.is_some() {
+            return Ok(false);
+        }
+        let covered = (!self.file.may_resend()).then(|| self.kept.begin_flush());
+        self.last_change(rq).await?;
+        if !self.file.standing(rq).await?.continues(before) {
+            return Ok(false);
+        }
+        self.times.lock().answer(began);
+        if let Some(covered) = covered {
+            self.file.outdate_changes();
+            self.kept.end_flush(covered);
+        }
+        Ok(true)
+    }
+
+    async fn last_change(&self, rq: &Request) -> Result<Option<SystemTime>, Errno> {
+        let file = Arc::clone(&self.file);
+        spawn_blocking(rq, move || file.last_change()).await?.map_err(|error| error.errno)
+    }
+
+    /// Returns once the file is not in doubt. After an error, the next request tries again.
+    #[inline]
+    pub(super) async fn recover(&self, rq: &Request) -> Result<Standing, Errno> {
+        loop {
+            let standing = self.file.standing(rq).await?;
+            if standing.doubt.is_none() {
+                return Ok(standing);
+            }
+            // Boxed, as the futures of all requests would otherwise have its size.
+            Box::pin(self.end_doubt(rq)).await?;
+        }
+    }
+
+    /// Tries to end a doubt.
+    async fn end_doubt(&self, rq: &Request) -> Result<(), Errno> {
+        let _alone = self.kept.exclude_changes(rq).await?;
+        let standing = self.file.standing(rq).await?;
+        match standing.doubt {
+            None => {}
+            Some(Doubt::Failure(errno)) => self.resend(rq, errno).await?,
+            Some(Doubt::Switch) if self.are_on_bricks(rq).await? => self.file.end_doubt(standing),
+            Some(Doubt::Switch) => {
+                return Err(self.give_up("are not on the bricks after a change of the volume", Errno::EIO));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the copies again, and syncs them. No change is in flight.
+    // DIVERGES: no flush succeeds after an outage has lost acknowledged changes; they are sent again where
+    // that is safe. With the C driver the flush succeeds, and reads return old data.
+    // Test: `guest_reads_all_that_was_acknowledged_before_a_power_cut`.
+    async fn resend(&self, rq: &Request, failure: Errno) -> Result<(), Errno> {
+        // This fsync can't count. It makes the client drop the writes that it can't send, and replaces a
+        // descriptor that no longer works.
+        self.file.fsync(rq).await.unwrap_or_default();
+        let (standing, began) = (self.file.standing(rq).await?, SystemTime::now());
+        let is_own = |time| self.times.lock().explain(time);
+        if !(self.file.may_resend() && self.last_change(rq).await?.is_some_and(is_own)) {
+            return Err(
+                self.give_up("are not sent again, as another writer may have changed the image", failure)
+            );
+        }
+        self.times.lock().settle(began);
+        let writes = self.kept.newest();
+        for batch in writes.chunks(BATCH) {
+            // The check above doesn't hold beyond another outage.
+            if !self.file.standing(rq).await?.continues(standing) {
+                return Ok(());
+            }
+            let send = async |rq: &Request, write: &KeptWrite<Kind>| {
+                self.send(rq, write.kind, write.range, Source::Copy(write.data.as_slice())).await
+            };
+            rq.join_all(batch.iter(), send).await.into_iter().try_for_each(|sent| sent)?;
+        }
+        if self.cover(self.file.fsync_resent(rq, standing)).await? {
+            self.stats.event(format_args!("{} unflushed changes were sent again", writes.len()));
+        }
+        Ok(())
+    }
+
+    /// Whether reads return the data of all copies. The client holds no other kind of change back.
+    async fn are_on_bricks(&self, rq: &Request) -> Result<bool, Errno> {
+        let mut writes = self.kept.newest();
+        writes.retain(|write| write.kind == Kind::Data && self.file.is_at_risk());
+        let compare = async |rq: &Request, write: &KeptWrite<Kind>| {
+            let mut found = Vec::new();
+            found.try_reserve_exact(write.range.len()).map_err(|_| Errno::ENOMEM)?;
+            found.resize(write.range.len(), 0);
+            let read = self.file.pread(rq, &mut found, write.range.offset()).await?;
+            Ok::<_, Errno>(read == write.range.bytes() && write.data.as_slice().starts_with(&found))
+        };
+        for batch in writes.chunks(BATCH) {
+            for is_there in rq.join_all(batch.iter(), compare).await {
+                if !is_there? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Records that the changes are lost.
+    fn give_up(&self, reason: &str, errno: Errno) -> Errno {
+        self.stats.error(&format!("gluster: the unflushed changes of '{}' {reason}", self.path));
+        self.file.lose(errno);
+        errno
+    }
+}

@@ -1,0 +1,221 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""An outage of all bricks meets changes that were acknowledged and not flushed."""
+
+import functools
+import os
+import signal
+import time
+from pathlib import Path
+
+from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
+from lib.model import compare
+from lib.nbd import Client
+from lib.qmp import Daemon
+from lib.virtio import BUFFER, DISCARD, FLUSH, READ, WRITE, ZEROES, Disk, QueueGuest, Request
+
+from .test_outage import call
+from .test_reboots import MIB, SIZE, Volume
+
+
+class Vm:
+    """A guest with disks on a volume; use as a context."""
+
+    def __init__(self, t, volume):
+        self.t, self.volume, self.log, self.disks = t, volume, Path(t.path("client.log")), []
+        self.guest = QueueGuest(t.cell, t.work, 0)
+
+    def __enter__(self):
+        self.guest.__enter__()
+        return self
+
+    def __exit__(self, *error):
+        self.guest.unmap()
+        return self.guest.__exit__(*error)
+
+    def logged(self, text):
+        return self.log.read_text(errors="replace").count(text)
+
+    def kill_bricks(self):
+        for pid in self.t.gluster.brick_pids(self.volume.name):
+            os.kill(pid, signal.SIGKILL)
+        wait_for(lambda: not self.t.gluster.brick_pids(self.volume.name), 60, "the end of the bricks")
+
+    def wait_for_bricks(self):
+        bricks = len(self.volume.bricks)
+        wait_for(lambda: self.logged("notifying CHILD_UP") >= bricks, 90, "the reconnection", LONG_PAUSE)
+
+
+class Image:
+    """A flushed disk of a VM, and its expected content."""
+
+    def __init__(self, vm, name, image_format="raw", **device):
+        self._vm, self.name, self.format, self.data = vm, name, image_format, bytearray(SIZE)
+        vm.volume.create(name, image_format)
+        file = vm.volume.node(name, f"{name}-file") | {"debug": 7, "logfile": str(vm.log)}
+        vm.guest.add({"driver": image_format, "node-name": name, "file": file, "discard": "unmap"})
+        device = {"write-cache": "on", "werror": "report", **device}
+        self._disk = Disk(vm.guest, len(vm.disks), name, 1, 8, (), device)
+        vm.disks.append(self)
+        self.write(0, 3 * MIB)
+        check(self.flush(), "the first flush fails")
+        self._flushed = {path: path.read_bytes() for path in self.files()}
+
+    def files(self):
+        volume = self._vm.volume
+        return [Path(self._vm.t.brick(self.name, volume.name, brick)) for brick in volume.bricks]
+
+    def succeeds(self, *request, **more):
+        return call(self._disk, Request(*request, **more))[0] == 0
+
+    def flush(self):
+        return self.succeeds(FLUSH, 0, 512)
+
+    def write(self, offset, length):
+        for at in range(offset, offset + length, BUFFER):
+            data = os.urandom(min(BUFFER, offset + length - at))
+            check(self.succeeds(WRITE, at, data=data), f"a write to {self.name} fails")
+            self.data[at : at + len(data)] = data
+
+    def change(self):
+        """Leaves all kinds of changes on the bricks, without an fsync."""
+        self.write(4096, 2 * MIB)
+        # qcow2 would flush between a discard and the next allocation.
+        discards = [(DISCARD, 2 * MIB, MIB)] if self.format == "raw" else []
+        for kind, offset, length in (ZEROES, 65536, 4096), (ZEROES, MIB, MIB), *discards:
+            check(self.succeeds(kind, offset, length), f"a request to {self.name} fails")
+            self.data[offset : offset + length] = bytes(length)
+        self.write(MIB + 4096, 4096)
+        self.write(3 * MIB, 65536)
+        # The reads wait for the client's write-behind.
+        self.check()
+
+    def check(self):
+        for at in range(0, 4 * MIB, BUFFER):
+            status, data = call(self._disk, Request(READ, at, BUFFER))
+            check_equal(status, 0)
+            compare(bytes(self.data[at : at + BUFFER]), data, f"{self.name} at {at}")
+
+    def lose_changes(self):
+        for path, data in self._flushed.items():
+            check(path.read_bytes() != data, "the changes have not reached the brick")
+            path.write_bytes(data)
+
+
+def guest_reads_all_that_was_acknowledged_before_a_power_cut(t, kind):
+    with Volume(t, kind) as volume, Vm(t, volume) as vm:
+        quiet, flushing = (
+            [Image(vm, f"{name}-{form}", form) for form in ("raw", "qcow2")] for name in ("quiet", "flushing")
+        )
+        for image in vm.disks:
+            image.change()
+        vm.kill_bricks()
+        for image in vm.disks:
+            image.lose_changes()
+        for image in flushing:
+            check(not image.flush(), "a flush succeeds without bricks")
+        t.gluster.restart_bricks(volume.name)
+        vm.wait_for_bricks()
+        for image in quiet + flushing:
+            wait_for(functools.partial(image.succeeds, READ, 0, 512), 30, f"a read of {image.name}")
+            image.check()
+            check(image.flush(), vm.guest.output())
+            if kind != "disperse":
+                volume.check_bricks(image.data, image.name, image.format)
+        check("may be lost" not in vm.guest.output(), vm.guest.output())
+
+
+cases(
+    "gluster/kept",
+    [
+        (
+            f"guest reads all that was acknowledged before a power cut of a {kind} volume",
+            guest_reads_all_that_was_acknowledged_before_a_power_cut,
+            kind,
+        )
+        for kind in ("plain", "replica3", "disperse")
+    ],
+    alone=True,
+)
+
+
+def no_flush_succeeds(t, kind, device):
+    with Volume(t, kind) as volume, Vm(t, volume) as vm:
+        lost, flushed = (Image(vm, name, **device) for name in ("lost", "flushed"))
+        lost.change()
+        vm.kill_bricks()
+        lost.lose_changes()
+        old = [path.read_bytes() for path in lost.files()]
+        t.gluster.restart_bricks(volume.name)
+        vm.wait_for_bricks()
+        check(not lost.flush(), "the flush succeeds, and the changes are lost")
+        check(old == [path.read_bytes() for path in lost.files()], "changes were sent again")
+        flushed.change()
+        check(flushed.flush(), vm.guest.output())
+
+
+cases(
+    "gluster/kept",
+    [
+        ("no flush succeeds after a power cut with shards", no_flush_succeeds, "shard", {}),
+        ("no flush succeeds after a power cut with sharing", no_flush_succeeds, "plain", {"share-rw": True}),
+    ],
+    alone=True,
+)
+
+
+def cut_off(t, kind):
+    """The VM is frozen while another host writes with QEMU's driver."""
+    with Volume(t, kind) as volume, Vm(t, volume) as vm:
+        quiet, flushing, holding = (Image(vm, name) for name in ("quiet", "flushing", "holding"))
+        for image in vm.disks:
+            image.change()
+        for pid in t.gluster.brick_pids(volume.name):
+            os.kill(pid, signal.SIGSTOP)
+        # The client acknowledges this write, and holds it back.
+        holding.write(0, 4096)
+        vm.kill_bricks()
+        changed = time.monotonic()
+        check(not flushing.flush(), "a flush succeeds without bricks")
+        wait_for(lambda: time.monotonic() > changed + 3, 10, "the least time for a takeover")
+        os.kill(vm.guest.pid, signal.SIGSTOP)
+        t.gluster.restart_bricks(volume.name)
+        with Daemon(t.stock, t.work) as other:
+            for image in vm.disks:
+                other.add(volume.node(image.name, image.name))
+                with Client(t.work, other.export(image.name), image.name) as client:
+                    client.write(0, b"o" * 65536)
+                    client.flush()
+        os.kill(vm.guest.pid, signal.SIGCONT)
+        vm.wait_for_bricks()
+        for image in quiet, flushing, holding:
+            check(not image.flush(), f"the flush of {image.name} succeeds")
+            for path in image.files():
+                compare(b"o" * 65536, path.read_bytes()[:65536], image.name)
+
+
+cases(
+    "gluster/kept",
+    [
+        (f"host that was cut off from a {kind} volume sends nothing again", cut_off, kind)
+        for kind in ("replica3", "shard")
+    ],
+    alone=True,
+)
+
+
+@test(alone=True)
+def outage_of_another_brick_of_a_distributed_volume_leaves_a_shared_disk_usable(t):
+    with Volume(t, "distribute") as volume, Vm(t, volume) as vm:
+        volume.create("disk")
+        (other,) = (at for at in volume.bricks if not os.path.exists(t.brick("disk", volume.name, at)))
+        vm.guest.add(volume.node("disk") | {"debug": 7, "logfile": str(vm.log)})
+        disk = Disk(vm.guest, 0, "g", 1, 8, (), {"share-rw": True, "write-cache": "on"})
+        t.gluster.cli("volume", "profile", volume.name, "start")
+        check_equal(call(disk, Request(WRITE, 0, data=b"a" * 4096))[0], 0)
+        volume.kill(other)
+        wait_for(lambda: t.gluster.operations(volume.name)["fsync"], 30, "an fsync", LONG_PAUSE)
+        check_equal(call(disk, Request(WRITE, 4096, data=b"b" * 4096))[0], 0)
+        before = vm.logged("Connected, attached")
+        t.gluster.restart_bricks(volume.name)
+        wait_for(lambda: vm.logged("Connected, attached") > before, 90, "the reconnection", LONG_PAUSE)
+        check_equal(call(disk, Request(FLUSH, 0, 512))[0], 0)
