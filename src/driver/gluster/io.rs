@@ -13,6 +13,9 @@ use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
+/// Up to this many bytes of zeroes are written as data.
+const FEW_ZEROES: i64 = 64 << 10;
+
 impl Gluster {
     /// Reads a range. Bytes beyond the end of the file read as zeroes.
     ///
@@ -66,11 +69,17 @@ impl Gluster {
     ///
     /// # Errors
     /// The server's; `ENOMEDIUM` once acknowledged writes may be lost. `ENOTSUP` if a brick can't write
-    /// zeroes: the block layer then writes a buffer.
+    /// zeroes, or if a write is faster: the block layer then writes a buffer.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, fua: bool) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
             return Ok(());
+        }
+        // DIVERGES: few zeroes are written as data. The client acknowledges a write at once, and keeps its
+        // locks for the next one, but not for a zerofill. The C driver always sends a zerofill.
+        // Test: `few_zeroes_are_written_as_data`.
+        if range.bytes() <= FEW_ZEROES {
+            return Err(Errno::ENOTSUP.into());
         }
         self.writer.change(rq, Kind::Zeroes, range, None, self.record_fua(fua)).await
     }

@@ -15,11 +15,13 @@ TEST(calls_after_a_change_of_the_volume_wait_for_the_calls_in_flight)
     for (unsigned i = 0; i < sizeof(ops) / sizeof(ops[0]); i++) {
         fake_mode(FAKE_WHEN_RELEASED);
         rq.op = OP_READ;
+        rq.bytes = 512;
         slow = request_start(loop_default(), rq);
         fake_wait_for_held(1);
         fake_change_volume(true);
         fake_connect_graph();
         rq.op = ops[i];
+        rq.bytes = rq.op == OP_ZERO ? MANY_ZEROES : 512;
         next = request_start(loop_default(), rq);
         co_wait_parked(next->co, 1);
         CHECK_INT(fake_wait_for_held(1), 1);

@@ -265,6 +265,13 @@ static void zero_sectors(struct node *node, unsigned sector, unsigned count)
 
     if (node->is_write_through || chaos_one_in(2)) {
         ret = gluster.co_pwrite_zeroes(&node->bs, offset, count * SECTOR, write_flags(node));
+        if (ret == -ENOTSUP) {
+            QEMUIOVector *qiov = qiov_flat(count * SECTOR);
+
+            memset(qiov->iov[0].iov_base, 0, count * SECTOR);
+            ret = gluster.co_pwritev(&node->bs, offset, count * SECTOR, qiov, write_flags(node));
+            qiov_free(qiov);
+        }
     } else {
         node->is_at_risk = true;
         ret = gluster.co_pdiscard(&node->bs, offset, count * SECTOR);
@@ -350,7 +357,8 @@ static void request(struct node *node)
             flush(node);
             break;
         case 6 ... 7:
-            zero_sectors(node, sector, count);
+            /* Only many zeroes make a zerofill. */
+            zero_sectors(node, sector, chaos_one_in(4) ? there - sector : count);
             break;
         default:
             write_sectors(node, sector, count);

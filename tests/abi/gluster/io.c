@@ -234,25 +234,26 @@ TEST(write_zeroes_and_discard_leave_zeroes)
     const unsigned char *image;
     int at;
 
-    node_with_image(&bs, 16384);
-    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .offset = 100, .bytes = 5000 }), 0);
-    CHECK_INT(request_run((struct request){ .op = OP_DISCARD, .bs = &bs, .offset = 8192, .bytes = 4096 }), 0);
+    node_with_image(&bs, 98304);
+    CHECK_INT(request_run((struct request){ .op = OP_ZERO, .bs = &bs, .offset = 100, .bytes = 70000 }), 0);
+    CHECK_INT(request_run((struct request){ .op = OP_DISCARD, .bs = &bs, .offset = 81920, .bytes = 4096 }),
+              0);
     image = fake_image_bytes(IMAGE, NULL);
-    for (at = 0; at < 16384; at++) {
-        bool zero = (at >= 100 && at < 5100) || (at >= 8192 && at < 12288);
+    for (at = 0; at < 98304; at++) {
+        bool zero = (at >= 100 && at < 70100) || (at >= 81920 && at < 86016);
 
         CHECK_INT(image[at], zero ? 0 : fake_byte(at));
     }
     gluster.close(&bs);
 }
 
-/* Starts a write of zeroes to the first piece, whose zerofill waits for its release. */
+/* Starts a write of zeroes whose zerofill waits for its release. */
 static struct request *hold_zerofill(BlockDriverState *bs)
 {
     struct request *rq;
 
     fake_mode(FAKE_WHEN_RELEASED);
-    rq = request_start(loop_default(), (struct request) { .op = OP_ZERO, .bs = bs, .bytes = 4096 });
+    rq = request_start(loop_default(), (struct request) { .op = OP_ZERO, .bs = bs, .bytes = MANY_ZEROES });
     fake_wait_for_held(1);
     fake_mode(FAKE_ON_THREAD);
     return rq;
@@ -263,12 +264,12 @@ TEST(full_preallocation_waits_for_a_zerofill)
     BlockDriverState bs = { 0 };
     struct request *zero, *resize;
 
-    node_with_image(&bs, 16384);
+    node_with_image(&bs, MANY_ZEROES);
     zero = hold_zerofill(&bs);
     resize = request_start(loop_default(), (struct request) {
-        .op = OP_TRUNCATE, .bs = &bs, .offset = 32768, .prealloc = QBR_PREALLOC_FULL });
+        .op = OP_TRUNCATE, .bs = &bs, .offset = 2 * MANY_ZEROES, .prealloc = QBR_PREALLOC_FULL });
     co_wait_parked(resize->co, 1);
-    CHECK_INT(gluster.getlength(&bs), 16384);
+    CHECK_INT(gluster.getlength(&bs), MANY_ZEROES);
     CHECK(fake_release(0));
     CHECK_INT(request_finish(zero), 0);
     CHECK_INT(request_finish(resize), 0);
@@ -283,13 +284,13 @@ TEST(write_zeroes_does_not_wait_for_a_search)
     int64_t pnum = -1;
     unsigned asked;
 
-    node_with_image(&bs, 16384);
+    node_with_image(&bs, MANY_ZEROES);
     asked = fake_count(FAKE_LSEEK_ANSWER);
     fake_close_gate(FAKE_LSEEK_ANSWER);
     status = request_start(loop_default(), (struct request) {
         .op = OP_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = 4096, .pnum = &pnum });
     fake_wait_for(FAKE_LSEEK_ANSWER, asked + 1);
-    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 }), 0);
+    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = MANY_ZEROES }), 0);
     fake_open_gate(FAKE_LSEEK_ANSWER);
     CHECK_INT(request_finish(status), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
     gluster.close(&bs);
@@ -313,6 +314,7 @@ TEST(each_request_passes_its_error_on)
     for (i = 0; i < sizeof(kinds) / sizeof(kinds[0]); i++) {
         struct request rq = { .op = kinds[i].op, .bs = &bs, .bytes = 512, .qiov = qiov };
 
+        rq.bytes = rq.op == OP_ZERO ? MANY_ZEROES : rq.bytes;
         for (j = 0; j < sizeof(errors) / sizeof(errors[0]); j++) {
             fake_next_error(kinds[i].call, errors[j]);
             CHECK_INT(request_run(rq), -errors[j]);

@@ -5,7 +5,7 @@
 #include "../request.h"
 
 /*
- * A request for the first sector; a resize makes the image twice as long. The memory of a write lives as long
+ * A request at the start of the image; a resize makes the image longer. The memory of a write lives as long
  * as the test.
  */
 static struct request change(BlockDriverState *bs, enum op op)
@@ -14,7 +14,8 @@ static struct request change(BlockDriverState *bs, enum op op)
 
     qiov = qiov ? qiov : qiov_flat(512);
     return (struct request){
-        .op = op, .bs = bs, .offset = op == OP_TRUNCATE ? 8192 : 0, .bytes = 512, .qiov = qiov
+        .op = op, .bs = bs, .offset = op == OP_TRUNCATE ? 2 * MANY_ZEROES : 0,
+        .bytes = op == OP_ZERO ? MANY_ZEROES : 512, .qiov = qiov
     };
 }
 

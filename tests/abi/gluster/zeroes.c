@@ -8,7 +8,7 @@ enum { PIECES = 4 };
 
 static struct request zeroes(BlockDriverState *bs, unsigned piece)
 {
-    return (struct request){ .op = OP_ZERO, .bs = bs, .offset = piece * FAKE_PIECE, .bytes = FAKE_PIECE };
+    return (struct request){ .op = OP_ZERO, .bs = bs, .offset = piece * MANY_ZEROES, .bytes = MANY_ZEROES };
 }
 
 /* Zeroes all pieces, with all zerofills in flight at once. */
@@ -33,11 +33,11 @@ TEST(concurrent_zerofills_have_a_descriptor_each)
 {
     BlockDriverState bs = { 0 };
 
-    node_with_image(&bs, PIECES * FAKE_PIECE);
+    node_with_image(&bs, PIECES * MANY_ZEROES);
     zero_concurrently(&bs);
     zero_concurrently(&bs);
     CHECK_INT(fake_count(FAKE_OPEN), PIECES);
-    for (int at = 0; at < PIECES * FAKE_PIECE; at++) {
+    for (int at = 0; at < PIECES * MANY_ZEROES; at++) {
         CHECK_INT(fake_image_bytes(IMAGE, NULL)[at], 0);
     }
     gluster.close(&bs);
@@ -48,7 +48,7 @@ TEST(descriptors_for_zerofills_are_closed_when_they_are_idle)
 {
     BlockDriverState bs = { 0 };
 
-    node_with_image(&bs, PIECES * FAKE_PIECE);
+    node_with_image(&bs, PIECES * MANY_ZEROES);
     zero_concurrently(&bs);
     clock_pass(7);
     CHECK_INT(fake_open_files(), 1);
@@ -59,7 +59,7 @@ TEST(descriptors_for_zerofills_are_not_used_after_a_reconnection)
 {
     BlockDriverState bs = { 0 };
 
-    node_with_image(&bs, PIECES * FAKE_PIECE);
+    node_with_image(&bs, PIECES * MANY_ZEROES);
     zero_concurrently(&bs);
     fake_reconnect();
     clock_pass(3);
@@ -73,9 +73,9 @@ TEST(zerofills_take_turns_if_the_path_leads_to_another_file)
     BlockDriverState bs = { 0 };
     struct request *first, *second;
 
-    node_with_image(&bs, PIECES * FAKE_PIECE);
-    fake_image(IMAGE, FAKE_PIECE);
-    fake_image_fill(IMAGE, 0, FAKE_PIECE);
+    node_with_image(&bs, PIECES * MANY_ZEROES);
+    fake_image(IMAGE, MANY_ZEROES);
+    fake_image_fill(IMAGE, 0, MANY_ZEROES);
     fake_mode(FAKE_WHEN_RELEASED);
     first = request_start(loop_default(), zeroes(&bs, 1));
     fake_wait_for_held(1);
@@ -86,5 +86,16 @@ TEST(zerofills_take_turns_if_the_path_leads_to_another_file)
     CHECK_INT(request_finish(first), 0);
     CHECK_INT(request_finish(second), 0);
     CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], fake_byte(0));
+    gluster.close(&bs);
+}
+
+TEST(few_zeroes_are_written_as_data)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 1 << 20);
+    CHECK_INT(request_run((struct request){ .op = OP_ZERO, .bs = &bs, .bytes = 65536 }), -ENOTSUP);
+    CHECK_INT(request_run((struct request){ .op = OP_ZERO, .bs = &bs, .bytes = 66048 }), 0);
+    CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), 1);
     gluster.close(&bs);
 }

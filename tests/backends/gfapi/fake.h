@@ -109,6 +109,8 @@ void fake_release_all(void);
 /* --- Images --------------------------------------------------------------------------------------------- */
 
 #define FAKE_PIECE 4096
+/* So many bytes of zeroes need a zerofill: the driver has fewer written as data. */
+#define MANY_ZEROES (17 * FAKE_PIECE)
 
 /* Makes an image of @length bytes, all hole. */
 void fake_image(const char *path, int64_t length);

@@ -105,7 +105,7 @@ def zeroes_after_an_outage(t, piece):
 
 cases(
     "gluster/reboots",
-    [("small zeroes reach a brick that was down during the first zeroes", zeroes_after_an_outage, 65536)],
+    [("small zeroes reach a brick that was down during the first zeroes", zeroes_after_an_outage, 131072)],
     core=True,
     alone=True,
 )

@@ -13,6 +13,8 @@ from lib.cell import BUILD, spawn
 from lib.gluster import Gluster
 from lib.harness import Failure, Skip, check, check_equal, test, wait_for
 from lib.model import compare
+from lib.nbd import NO_HOLE, ZEROES, Client
+from lib.qmp import Daemon
 from lib.virtio import FLUSH, SECTOR, Disk, Mix, QueueGuest, Request, pausing_options
 from .test_outage import PausingGuest
 from .test_reboots import ThreadedDisk, Volume
@@ -85,7 +87,8 @@ def slow_seeks(pid):
             strace.terminate()
 
 
-def mixed_requests(t, has_slow_seeks=False):
+@test(alone=True)
+def zeroes_of_four_iothreads_leave_the_right_bytes_on_every_brick(t):
     with (
         Volume(t, "replica3") as volume,
         contextlib.ExitStack() as stack,
@@ -93,17 +96,10 @@ def mixed_requests(t, has_slow_seeks=False):
     ):
         t.gluster.cli("volume", "profile", volume.name, "start")
         disk = ThreadedDisk(t, stack, guest, volume, {"write-cache": "on"})
-        if has_slow_seeks:
-            stack.enter_context(slow_seeks(t.gluster.brick_pids(volume.name)[0]))
         for _ in range(3):
             disk.burst()
             disk.check()
         t.note(f"{disk.mix.done} requests; at the bricks: {dict(t.gluster.operations(volume.name))}")
-
-
-@test(alone=True)
-def zeroes_of_four_iothreads_leave_the_right_bytes_on_every_brick(t):
-    mixed_requests(t)
 
 
 @contextlib.contextmanager
@@ -130,10 +126,22 @@ def on_tmpfs(t):
 
 
 @test(alone=True)
-def zeroes_of_four_iothreads_leave_the_right_bytes_on_tmpfs(t):
+def concurrent_zeroes_leave_the_right_bytes_on_tmpfs(t):
     """A brick on tmpfs seeks, and then writes the zeroes. The delay lets a concurrent call get in between."""
-    with on_tmpfs(t) as (own, _):
-        mixed_requests(own, has_slow_seeks=True)
+    piece, count = 128 << 10, 32
+    with on_tmpfs(t) as (own, _), Volume(own, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
+        volume.create()
+        daemon.add(volume.node())
+        with Client(t.work, daemon.export()) as client, slow_seeks(own.gluster.brick_pids(volume.name)[0]):
+            for _ in range(3):
+                client.write(0, b"x" * 2 * piece * count)
+                for number in range(count):
+                    client.submit(ZEROES, 2 * number * piece, piece, flags=NO_HOLE)
+                check_equal([client.receive()[1] for _ in range(count)], [0] * count)
+                client.flush()
+                for brick in volume.bricks:
+                    found = own.gluster_bytes("a.img", volume.name, brick)
+                    compare((bytes(piece) + b"x" * piece) * count, found, f"brick {brick}")
 
 
 @test(alone=True)

@@ -74,17 +74,18 @@ def answers(daemon):
 
 @test(alone=True)
 def requests_are_answered_when_a_brick_was_away_for_a_moment(t):
+    """qcow2 shares its file with nobody, so the node sends its unflushed writes again."""
     t.gluster.volume("moment", "plain")
-    t.img("create", "-q", "-f", "raw", t.url(volume="moment"), "8M")
+    t.img("create", "-q", "-f", "qcow2", t.url(volume="moment"), "8M")
     with Daemon(t.cell, t.work) as daemon:
-        daemon.add(t.node(volume="moment"))
+        daemon.add({"driver": "qcow2", "node-name": "g", "file": t.node(volume="moment", node="file")})
         with Client(t.work, daemon.export(), timeout=PATIENCE) as client:
             guest = Guest(client, 1)
             for _ in range(5):
                 t.gluster.kill_brick("moment", 0)
                 t.gluster.restart_bricks("moment")
-                before = guest.ended
-                wait_for(lambda: guest.trouble or guest.ended > before + 20, PATIENCE + 5, "an answer")
+                goal = guest.ended - guest.errors + 20
+                wait_for(lambda: guest.trouble or guest.ended - guest.errors > goal, PATIENCE + 5, "answers")
             t.note(guest.stop())
             answers(daemon)
 
@@ -142,7 +143,7 @@ def disk_continues_when_a_full_volume_has_space_again(t):
 
 @test(alone=True)
 def guest_that_fills_a_volume_with_zeroes_continues_when_it_has_space_again(t):
-    """Zeroes must not reach the client's write-behind, or the flush of the pause fails."""
+    """The zeroes reach the client's write-behind, so the flush of the pause fails."""
     size = 72 << 20
     with small_volume(t) as (small, filler), PausingGuest(t.cell, t.work, 0) as guest:
         t.img("create", "-q", "-f", "raw", small.url("tiny", t.image()), str(size))
