@@ -33,7 +33,8 @@ use crate::invariant::OrBroken;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
-    glfs_close, glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_zerofill,
+    glfs_close, glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_pwritev,
+    glfs_zerofill,
 };
 
 /// The name of the seek call in errors.
@@ -329,7 +330,7 @@ impl File {
         // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the
         // client forget which bricks are good, and a concurrent write is lost. The C driver searches there
         // when it opens an image. Test: `block_status_behind_the_end_is_zero_and_searches_nothing`.
-        if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.stat()? {
+        if offset >= self.known_length() && offset >= self.stat()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
         match target {
@@ -483,19 +484,30 @@ impl File {
         }
     }
 
-    /// Tests whether the bricks accept a request of `bytes` bytes, by reading the start of the file into a
-    /// scratch buffer.
+    /// A lower bound of the length, in bytes. Does not contact a brick.
+    #[must_use]
+    pub fn known_length(&self) -> i64 {
+        self.known_length.load(Ordering::Relaxed)
+    }
+
+    /// Tests whether the bricks accept a request, by reading from `offset` on into `buffer`.
     ///
     /// # Errors
-    /// `EINVAL` if the bricks demand a larger alignment (`O_DIRECT`), else the server's; `ENOMEM`.
-    pub fn try_read(&self, bytes: usize) -> Result<(), Error> {
-        const OP: &str = "glfs_pread";
-        let mut buffer: Vec<u8> = Vec::new();
-        buffer.try_reserve_exact(bytes).map_err(|_| Error { op: OP, errno: Errno::ENOMEM })?;
+    /// `EINVAL` if the bricks demand a larger alignment (`O_DIRECT`), else the server's.
+    pub fn try_read(&self, buffer: &mut [u8], offset: i64) -> Result<(), Error> {
+        let (start, bytes) = (buffer.as_mut_ptr().cast(), buffer.len());
         // SAFETY: `fd` is valid (type invariant), and the buffer has room for `bytes` bytes.
-        self.call(OP, |fd| unsafe {
-            glfs_pread(fd, buffer.as_mut_ptr().cast(), bytes, 0, 0, ptr::null_mut())
-        })
+        self.call("glfs_pread", |fd| unsafe { glfs_pread(fd, start, bytes, offset, 0, ptr::null_mut()) })
+    }
+
+    /// Writes `data` to the start of a temporary file, for [`File::try_read`].
+    ///
+    /// # Errors
+    /// The server's.
+    pub fn try_write(&self, data: &[u8]) -> Result<(), Error> {
+        let element = libc::iovec { iov_base: data.as_ptr().cast_mut().cast(), iov_len: data.len() };
+        // SAFETY: `fd` is valid (type invariant), and the library only reads the element's bytes.
+        self.call("glfs_pwritev", |fd| unsafe { glfs_pwritev(fd, &raw const element, 1, 0, 0) })
     }
 
     /// Registers a call that changes the file but is not a write. The call counts as in flight until the

@@ -21,6 +21,7 @@ mod keeper;
 mod open;
 mod own_times;
 mod resize;
+mod sectors;
 mod state;
 mod status;
 mod unflushed;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::error::Error;
 use super::options::Options;
 use super::resize::{is_whole, SECTOR};
+use super::sectors::direct_alignment;
 use super::state::{Access, Gluster};
 use crate::backend::gfapi::{Connection, File, VolumeSpec};
 use crate::errno::{Errno, ToErrno};
@@ -154,27 +155,9 @@ fn open_file(connection: &Connection, options: &Options, access: Access) -> Resu
 fn node(file: Arc<File>, options: Options, access: Access, stats: &Stats) -> Gluster {
     // Smaller requests would let a format driver leave a file that ends within a sector. The C driver can't
     // read that sector.
-    let alignment = if access.direct { direct_alignment(&file) } else { SECTOR };
+    let alignment =
+        if access.direct { direct_alignment(&file, &options.path, access.writable) } else { SECTOR };
     Gluster::new(file, options, alignment, access, stats.clone())
-}
-
-/// Probes the request alignment, in bytes, that the bricks need when they bypass their page cache.
-///
-/// Returns 512 if the file's first block is a hole or preallocated: a read of any size succeeds there.
-// DIVERGES: the C driver takes 512 for granted, and can't read from disks with larger sectors.
-// Test: `limits_of_direct_access_follow_the_sectors_of_the_bricks`.
-fn direct_alignment(file: &File) -> u32 {
-    /// The sector sizes that disks have.
-    const SECTORS: [u32; 2] = [512, 4096];
-    for sector in SECTORS {
-        let bytes = usize::try_from(sector).unwrap_or(usize::MAX);
-        match file.try_read(bytes) {
-            Err(error) if error.errno() == Errno::EINVAL => {}
-            // Other errors are not about alignment, and the first request will report them.
-            Ok(()) | Err(_) => return sector,
-        }
-    }
-    4096
 }
 
 /// Whether `errno` means that the file can't be written, but may be readable.

@@ -212,6 +212,33 @@ TEST(limits_without_direct_access_are_those_of_the_c_driver)
     gluster.close(&bs);
 }
 
+TEST(limits_of_direct_access_are_exact_for_an_image_that_begins_with_a_hole)
+{
+    static const struct {
+        int64_t length, data;
+        unsigned flags, sector, alignment, files;
+    } cases[] = { { 8192, 0, QBR_O_RDWR, 4096, 4096, 1 }, { 8192, 0, QBR_O_RDWR, 512, 512, 1 },
+                  { 8192, 0, QBR_O_RDWR, 1, 512, 1 },     { 8704, 0, QBR_O_RDWR, 4096, 512, 0 },
+                  { 8192, 4096, 0, 4096, 4096, 0 },       { 8192, 4096, QBR_O_RDWR, 512, 512, 0 },
+                  { 8192, 0, 0, 512, 512, 0 } };
+
+    fake_holes_take_any_read();
+    for (unsigned i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
+        BlockDriverState bs = { 0 };
+        unsigned files = fake_count(FAKE_CREAT);
+
+        fake_sector(cases[i].sector);
+        fake_image(IMAGE, cases[i].length);
+        fake_image_fill(IMAGE, 4096, cases[i].data);
+        node_open_ok(&bs, IMAGE_URI, cases[i].flags | QBR_O_NOCACHE);
+        gluster.refresh_limits(&bs, NULL);
+        CHECK_INT(bs.limits.request_alignment, cases[i].alignment);
+        CHECK_INT(fake_count(FAKE_CREAT), files + cases[i].files);
+        CHECK_INT(fake_count(FAKE_UNLINK), fake_count(FAKE_CREAT));
+        gluster.close(&bs);
+    }
+}
+
 TEST(limits_of_direct_access_follow_the_sectors_of_the_bricks)
 {
     unsigned sector;

@@ -144,6 +144,8 @@ void fake_image_read_only(int error);
 void fake_write_behind(bool on);
 /* Sector size of the bricks: requests past their cache must be multiples of it. */
 void fake_sector(unsigned bytes);
+/* Except for reads of a hole, as on ext4. */
+void fake_holes_take_any_read(void);
 
 enum fake_seek {
     /* Finds data and holes. */

@@ -39,6 +39,7 @@ static struct fake_image *images;
 static unsigned sector = 512;
 static enum fake_seek seek_behaviour;
 static bool write_behind;
+static bool holes_take_any_read;
 
 /* --- With the lock -------------------------------------------------------------------------------------- */
 
@@ -176,7 +177,8 @@ ssize_t fake_read(struct glfs_fd *fd, const struct iovec *iov, int count, off_t 
     int i;
 
     fake_follow(image);
-    if (misaligned(fd, offset, total(iov, count))) {
+    if (misaligned(fd, offset, total(iov, count)) &&
+        !(holes_take_any_read && offset < ROOM && !image->data[offset / FAKE_PIECE])) {
         return -EINVAL;
     }
     rest = offset < image->length ? (size_t)(image->length - offset) : 0;
@@ -429,6 +431,13 @@ void fake_sector(unsigned bytes)
 {
     fake_acquire();
     sector = bytes;
+    fake_release_lock();
+}
+
+void fake_holes_take_any_read(void)
+{
+    fake_acquire();
+    holes_take_any_read = true;
     fake_release_lock();
 }
 

@@ -105,17 +105,24 @@ def zeroes_of_four_iothreads_leave_the_right_bytes_on_every_brick(t):
 @contextlib.contextmanager
 def on_tmpfs(t):
     """Yields a `t` whose Gluster has its bricks on a tmpfs of 64 MiB, and the mount point."""
+    with on_mount(t, "tmpfs", "-t", "tmpfs", "-o", "mode=755,size=64m", "bricks") as found:
+        yield found
+
+
+@contextlib.contextmanager
+def on_mount(t, name, *source):
+    """The same for any file system. `source`: the arguments of mount."""
     own = copy.copy(t)
-    own.gluster = Gluster(f"{t.gluster.name}-tmpfs", t.gluster.suite)
+    own.gluster = Gluster(f"{t.gluster.name}-{name}", t.gluster.suite)
     bricks = os.path.join(BUILD, "servers", "gluster", own.gluster.name, "bricks")
     own.gluster.destroy()
     os.makedirs(bricks)
     try:
         try:
-            subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755,size=64m", "bricks", bricks], check=True)
+            subprocess.run(["mount", *source, bricks], check=True)
             os.setxattr(bricks, "trusted.test", b"1")
         except (OSError, subprocess.CalledProcessError) as error:
-            raise Skip(f"no tmpfs with trusted attributes: {error}") from error
+            raise Skip(f"no {name} with trusted attributes: {error}") from error
         own.gluster.start(is_prepared=True)
         yield own, bricks
     finally:
