@@ -99,6 +99,8 @@ def main():
             .replace("/", " or ")
             .replace(" OR ", " or ")
             .replace(" AND ", " and ")
+            .replace(" WITH ", " with ")
+            .replace("-exception", " exception")
         )
         print(f"\nFiles: {os.path.relpath(crate, folder)}/*")
         print("Copyright: " + "\n  ".join(holders(crate, package)))
