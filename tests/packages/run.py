@@ -327,7 +327,8 @@ class Life:
             debian/rules override_dh_auto_configure
             CARGO_HOME=$PWD/build/home/cargo cargo fetch --locked --offline"""
         user = ("-u", "QBR_BUILD", "-u", "CARGO_HOME", "HOME=/packager")
-        self.tree.shell(*NOBODY, *user, "sh", "-ec", script, cwd="/packager")
+        certificates = "/etc/host-ca-certificates.crt"
+        self.tree.shell(*NOBODY, *user, "sh", "-ec", script, cwd="/packager", CARGO_HTTP_CAINFO=certificates)
 
     def installed_script_puts_the_drivers_into_a_qemu_tree(self):
         (source,) = [
