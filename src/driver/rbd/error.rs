@@ -12,6 +12,39 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::spare::Shortage;
 use crate::host::HostError;
 
+/// The client for whose sake a writer is refused.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum Rival {
+    /// It owns the lock, and refuses to release it.
+    #[error("image '{image}' is locked by {user}, which keeps the lock for itself: {}", Errno::EROFS)]
+    Keeper {
+        /// The image.
+        image: String,
+        /// The other client.
+        user: String,
+    },
+    /// It was there first, and the image is to have one writer.
+    #[error("image '{image}' is in use by {user}, and is to have one writer")]
+    Earlier {
+        /// The image.
+        image: String,
+        /// The other client.
+        user: String,
+    },
+    /// It writes to the image, and one of the two doesn't share it.
+    #[error(
+        "image '{image}' is in use by {user}, and two writers would corrupt it. To share it on purpose, give \
+         all its devices share-rw=on (<shareable/> in libvirt), or run 'rbd config image set IMAGE \
+         rbd_default_map_options rw'"
+    )]
+    Writer {
+        /// The image.
+        image: String,
+        /// The other client.
+        user: String,
+    },
+}
+
 /// A failure, with what its user needs to know.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -181,36 +214,9 @@ pub enum Error {
         /// The client that holds the lock.
         holder: String,
     },
-    /// The owner of the lock refuses to release it.
-    #[error("image '{image}' is locked by {holder}, which keeps the lock for itself: {errno}")]
-    LockRefused {
-        /// The image.
-        image: String,
-        /// The client that holds the lock.
-        holder: String,
-        /// Its answer.
-        errno: Errno,
-    },
-    /// The image is to have one writer, and another client was there first.
-    #[error("image '{image}' is in use by {user}, and is to have one writer")]
-    InUse {
-        /// The image.
-        image: String,
-        /// The other client.
-        user: String,
-    },
-    /// Another client writes to the image, and one of the two doesn't share it.
-    #[error(
-        "image '{image}' is in use by {user}, and two writers would corrupt it. To share it on purpose, give \
-         all its devices share-rw=on (<shareable/> in libvirt), or run 'rbd config image set IMAGE \
-         rbd_default_map_options rw'"
-    )]
-    SecondWriter {
-        /// The image.
-        image: String,
-        /// The other client.
-        user: String,
-    },
+    /// Another client was there first.
+    #[error(transparent)]
+    Rival(#[from] Rival),
     /// A rollback would replace the data under the live owner of the lock.
     #[error("image '{image}' is in use by {holder}, and can't be rolled back")]
     RollbackInUse {
@@ -315,15 +321,11 @@ impl ToErrno for Error {
             | Self::Create { errno, .. }
             | Self::Snapshot { errno, .. }
             | Self::Resize { errno, .. }
-            | Self::LockRefused { errno, .. }
             | Self::Blocklist { errno, .. }
             | Self::Errno(errno) => *errno,
             Self::ParentLoop | Self::TooManyParents(_) => Errno::from_code(libc::ELOOP),
             Self::NoSnapshot { .. } => Errno::ENOENT,
-            Self::InUse { .. }
-            | Self::SecondWriter { .. }
-            | Self::RollbackInUse { .. }
-            | Self::GrowthInUse { .. } => Errno::EROFS,
+            Self::Rival(_) | Self::RollbackInUse { .. } | Self::GrowthInUse { .. } => Errno::EROFS,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::Replaced { .. } => Errno::from_code(libc::ESTALE),
@@ -385,8 +387,12 @@ impl Error {
             Self::Connect { errno, .. } if errno.code() == libc::ETIMEDOUT => {
                 Some("No monitor has answered. The Ceph option 'client_mount_timeout' says how long to wait.")
             }
-            Self::LockRefused { .. } => Some("Is a VM on the host with that address using the image?"),
-            Self::InUse { .. } => Some("'rbd status' lists the clients that have the image open."),
+            Self::Rival(Rival::Keeper { .. }) => {
+                Some("Is a VM on the host with that address using the image?")
+            }
+            Self::Rival(Rival::Earlier { .. }) => {
+                Some("'rbd status' lists the clients that have the image open.")
+            }
             _ => None,
         }
     }

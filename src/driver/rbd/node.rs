@@ -396,9 +396,7 @@ fn snapshot_error(what: &'static str, name: &[u8], error: Error) -> Error {
         Error::Feature(_)
         | Error::SnapshotEncryption(_)
         | Error::LockHeld { .. }
-        | Error::LockRefused { .. }
-        | Error::InUse { .. }
-        | Error::SecondWriter { .. }
+        | Error::Rival(_)
         | Error::RollbackInUse { .. }
         | Error::Restart(Restart::LockLost)
         | Error::Blocklist { .. }

@@ -22,9 +22,10 @@ pub enum Access {
 }
 
 /// QEMU's permission to write to a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Writing {
     /// Nothing may write.
+    #[default]
     None,
     /// A writer tolerates others, as an export, a tool on a raw image, and a device with `share-rw=on` do.
     Shared,

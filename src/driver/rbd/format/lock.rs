@@ -75,7 +75,7 @@ pub struct Locker {
 }
 
 /// What `get_info` answers.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Info {
     /// The holders of the lock.
     pub lockers: Vec<Locker>,

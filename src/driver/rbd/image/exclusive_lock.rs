@@ -68,7 +68,7 @@ pub(super) struct ExclusiveLock {
     reported: Mutex<Option<String>>,
     /// Locked while block status tries to acquire the lock.
     status_attempt: RwLock<()>,
-    /// Locked during [`Owner::arrive`]. Lock order: before the write context.
+    /// Locked during [`Owner::call_roll`]. Lock order: before the write context.
     arrival: RwLock<()>,
     /// When the last attempt to prepare a write began that has timed out.
     timed_out: Mutex<Option<Instant>>,
@@ -81,18 +81,9 @@ impl ExclusiveLock {
         cache: Arc<Cache>,
         refresh: Arc<Refresh>,
     ) -> Self {
-        let (ownership, reported, status_attempt) = (AtomicU64::new(0), Mutex::new(None), RwLock::new(()));
-        Self {
-            state,
-            objects,
-            cache,
-            refresh,
-            ownership,
-            reported,
-            status_attempt,
-            arrival: RwLock::new(()),
-            timed_out: Mutex::new(None),
-        }
+        let (ownership, reported, timed_out) = Default::default();
+        let (status_attempt, arrival) = (RwLock::new(()), RwLock::new(()));
+        Self { state, objects, cache, refresh, ownership, reported, status_attempt, arrival, timed_out }
     }
 
     fn owner(&self) -> &Arc<Owner> {
@@ -114,29 +105,32 @@ impl ExclusiveLock {
         Ok(guard)
     }
 
-    /// Runs [`Owner::arrive`] for no request.
+    /// Runs [`Owner::call_roll`] for no request. A refusal is left to whoever wants to write.
     ///
     /// # Errors
     /// Those of that function.
     pub(super) async fn arrive<T>(&self, rq: &Request, waiter: T) -> Result<Option<Duration>, Error> {
         let _turn = self.arrival.write(rq).await?;
-        self.owner().arrive(rq, true, waiter).await.inspect_err(|error| self.report(error))
+        match self.owner().call_roll(rq, true, waiter).await {
+            Err(Error::Rival(_)) => Ok(None),
+            result => result.inspect_err(|error| self.report(error)),
+        }
     }
 
     /// Returns when no other writer can refuse this node any more, or after one roll call unless it `waits`.
     /// The caller has no guard.
     ///
     /// # Errors
-    /// As [`Owner::check_admission`] and [`Owner::arrive`].
+    /// As [`Owner::call_roll`].
     pub(super) async fn admit(&self, rq: &Request, waits: bool) -> Result<(), Error> {
         let (owner, came, _waiting) = (self.owner(), Instant::now(), rq.wait_for(Wait::Lock));
         let attempts = async {
-            while !owner.check_admission()? {
+            while !owner.policy().check_admission()? {
                 let seen = owner.watcher.lock_notifications();
                 self.working_watch(rq).await?;
-                match owner.arrive(rq, waits && !self.state.config().aborts_on_full, ()).await? {
+                match owner.call_roll(rq, waits && !self.state.config().aborts_on_full, ()).await? {
                     Some(pause) if waits => owner.watcher.wait_for_lock_notification(rq, seen, pause).await?,
-                    _ => return owner.check_admission().map(drop),
+                    _ => return owner.policy().check_admission().map(drop),
                 }
             }
             Ok(())
@@ -310,7 +304,7 @@ impl ExclusiveLock {
             journal::check_primary(rq, self.state.header()).await?;
         }
         if self.owner().policy().withholds_lock() {
-            if let Some(pause) = self.owner().call_roll(rq, true).await? {
+            if let Some(pause) = self.owner().call_roll(rq, true, ()).await? {
                 self.owner().jobs.add_after(Job::Claim, pause);
                 return Ok(());
             }
@@ -433,52 +427,42 @@ impl ExclusiveLock {
     /// As [`Owner::try_acquire`]; `EBUSY` if the main loop has waited for [`MAIN_LOOP_TIMEOUT`].
     async fn acquire(&self, rq: &Request, context: &mut WriteContext, motive: Motive) -> Result<(), Error> {
         debug_assert!(!motive.is_optional(), "{motive:?} must not wait for the lock");
-        let acquired = self.repeat_attempts(rq, context, Attempts::new(motive)).await;
+        let (mut attempts, mut waited) = (Attempts::new(motive), Duration::ZERO);
+        // A map from an earlier ownership is outdated.
+        context.map = None;
+        let repeat = async {
+            while rq.is_coroutine() || waited <= MAIN_LOOP_TIMEOUT {
+                self.owner().transition(Event::Acquire);
+                let seen = self.owner().watcher.lock_notifications();
+                let Some(watch) = self.working_watch(rq).await? else { continue };
+                let Next::Wait(timeout) = self.try_acquire(rq, context, watch, &mut attempts).await? else {
+                    return Ok(());
+                };
+                let begun = Instant::now();
+                self.owner().watcher.wait_for_lock_notification(rq, seen, timeout).await?;
+                waited = waited.saturating_add(begun.elapsed());
+            }
+            Err(Errno::EBUSY.into())
+        };
+        let acquired = repeat.await;
         if acquired.is_err() {
             self.give_up_acquiring(rq).await;
         }
         acquired
     }
 
-    async fn repeat_attempts(
-        &self,
-        rq: &Request,
-        context: &mut WriteContext,
-        mut attempts: Attempts,
-    ) -> Result<(), Error> {
-        let mut waited = Duration::ZERO;
-        // A map from an earlier ownership is outdated.
-        context.map = None;
-        loop {
-            self.owner().transition(Event::Acquire);
-            let seen = self.owner().watcher.lock_notifications();
-            match self.try_acquire(rq, context, &mut attempts).await? {
-                Next::Acquired => return Ok(()),
-                Next::Again => {}
-                Next::Wait(timeout) => {
-                    let begun = Instant::now();
-                    self.owner().watcher.wait_for_lock_notification(rq, seen, timeout).await?;
-                    waited = waited.saturating_add(begun.elapsed());
-                }
-            }
-            if !rq.is_coroutine() && waited > MAIN_LOOP_TIMEOUT {
-                return Err(Errno::EBUSY.into());
-            }
-        }
-    }
-
     async fn try_acquire(
         &self,
         rq: &Request,
         context: &mut WriteContext,
+        watch: u64,
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
-        let Some(watch) = self.working_watch(rq).await? else { return Ok(Next::Again) };
         let mut cookie = self.owner().cookie.write(rq).await?;
         if self.owner().watcher.working_handle() != Some(watch) {
             // The watcher has renewed the cookie already, and would not do so again for a lock with the old
             // handle.
-            return Ok(Next::Again);
+            return Ok(Next::AGAIN);
         }
         let asked = clock::since_boot();
         let taken = self.owner().try_acquire(rq, watch, &mut cookie, attempts).await;
@@ -524,7 +508,7 @@ impl ExclusiveLock {
         if loaded.is_err() || !owner.policy().withholds_lock() {
             self.unlock(rq, context).await;
         }
-        loaded.map(|()| Next::Again)
+        loaded.map(|()| Next::AGAIN)
     }
 
     /// Refreshes, and loads the object map. The caller has the exclusive guard, and the cluster has granted
@@ -559,7 +543,6 @@ impl ExclusiveLock {
         if self.state.needs_replay() {
             journal::check_primary(rq, self.state.header()).await?;
         }
-        let mut cookie = owner.cookie.write(rq).await?;
         let Some(watch) = owner.watcher.working_handle() else { return Ok(()) };
         // A new lock would pass for the proof that no other client has had it.
         owner.header.check_not_blocklisted()?;
@@ -568,13 +551,7 @@ impl ExclusiveLock {
         }
         owner.policy().want(Motive::Use);
         guard.map = None;
-        let asked = clock::since_boot();
-        let taken = owner.try_acquire(rq, watch, &mut cookie, &mut Attempts::new(Motive::Use)).await;
-        drop(cookie);
-        let taken = match taken {
-            Ok(Next::Acquired) => self.post_acquire(rq, &mut guard, asked).await,
-            other => other,
-        };
+        let taken = self.try_acquire(rq, &mut guard, watch, &mut Attempts::new(Motive::Use)).await;
         if !matches!(taken, Ok(Next::Acquired)) {
             self.give_up_acquiring(rq).await;
         }

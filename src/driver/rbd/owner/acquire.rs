@@ -13,16 +13,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
-use super::policy::{Holder, Motive, Refusal, Step};
+use super::policy::{Holder, Motive, Step};
 use super::{trust, Owner};
 use crate::backend::rados::{Canceller, ReadOp};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::share;
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::error::{is_full, Error, Rival};
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
-use crate::driver::rbd::jobs::{self, Job};
+use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{clock, spawn_blocking, Request};
@@ -35,8 +35,6 @@ pub(super) const ROLL_CALL_TIMEOUT: u64 = 1000;
 const NOTIFY_TIMEOUT: u64 = 1000;
 /// How long to wait for an owner that has promised to release the lock, before the request is repeated.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait before an owner that hasn't answered is asked again.
-const RETRY: Duration = Duration::from_secs(1);
 /// How long the request is repeated after an owner's first refusal to release the lock (`EROFS`).
 // DIVERGES: a short refusal fails no write. A mistaken `rbd rm` refuses while it looks for watchers. With
 // librbd the write fails with EROFS. Test: `rbd_owner_that_refuses_for_a_moment_makes_no_write_fail`.
@@ -45,26 +43,21 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 // DIVERGES: librbd leaves the time to the monitors, whose default is an hour. A host that returns later
 // overwrites flushed data. Test: `late_host_overwrites_nothing_after_the_default_time_of_the_monitors`.
 const BLOCKLIST_SECONDS: u32 = 30 * 24 * 3600;
+/// After how many handovers by the same client the user is warned. A migration and the way back take fewer.
+const TURNS: u32 = 3;
 
 /// The next step after an attempt to acquire the lock.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// This client has acquired the lock.
     Acquired,
-    /// Try again at once.
-    Again,
     /// Try again after a notification about the lock, or after this timeout.
     Wait(Duration),
 }
 
 impl Next {
-    fn after(pause: Duration) -> Self {
-        if pause.is_zero() {
-            Self::Again
-        } else {
-            Self::Wait(pause)
-        }
-    }
+    /// Try again at once.
+    pub(crate) const AGAIN: Self = Self::Wait(Duration::ZERO);
 }
 
 /// What the attempts of one acquisition have in common.
@@ -101,7 +94,7 @@ impl Owner {
         if after.is_stale() && !before.is_stale() {
             if before == State::Releasing {
                 // A release has just failed, so pause before the next attempt.
-                self.jobs.add_after(Job::ReleaseStale, jobs::RETRY);
+                self.jobs.add_after(Job::ReleaseStale, RETRY);
             } else {
                 self.jobs.add(Job::ReleaseStale);
             }
@@ -186,15 +179,14 @@ impl Owner {
         cookie: &mut Cookie,
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
-        self.check_not_refused()?;
         let (motive, withholds_lock) = (attempts.motive, self.policy().withholds_lock());
         if motive == Motive::Claim && !withholds_lock {
             return Err(Errno::ECANCELED.into());
         }
         let waits_for_space = motive.waits_for_space(self.settings.config().aborts_on_full);
         if self.policy().is_newcomer() {
-            if let Some(pause) = self.call_roll(rq, waits_for_space).await? {
-                return Ok(Next::after(pause));
+            if let Some(pause) = self.call_roll(rq, waits_for_space, ()).await? {
+                return Ok(Next::Wait(pause));
             }
         }
         let may_wait = !motive.is_optional() || withholds_lock;
@@ -220,8 +212,9 @@ impl Owner {
         };
         let owner_id = client_of((owner, owners_watch));
         let is_own = self.header.is_own(owner_id.instance);
-        let motive =
-            if share::is_of_this_process(owner_id.instance) { motive.within_process() } else { motive };
+        // Another node of this process is the same tool.
+        let is_same_tool = motive == Motive::Growth && share::is_of_this_process(owner_id.instance);
+        let motive = if is_same_tool { Motive::Write } else { motive };
         if motive.is_optional() {
             return Ok(Next::Wait(RETRY));
         }
@@ -256,7 +249,7 @@ impl Owner {
         };
         if holder == Holder::Dead && !is_own {
             if let Some(pause) = self.doubt_watchers(rq, requested, Some(owner_id), waits_for_space).await? {
-                return Ok(Next::after(pause));
+                return Ok(Next::Wait(pause));
             }
         }
         match motive.step(holder) {
@@ -273,12 +266,12 @@ impl Owner {
             Step::Break if is_own => {
                 *cookie = Some(watch);
                 let is_renewed = self.set_cookie(rq, &owner.cookie, watch).await?;
-                Ok(if is_renewed { Next::Acquired } else { Next::Again })
+                Ok(if is_renewed { Next::Acquired } else { Next::AGAIN })
             }
             Step::Break if self.break_lock(rq, owner, &info, may_wait).await? => {
                 self.acquire_if_free(rq, watch, cookie, may_wait).await
             }
-            Step::Break => Ok(Next::Again),
+            Step::Break => Ok(Next::AGAIN),
         }
     }
 
@@ -291,11 +284,8 @@ impl Owner {
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         if code == 0 {
-            if !mem::replace(&mut attempts.is_promised, true)
-                && !self.policy().is_read_only()
-                && self.turns.count(id.instance)
-            {
-                self.warn_of_second_writer(owner);
+            if !mem::replace(&mut attempts.is_promised, true) && !self.policy().is_read_only() {
+                self.count_turn(owner, id.instance);
             }
             return Ok(Next::Wait(RELEASE_TIMEOUT));
         }
@@ -303,7 +293,8 @@ impl Owner {
         // snapshots of all images of the group.
         let is_refused = code.saturating_neg() == libc::EROFS;
         if is_refused && (attempts.motive == Motive::Claim || self.refused_for(id) >= REFUSAL_TIMEOUT) {
-            return Err(self.refuse(Refusal::Kept(describe(owner))));
+            let rival = Rival::Keeper { image: self.header.text(), user: describe(owner) };
+            return Err(self.policy().refuse(rival));
         }
         Ok(Next::Wait(RETRY))
     }
@@ -321,9 +312,16 @@ impl Owner {
         refused.get_or_insert_with(|| (owner, Instant::now())).1.elapsed()
     }
 
+    /// Counts that a client hands the lock over on request, and warns once at most.
     // DIVERGES: a lock that goes back and forth gives a warning. librbd says nothing.
     // Test: `rbd_lock_that_goes_back_and_forth_gives_each_writer_one_warning`.
-    fn warn_of_second_writer(&self, other: &Locker) {
+    fn count_turn(&self, other: &Locker, instance: u64) {
+        let mut last = self.turns.lock();
+        let turns = if last.0 == instance || last.1 >= TURNS { last.1.saturating_add(1) } else { 1 };
+        *last = (instance, turns);
+        if turns != TURNS {
+            return;
+        }
         self.header.stats.warning(&format!(
             "rbd image '{}' passes its exclusive lock back and forth with {}. If that is a second VM, stop \
              one of them: together they destroy the file system. The setting \
@@ -331,11 +329,6 @@ impl Owner {
             self.header.text(),
             describe(other)
         ));
-    }
-
-    /// The client that owned the lock at the last [`Owner::try_acquire`].
-    pub(crate) fn other_owner(&self) -> Option<String> {
-        self.other_owner.lock().clone()
     }
 
     /// Changes the lock. In a full pool that may fail, unless it `may_wait`.
@@ -359,7 +352,7 @@ impl Owner {
         let call = lock::lock(&lock::auto_cookie(watch), lock::AUTO_TAG);
         match self.call(rq, &call, may_wait).await {
             Err(errno) if errno.is_denied() || is_full(errno) && !may_wait => Err(errno.into()),
-            Err(errno) if errno == Errno::EBUSY => Ok(Next::Again),
+            Err(errno) if errno == Errno::EBUSY => Ok(Next::AGAIN),
             // An existing lock is held by exactly this client and watch.
             Err(errno) if errno != Errno::EEXIST => {
                 // The OSD may have granted the lock although its reply was lost.

@@ -1,101 +1,117 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a node does about the other clients when it gets a writer, without the map option `exclusive`.
+//! The *roll call* of a node that gets a writer: it finds the clients that were there first, and asks nobody
+//! for the lock. Source: RBD format document, section 12.10.
 //!
-//! A roll call finds a writer that was there first. Two nodes that arrive at the same moment may both be
-//! refused, as with locks on files.
-//!
-//! A VM that restarts after its host was cut off may only read its disk for a long time. The old VM must be
-//! blocklisted all the same before its host returns.
+//! Two nodes that arrive at the same moment may both be refused, as with locks on files. A watch alone may be
+//! that of an idle VM or of a reader. So its client refuses nobody, and gets the lock whenever it asks.
 
 use std::time::{Duration, Instant};
 
-use super::acquire::{client_of, describe};
-use super::policy::Admission;
+use super::acquire::{client_of, describe, ROLL_CALL_TIMEOUT};
+use super::policy::Role;
 use super::Owner;
-use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::notify::ClientId;
+use crate::driver::rbd::error::{Error, Rival};
+use crate::driver::rbd::format::lock::Info;
+use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
 use crate::driver::rbd::jobs::RETRY;
 use crate::host::Request;
 
+/// The result with which a client acknowledges a roll call. Any other acknowledgement is [`Role::Unknown`].
+const ANSWERS: [(Role, i32); 4] = [
+    (Role::Reader, 0),
+    (Role::Writer, -libc::EBUSY),
+    (Role::Alone, -libc::ETXTBSY),
+    (Role::Keeper, -libc::EROFS),
+];
+
+impl Role {
+    /// The result in the acknowledgement; `None` for an empty one.
+    pub(crate) fn answer(self) -> Option<i32> {
+        ANSWERS.iter().find(|(role, _)| *role == self).map(|(_, result)| *result)
+    }
+
+    fn decode(payload: &[u8]) -> Self {
+        let answer = decode_response(payload).ok().flatten();
+        ANSWERS.iter().find(|(_, result)| Some(*result) == answer).map_or(Self::Unknown, |(role, _)| *role)
+    }
+}
+
 impl Owner {
-    /// Decides on the [`Admission`] if it is due, and breaks the lock of a dead owner. Returns a pause if
-    /// that has to be repeated: the owner is silent, or this client has no watch. Drops `waiter` as soon as
-    /// the other clients have answered. Needs no guard.
+    /// Makes the roll call as far as it is due, and decides on the admission. Returns a pause if that has to
+    /// be repeated: the lock's owner is silent, and so is dead or slow; a full pool may hide other clients;
+    /// or this client has no watch. Drops `waiter` before it waits for a dead owner. Needs no guard.
     ///
     /// # Errors
-    /// As [`Owner::doubt_watchers`] and [`Owner::break_lock`].
+    /// `EROFS` if another client refuses the node; as [`Owner::doubt_watchers`] and [`Owner::break_lock`].
     // DIVERGES: a second writer is refused unless both share the image. With librbd both write in turn.
     // Test: `rbd_second_writer_is_refused_unless_both_share`.
-    pub(crate) async fn arrive<T>(
+    pub(crate) async fn call_roll<T>(
         &self,
         rq: &Request,
         waits_for_space: bool,
         waiter: T,
     ) -> Result<Option<Duration>, Error> {
-        let admission = self.policy().admission();
-        let info = self.header.lock_info(rq).await?;
-        let is_other = |id: ClientId| !self.header.is_own(id.instance);
-        let owner =
-            info.auto_owner().map(|owner| (owner.0, client_of(owner))).filter(|(_, id)| is_other(*id));
-        if admission != Admission::Due && (owner.is_none() || admission != Admission::Granted) {
+        self.policy().check_admission()?;
+        if self.policy().has_called_roll() {
+            return Ok(None);
+        }
+        let (is_judged, is_exclusive) = (self.policy().is_judged(), self.settings.config().is_exclusive);
+        let info =
+            if is_judged || !is_exclusive { self.header.lock_info(rq).await? } else { Info::default() };
+        let is_other = |id: &ClientId| !self.header.is_own(id.instance);
+        let owner = info.auto_owner().map(|owner| (owner.0, client_of(owner))).filter(|(_, id)| is_other(id));
+        if !is_judged && !is_exclusive && owner.is_none() {
             return Ok(None);
         }
         *self.other_owner.lock() = owner.map(|(owner, _)| describe(owner));
         let requested = Instant::now();
-        let Some(roll) = self.roll(rq).await? else { return Ok(Some(RETRY)) };
-        // The owner may answer a later roll call.
-        let doubtful = owner.filter(|(_, id)| !roll.answered.iter().any(|(who, _)| who == id));
-        {
-            let mut policy = self.policy();
-            // A later writer has the lock if this client was silent during its roll call.
-            let counts =
-                |who: ClientId| policy.may_be_earlier(who.instance) || owner.is_some_and(|(_, id)| id == who);
-            let rival = roll
-                .answered
-                .iter()
-                .find(|(who, role)| is_other(*who) && counts(*who) && policy.conflicts_with(*role));
-            match rival.map(|(who, _)| *who) {
-                _ if policy.admission != Admission::Due => {}
-                Some(who) => {
-                    let owner = owner.filter(|(_, id)| id.instance == who.instance);
-                    let name =
-                        owner.map_or_else(|| format!("client.{}", who.instance), |(it, _)| describe(it));
-                    policy.admission = Admission::Refused(name);
-                    return Ok(None);
-                }
-                None if doubtful.is_none() => policy.admission = Admission::Granted,
-                None => {
-                    let unanswered = roll.silent.iter().copied().chain(doubtful.map(|(_, id)| id));
-                    policy.await_answers(unanswered.map(|id| id.instance));
-                }
-            }
-        }
-        drop(waiter);
-        let Some((owner, id)) = doubtful else { return Ok(None) };
-        if roll.has(id) {
+        let answers = self.header.notify(rq, &Message::RollCall, ROLL_CALL_TIMEOUT).await;
+        let reply = Reply::decode(answers.bytes())?;
+        // A list of watchers without this client may lack others, too.
+        if !self.client().is_some_and(|client| reply.was_watching(client)) {
             return Ok(Some(RETRY));
         }
-        let pause = self.doubt_watchers(rq, requested, Some(id), waits_for_space).await?;
-        if pause.is_none() {
-            if !self.policy().wants_for_writer() {
-                return Ok(None);
+        let as_owner = |who: &ClientId| owner.filter(|(_, id)| id.instance == who.instance).map(|it| it.0);
+        let mut roles: Vec<_> = reply.acks.iter().map(|(who, ack)| (*who, Role::decode(ack))).collect();
+        roles.retain(|(who, role)| is_other(who) && *role != Role::Reader);
+        // The owner comes first, as the lock has its address.
+        roles.sort_by_key(|(who, _)| as_owner(who).is_none());
+        let is_rival = |(who, role): &&_| self.policy().is_refused_by(who, *role, as_owner(who).is_some());
+        if let Some((who, role)) = roles.iter().find(is_rival).filter(|_| is_judged) {
+            let image = self.header.text();
+            let user = as_owner(who).map_or_else(|| format!("client.{}", who.instance), describe);
+            return Err(self.policy().refuse(match role {
+                _ if !is_exclusive => Rival::Writer { image, user },
+                Role::Keeper => Rival::Keeper { image, user },
+                _ => Rival::Earlier { image, user },
+            }));
+        }
+        let silent = || reply.timeouts.iter().copied().filter(is_other);
+        self.policy().await_answers(silent().chain(owner.map(|(_, id)| id)));
+        if silent().any(|who| as_owner(&who).is_some()) {
+            return Ok(Some(RETRY));
+        }
+        let absent = owner.filter(|(_, id)| !reply.was_watching(*id));
+        let _waiter = absent.is_none().then_some(waiter);
+        if absent.is_none() && is_judged {
+            self.policy().find_no_owner();
+        }
+        if absent.is_some() || is_judged && is_exclusive {
+            let absent = absent.map(|(_, id)| id);
+            if let Some(pause) = self.doubt_watchers(rq, requested, absent, waits_for_space).await? {
+                return Ok(Some(pause));
             }
-            self.break_lock(rq, owner, &info, false).await?;
         }
-        Ok(Some(pause.unwrap_or_default()))
-    }
-
-    /// Whether the node may change data. False until [`Owner::arrive`] has decided.
-    ///
-    /// # Errors
-    /// [`Error::SecondWriter`].
-    pub(crate) fn check_admission(&self) -> Result<bool, Error> {
-        let admission = self.policy().admission();
-        match admission {
-            Admission::Refused(user) => Err(Error::SecondWriter { image: self.header.text(), user }),
-            admission => Ok(admission == Admission::Granted),
+        // A VM that restarts after its host was cut off may only read for a long time. The old VM has to be
+        // blocklisted all the same before its host returns.
+        if let Some((owner, _)) = absent.filter(|_| self.policy().wants_for_writer()) {
+            return self.break_lock(rq, owner, &info, false).await.map(|_| Some(Duration::ZERO));
         }
+        let earlier: Vec<_> = roles.iter().map(|(who, _)| *who).chain(silent()).collect();
+        self.header.stats.event(format_args!("{} other clients were there first", earlier.len()));
+        self.policy().admit(earlier);
+        Ok(None)
     }
 }

@@ -13,21 +13,18 @@ pub(super) mod object_map;
 pub(super) mod policy;
 mod quiesce;
 pub(super) mod requests;
-mod roll_call;
 pub(super) mod snapshot_maps;
 mod trust;
-mod turns;
 pub(super) mod watch;
 
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
-use lock::{Cookie, ManagedLock};
-use policy::{Admission, Facts, Policy};
+use lock::{Cookie, ManagedLock, State};
+use policy::{Facts, Policy};
 use requests::Requests;
 use trust::Trust;
-use turns::Turns;
 use watch::ImageWatcher;
 
 use super::cluster::header::Header;
@@ -59,13 +56,14 @@ pub(super) struct Owner {
     pub(super) watcher: ImageWatcher,
     pub(super) jobs: JobQueue,
     /// The client that owned the lock at the last attempt to acquire it, for messages.
-    other_owner: Mutex<Option<String>>,
+    pub(super) other_owner: Mutex<Option<String>>,
     /// The owner that refuses to release the lock, and since when.
     refused: Mutex<Option<(ClientId, Instant)>>,
     /// Held while a list of watchers is judged. Lock order: after the cookie.
     renewal: RwLock<Renewal>,
     policy: Mutex<Policy>,
-    turns: Turns,
+    /// The client that has last handed the lock over on request, and how often it has done so.
+    turns: Mutex<(u64, u32)>,
     /// The requests that this client has forwarded, each with its result once the owner has notified it.
     forwarded: Mutex<HashMap<RequestId, Option<i32>>>,
     pub(super) requests: Arc<Requests>,
@@ -86,7 +84,7 @@ impl Owner {
             refused: Mutex::default(),
             renewal: RwLock::new(Renewal::Unknown),
             policy: Mutex::default(),
-            turns: Turns::default(),
+            turns: Mutex::default(),
             forwarded: Mutex::default(),
             requests: Arc::default(),
         }
@@ -96,22 +94,22 @@ impl Owner {
     pub(super) fn policy(&self) -> MutexGuard<'_, Policy> {
         let (config, readiness) = (self.settings.config(), &self.header.readiness);
         let mut policy = self.policy.lock();
-        policy.facts = Facts {
-            // Under the mutex, so that a motive for a free lock can't replace that of a later acquisition.
-            state: self.lock.state(),
+        // Under the mutex, so that a motive for a free lock can't replace that of a later acquisition.
+        let state = self.lock.state();
+        policy.update(Facts {
+            state,
             is_exclusive: config.is_exclusive,
-            is_shared: config.is_shared,
+            is_shared: state == State::Disabled || config.is_shared && !config.is_exclusive,
             is_down: readiness.has(Reason::Down),
             needs_replay: readiness.has(Reason::NeedsReplay),
             is_current: readiness.is_ready_but_for_any([Reason::NotLocked, Reason::NeedsReplay].into_iter()),
-        };
-        policy.check();
+        });
         policy
     }
 
     /// Whether the node may change data without another look at the policy. Cheap enough for each write.
     pub(super) fn is_admitted(&self) -> bool {
-        self.policy.lock().admission == Admission::Granted
+        self.policy.lock().is_admitted()
     }
 
     /// See [`Policy::begin_write`]. Cheap enough for each write.

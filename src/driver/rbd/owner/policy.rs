@@ -11,12 +11,13 @@
 //! image to probe its format: with a journal, it has the lock before its rollback. A tool whose growth was
 //! refused still writes its tables, and requests the lock for that write.
 
-use std::collections::HashSet;
 use std::mem;
 use std::time::{Duration, Instant};
 
 use super::lock::State;
+use crate::driver::rbd::error::{Error, Rival};
 use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::notify::ClientId;
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::refusal::{Access, Writing};
 
@@ -99,15 +100,6 @@ impl Motive {
             || !aborts_on_full && matches!(self.step(Holder::Silent), Step::Wait | Step::Request)
     }
 
-    /// The motive beside an owner that is another node of this process, and so is the same tool.
-    pub(super) fn within_process(self) -> Self {
-        if self == Self::Growth {
-            Self::Write
-        } else {
-            self
-        }
-    }
-
     /// Whether the client can do without the lock.
     pub(crate) fn is_optional(self) -> bool {
         self.step(Holder::Live) == Step::Skip
@@ -136,7 +128,7 @@ pub(crate) enum Release {
 pub(crate) enum Role {
     /// The client has no writer.
     Reader,
-    /// It has a writer that tolerates others. Versions up to 0.7.5 say this of each writer.
+    /// It has a writer that tolerates others.
     Writer,
     /// It has a writer that tolerates no other.
     Alone,
@@ -146,34 +138,17 @@ pub(crate) enum Role {
     Unknown,
 }
 
-/// The client that was there first, by its name for messages.
-#[derive(Debug, Clone)]
-pub(super) enum Refusal {
-    /// It keeps the lock.
-    Kept(String),
-    /// It owns the lock, or has a writer.
-    InUse(String),
-}
-
-/// Whether a device, an export or a job has QEMU's permission to write to the node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Writer {
-    #[default]
-    None,
-    /// QEMU has prepared the permission, and may still abort the change.
-    Prepared,
-    Committed,
-}
-
 /// Whether the node may change data, as far as other writers are concerned.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) enum Admission {
-    #[default]
-    Granted,
+#[derive(Debug, Clone, Default)]
+enum Admission {
+    /// No guest has run on the node, here or on the source of a migration.
+    NoWriter,
     /// The node has a new writer, and no roll call has decided yet.
     Due,
-    /// This client was there first. That is final: what the node's writer knows of the disk is outdated.
-    Refused(String),
+    #[default]
+    Granted,
+    /// Another client was there first. That is final: what the node's writer knows of the disk is outdated.
+    Refused(Rival),
 }
 
 /// Where the node is in a live migration.
@@ -194,7 +169,7 @@ pub(super) struct Facts {
     pub(super) state: State,
     /// The map option `exclusive` is set.
     pub(super) is_exclusive: bool,
-    /// The map option `rw` is set.
+    /// The image is shared on purpose: it has no lock, or the map option `rw` without `exclusive`.
     pub(super) is_shared: bool,
     /// The node stays down for writes.
     pub(super) is_down: bool,
@@ -207,7 +182,7 @@ pub(super) struct Facts {
 /// The decisions about the lock of an open image, and all that they remember.
 #[derive(Debug, Default)]
 pub(crate) struct Policy {
-    pub(super) facts: Facts,
+    facts: Facts,
     is_read_only: bool,
     /// The node could be opened for writing: see [`Policy::set_lockable`].
     is_lockable: bool,
@@ -217,39 +192,38 @@ pub(crate) struct Policy {
     /// The node has begun a write or a discard.
     has_written: bool,
     activity: Activity,
-    writer: Writer,
-    /// QEMU takes the permission from a node that has had a writer, and gives it back where a failure aborts
-    /// the process: at the end of a block job, and after a failed migration.
-    has_had_writer: bool,
-    /// The claim has begun since it became due.
-    is_claimed: bool,
-    /// Whether the writer tolerates no other: with the prepared permissions, and with the committed ones.
-    is_alone: bool,
-    was_alone: bool,
-    /// A writer that tolerates no other has been committed.
-    has_been_alone: bool,
-    pub(super) admission: Admission,
-    /// The instance ids of the clients that have not answered the first roll call for the admission.
-    awaited: Option<HashSet<u64>>,
-    /// See [`Policy::begin_arrival`].
-    has_arrived: bool,
-    /// No guest has run on the node, here or on the source of a migration.
-    is_new: bool,
-    /// See [`Policy::has_found_no_owner`].
+    /// QEMU's permission to write: as it is prepared, and as it is committed.
+    writing: Writing,
+    committed: Writing,
+    /// The most that QEMU has ever committed. It takes the permission away, and gives it back where a failure
+    /// aborts the process: at the end of a block job, and after a failed migration.
+    strongest: Writing,
+    /// See [`Policy::begin_for_writer`].
+    begun: Option<Motive>,
+    admission: Admission,
+    /// See [`Policy::await_answers`].
+    awaited: Option<Vec<ClientId>>,
+    /// A present owner of the lock has taken it after a newcomer's first roll call.
     has_found_no_owner: bool,
-    /// The instance ids of the clients that were there before this one began to keep the lock, and may write.
-    /// `None` before the roll call.
-    earlier: Option<HashSet<u64>>,
+    /// The clients that were there before this one began to keep the lock, and may write. `None` before the
+    /// roll call.
+    earlier: Option<Vec<ClientId>>,
     /// The client that this one has last promised the lock to.
     promised_to: Option<u64>,
-    /// Why the node's writer was refused.
-    refusal: Option<Refusal>,
     /// When block status has last tried to acquire the lock.
     status_attempt: Option<Instant>,
 }
 
 /// Taking the lock.
 impl Policy {
+    /// Brings the facts up to date.
+    pub(super) fn update(&mut self, facts: Facts) {
+        if facts.is_shared && !self.is_admitted() {
+            self.admission = Admission::Granted;
+        }
+        self.facts = facts;
+    }
+
     /// Records why this client has acquired the lock.
     pub(crate) fn want(&mut self, motive: Motive) {
         self.motive = Some(motive);
@@ -293,13 +267,18 @@ impl Policy {
         self.writes() && !self.facts.is_exclusive && self.facts.state != State::Disabled
     }
 
-    /// True if [`Policy::wants_for_writer`] has begun to hold. The setting and the feature may come and go at
-    /// any time.
-    pub(crate) fn begin_arrival(&mut self) -> bool {
-        let wants = self.wants_for_writer();
-        !mem::replace(&mut self.has_arrived, wants)
-            && wants
-            && (self.facts.state != State::Locked || self.admission == Admission::Due)
+    /// The motive with which the node's writer has begun to want the lock, if a job has to act on that. The
+    /// setting and the feature may come and go at any time.
+    pub(crate) fn begin_for_writer(&mut self) -> Option<Motive> {
+        let motive = if self.facts.is_exclusive { Motive::Claim } else { Motive::Use };
+        let due = (self.writes() && self.facts.state != State::Disabled).then_some(motive);
+        let is_new = mem::replace(&mut self.begun, due) != due;
+        if due != Some(Motive::Claim) {
+            // A client that comes meanwhile is earlier, too.
+            self.earlier = None;
+            return due.filter(|_| is_new && (self.facts.state != State::Locked || !self.is_admitted()));
+        }
+        due.filter(|_| is_new).inspect(|claim| self.want(*claim))
     }
 
     /// Whether block status tries the lock. As in librbd it does so if the image has a valid map for fast
@@ -351,7 +330,7 @@ impl Policy {
     }
 
     fn withholds_lock_from(&self, client: Option<u64>) -> bool {
-        let is_later = |earlier: &HashSet<u64>| client.is_none_or(|client| !earlier.contains(&client));
+        let is_later = |earlier: &Vec<ClientId>| earlier.iter().all(|id| Some(id.instance) != client);
         self.withholds_lock() && self.earlier.as_ref().is_some_and(is_later)
     }
 
@@ -401,7 +380,7 @@ impl Policy {
 impl Policy {
     /// Records the access of an open or a reopen. As with QEMU's driver, a reader keeps the lock.
     pub(crate) fn set_access(&mut self, access: Access) {
-        (self.is_read_only, self.is_claimed) = (access == Access::Read, false);
+        (self.is_read_only, self.begun) = (access == Access::Read, None);
     }
 
     /// Whether QEMU may only read from the node.
@@ -412,8 +391,10 @@ impl Policy {
     /// Gives the lock up for another process.
     pub(crate) fn inactivate(&mut self) {
         let had_lock = self.facts.state == State::Locked && self.motive.is_some();
-        (self.activity, self.is_new, self.is_claimed) = (Activity::Inactive { had_lock }, false, false);
-        self.has_arrived = false;
+        (self.activity, self.begun) = (Activity::Inactive { had_lock }, None);
+        if matches!(self.admission, Admission::NoWriter) {
+            self.admission = Admission::Granted;
+        }
         self.give_up();
     }
 
@@ -441,54 +422,54 @@ impl Policy {
     /// Takes over the history of the node, whose image was opened again on a new connection.
     pub(crate) fn take_over(&mut self, old: &Self) {
         (self.has_written, self.activity) = (old.has_written, old.activity);
-        (self.writer, self.has_had_writer) = (old.writer, old.has_had_writer);
-        (self.is_alone, self.was_alone, self.admission) =
-            (old.is_alone, old.was_alone, old.admission.clone());
-        (self.has_been_alone, self.awaited) = (old.has_been_alone, old.awaited.clone());
+        (self.writing, self.committed, self.strongest) = (old.writing, old.committed, old.strongest);
+        (self.admission, self.awaited) = (old.admission.clone(), old.awaited.clone());
     }
 
-    /// Prepares the permission to write. True if the claim has to begin.
-    pub(crate) fn prepare_writer(&mut self) -> bool {
-        if self.writer == Writer::Committed {
-            return false;
+    /// Prepares the permission to write. True if a roll call has to precede the answer to QEMU; with
+    /// `exclusive` the claim makes it. A writer that shares is refused only when it changes data: a tool may
+    /// leave its work to the owner.
+    ///
+    /// With `-drive` a node shares until it gets its device. A migrated or running guest is never refused.
+    pub(crate) fn prepare_writer(&mut self, writing: Writing, is_vm_running: bool) -> bool {
+        let before = mem::replace(&mut self.writing, writing).max(self.strongest);
+        let is_new = match before {
+            Writing::None => !self.has_been_inactive(),
+            _ => writing > before && !self.facts.is_exclusive && self.is_tool(is_vm_running),
+        };
+        self.begun.take_if(|_| self.committed == Writing::None);
+        if is_new {
+            self.reset_admission();
         }
-        self.writer = Writer::Prepared;
-        self.is_claimed = false;
-        self.is_new &= self.must_claim();
-        self.begin_claim()
+        is_new && writing == Writing::Alone && !self.facts.is_shared && !self.facts.is_exclusive
     }
 
     /// Commits a change of the permissions.
     pub(crate) fn commit_writer(&mut self, writing: Writing) {
-        self.writer = if writing == Writing::None { Writer::None } else { Writer::Committed };
-        self.has_had_writer |= self.has_writer();
-        (self.is_alone, self.was_alone) = (writing == Writing::Alone, writing == Writing::Alone);
-        self.has_been_alone |= self.is_alone;
+        (self.writing, self.committed, self.strongest) = (writing, writing, self.strongest.max(writing));
     }
 
     /// Takes a prepared permission back.
     pub(crate) fn abort_writer(&mut self) {
-        self.is_alone = self.was_alone;
-        if self.writer != Writer::Prepared {
+        if mem::replace(&mut self.writing, self.committed) == Writing::None || self.has_writer() {
             return;
         }
-        self.writer = Writer::None;
         if self.facts.state != State::Locked {
             // A node that was refused must not take the lock when it becomes free.
             self.give_up();
         }
-        if !self.has_had_writer {
+        if !self.has_had_writer() {
             self.arrive();
         }
     }
 
     fn has_writer(&self) -> bool {
-        self.writer != Writer::None
+        self.writing != Writing::None
     }
 
     /// Whether a refusal of the permission to write would abort QEMU.
     pub(crate) fn has_had_writer(&self) -> bool {
-        self.has_had_writer
+        self.strongest != Writing::None
     }
 
     /// Whether a write may come at any time.
@@ -497,126 +478,98 @@ impl Policy {
     }
 }
 
-/// A second writer is refused unless both share the image, as with QEMU's locks on files.
+/// A second writer is refused unless both share the image, as with QEMU's locks on files. The map option
+/// `exclusive` also keeps out the later clients with librbd, and takes nothing from an earlier one.
 impl Policy {
-    /// Prepares the permission to write. True if the writer needs a roll call that may refuse the permission.
-    /// A writer that shares is refused only when it changes data: a tool may leave its work to the owner.
-    ///
-    /// With `-drive` a node shares until it gets its device. A migrated or running guest is never refused.
-    /// Neither is a device that gets its permission back at the end of a block job, as QEMU would abort.
-    pub(crate) fn prepare_sharing(&mut self, is_alone: bool, is_vm_running: bool) -> bool {
-        let is_first = !self.has_had_writer && !self.has_been_inactive();
-        let gets_device = is_alone && !self.is_alone && !self.has_been_alone && self.is_tool(is_vm_running);
-        self.is_alone = is_alone;
-        if is_first || gets_device {
-            self.reset_admission();
-        }
-        let is_due = (is_first || gets_device) && is_alone && self.admission() == Admission::Due;
-        self.has_arrived |= is_due && self.wants_for_writer();
-        is_due
+    /// Forgets all roll calls and refusals. The node is new, unless it takes part in a migration.
+    pub(crate) fn arrive(&mut self) {
+        (self.earlier, self.promised_to, self.has_found_no_owner) = (None, None, false);
+        self.admission = if self.has_been_inactive() { Admission::Granted } else { Admission::NoWriter };
     }
 
-    /// Forgets all roll calls: the writer is new, or QEMU has got its refusal, so that it never came.
+    /// Asks for a new decision: the writer is new, or QEMU has got its refusal, so that it never came.
     pub(crate) fn reset_admission(&mut self) {
         (self.admission, self.awaited) = (Admission::Due, None);
     }
 
-    /// An image without the lock, or with the map option `rw`, is shared on purpose. With `exclusive` the
-    /// claim decides.
-    pub(super) fn admission(&mut self) -> Admission {
-        let is_shared = self.facts.is_shared || self.facts.state == State::Disabled;
-        if is_shared || self.facts.is_exclusive && self.admission == Admission::Due {
-            self.admission = Admission::Granted;
+    /// Whether the node may change data. Needs no [`Facts`] to be true.
+    pub(super) fn is_admitted(&self) -> bool {
+        matches!(self.admission, Admission::NoWriter | Admission::Granted)
+    }
+
+    /// As [`Policy::is_admitted`].
+    ///
+    /// # Errors
+    /// The refusal of the node's writer.
+    pub(crate) fn check_admission(&self) -> Result<bool, Error> {
+        match &self.admission {
+            Admission::Refused(rival) => Err(rival.clone().into()),
+            _ => Ok(self.is_admitted()),
         }
-        self.admission.clone()
     }
 
-    /// Whether another client refuses this one. A client with librbd may be a backup, also with the lock.
-    pub(super) fn conflicts_with(&self, role: Role) -> bool {
-        matches!(role, Role::Alone | Role::Keeper) || role == Role::Writer && self.is_alone
+    /// Whether this client needs a roll call even before it requests the lock, as it has `exclusive`.
+    pub(super) fn is_newcomer(&self) -> bool {
+        self.facts.is_exclusive && !matches!(self.admission, Admission::Granted)
     }
 
-    /// Records the clients that have not answered a roll call, unless an earlier one was made.
-    pub(super) fn await_answers(&mut self, clients: impl Iterator<Item = u64>) {
+    /// Whether a roll call may refuse the node. A newcomer owns the lock if it has replayed a journal.
+    pub(super) fn is_judged(&self) -> bool {
+        if self.is_newcomer() {
+            return self.facts.state != State::Locked;
+        }
+        !self.is_admitted()
+    }
+
+    /// Whether a client that keeps the lock knows who was there first.
+    pub(super) fn has_called_roll(&self) -> bool {
+        self.facts.is_exclusive && self.earlier.is_some()
+    }
+
+    /// Whether another client with this role refuses the node.
+    pub(super) fn is_refused_by(&self, client: &ClientId, role: Role, is_owner: bool) -> bool {
+        // A later writer is refused itself, unless this client was silent or a newcomer in its roll call.
+        let has_client = |awaited: &Vec<ClientId>| awaited.iter().any(|id| id.instance == client.instance);
+        let counts = is_owner || self.facts.is_exclusive || self.awaited.as_ref().is_none_or(has_client);
+        match role {
+            Role::Reader => false,
+            Role::Writer => counts && (self.facts.is_exclusive || self.writing == Writing::Alone),
+            Role::Alone | Role::Keeper => counts,
+            // librbd may be a backup. It may also have taken the lock while this client waited for space, as
+            // `rbd snap purge` does.
+            Role::Unknown => self.facts.is_exclusive && is_owner && !self.has_found_no_owner,
+        }
+    }
+
+    /// Records the owner and the silent clients of a roll call, unless an earlier one was made.
+    pub(super) fn await_answers(&mut self, clients: impl Iterator<Item = ClientId>) {
         self.awaited.get_or_insert_with(|| clients.collect());
     }
 
-    /// Whether a client may have had its writer before this one. A later writer is refused itself.
-    pub(super) fn may_be_earlier(&self, client: u64) -> bool {
-        self.awaited.as_ref().is_none_or(|awaited| awaited.contains(&client))
+    /// Records that a roll call has found no other writer with the lock.
+    pub(super) fn find_no_owner(&mut self) {
+        self.has_found_no_owner = self.withholds_lock();
+    }
+
+    /// Records the clients that a complete roll call has found. They get the lock whenever they ask.
+    pub(super) fn admit(&mut self, earlier: Vec<ClientId>) {
+        if matches!(self.admission, Admission::Due) {
+            self.admission = Admission::Granted;
+        }
+        self.earlier = self.withholds_lock().then_some(earlier);
+    }
+
+    /// Records a refusal if it is that of the node's writer, and returns it.
+    pub(super) fn refuse(&mut self, rival: Rival) -> Error {
+        if matches!(self.admission, Admission::Due) || self.withholds_lock() {
+            self.admission = Admission::Refused(rival.clone());
+        }
+        rival.into()
     }
 
     /// Whether the node takes the lock back when it is free.
     pub(crate) fn takes_back(&self) -> bool {
         self.writes() && !matches!(self.admission, Admission::Refused(_))
-    }
-}
-
-/// One writer: the map option `exclusive`.
-impl Policy {
-    fn must_claim(&self) -> bool {
-        self.facts.is_exclusive && self.writes() && self.facts.state != State::Disabled
-    }
-
-    /// True if the claim has to begin. The setting and the feature may come and go at any time.
-    pub(crate) fn begin_claim(&mut self) -> bool {
-        if !self.must_claim() {
-            // A client that comes meanwhile is earlier, too.
-            (self.is_claimed, self.earlier) = (false, None);
-            self.is_new &= self.writer != Writer::Committed;
-            return false;
-        }
-        let is_due = !mem::replace(&mut self.is_claimed, true);
-        if is_due {
-            self.want(Motive::Claim);
-        }
-        is_due
-    }
-
-    /// Forgets all roll calls and refusals. The node is new, unless it takes part in a migration.
-    pub(crate) fn arrive(&mut self) {
-        (self.earlier, self.promised_to, self.refusal) = (None, None, None);
-        (self.is_new, self.has_found_no_owner) = (!self.has_been_inactive(), false);
-    }
-
-    /// Whether this client needs a roll call before it may request the lock. Another writer refuses it.
-    pub(super) fn is_newcomer(&self) -> bool {
-        self.facts.is_exclusive && self.is_new
-    }
-
-    /// Whether the roll call for the node's writer is done.
-    pub(super) fn has_called_roll(&self) -> bool {
-        self.earlier.is_some()
-    }
-
-    /// Records that a roll call for the node's writer has found no other writer with the lock.
-    pub(super) fn find_no_owner(&mut self) {
-        self.has_found_no_owner = self.withholds_lock();
-    }
-
-    /// Whether a present owner of the lock has taken it after the newcomer's arrival.
-    pub(super) fn has_found_no_owner(&self) -> bool {
-        self.has_found_no_owner
-    }
-
-    /// Records the clients that a roll call has found. They get the lock whenever they ask.
-    pub(super) fn set_earlier(&mut self, earlier: HashSet<u64>) {
-        if self.withholds_lock() {
-            (self.earlier, self.is_new) = (Some(earlier), false);
-        }
-    }
-
-    /// Records a refusal. For a writer it is final: what its guest knows of the disk is outdated, also when
-    /// the other VM has ended.
-    pub(super) fn refuse(&mut self, refusal: &Refusal) {
-        if self.withholds_lock() {
-            self.refusal = Some(refusal.clone());
-        }
-    }
-
-    /// The refusal of the node's writer, as long as the setting is on.
-    pub(super) fn refusal(&self) -> Option<Refusal> {
-        self.refusal.clone().filter(|_| self.facts.is_exclusive)
     }
 
     /// The node's answer to a roll call.
@@ -624,21 +577,14 @@ impl Policy {
         if self.is_inactive() && !self.facts.is_exclusive {
             // Its VM may continue at any time, and must not notice another client's setting.
             Role::Unknown
-        } else if !self.takes_back() || self.facts.is_down || self.is_newcomer() || self.refusal().is_some() {
+        } else if !self.takes_back() || self.facts.is_down || self.is_newcomer() {
             Role::Reader
         } else if self.withholds_lock() {
             Role::Keeper
-        } else if self.is_alone && !self.facts.is_shared {
+        } else if self.writing == Writing::Alone && !self.facts.is_shared {
             Role::Alone
         } else {
             Role::Writer
         }
-    }
-
-    /// Checks the invariants, in a debug build.
-    pub(super) fn check(&self) {
-        debug_assert!(!self.is_claimed || !self.is_read_only && !self.is_inactive(), "{self:?}");
-        debug_assert!(!self.is_new || !self.has_been_inactive() && self.earlier.is_none(), "{self:?}");
-        debug_assert!(self.writer != Writer::Committed || self.has_had_writer, "{self:?}");
     }
 }

@@ -12,10 +12,12 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use super::wait::{ACTIVATIONS, TIMEOUT};
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::error::{is_full, Error, Rival};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::State as Lock;
+use crate::driver::rbd::owner::policy::Motive;
+use crate::driver::rbd::refusal::Writing;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, Request};
 
@@ -28,19 +30,18 @@ const RETRY: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// As [`wait`]; then nothing is changed.
-pub(super) fn prepare(image: &Image, is_alone: bool) -> Result<(), Error> {
+pub(super) fn prepare(image: &Image, writing: Writing) -> Result<(), Error> {
     let (owner, is_vm_running) = (image.state.owner(), qemu::is_vm_running());
-    let is_due = owner.policy().prepare_writer();
-    if owner.policy().prepare_sharing(is_alone, is_vm_running) {
-        wait_for_roll_call(image, is_vm_running)?;
-    }
+    let is_judged = owner.policy().prepare_writer(writing, is_vm_running);
+    let begun = owner.policy().begin_for_writer();
     warn_if_unprotected(image);
-    if is_due && !owner.policy().has_had_writer() {
+    if is_judged {
+        return wait_for_roll_call(image, is_vm_running);
+    }
+    if begun == Some(Motive::Claim) && !owner.policy().has_had_writer() {
         return wait(image).inspect_err(|_| owner.policy().abort_writer());
     }
-    if is_due {
-        owner.jobs.add(Job::Claim);
-    }
+    start(image, begun);
     Ok(())
 }
 
@@ -52,8 +53,8 @@ fn wait_for_roll_call(image: &Image, is_vm_running: bool) -> Result<(), Error> {
     owner.jobs.add(Job::Arrive);
     if is_vm_running { called.recv_timeout(HOT_PLUG_TIMEOUT) } else { ACTIVATIONS.recv(&called) }
         .unwrap_or_default();
-    owner.check_admission().map(drop).inspect_err(|_| {
-        let mut policy = owner.policy();
+    let mut policy = owner.policy();
+    policy.check_admission().map(drop).inspect_err(|_| {
         policy.abort_writer();
         policy.reset_admission();
     })
@@ -64,25 +65,21 @@ fn wait_for_roll_call(image: &Image, is_vm_running: bool) -> Result<(), Error> {
 // neither protected from a rollback, nor blocklisted by its successor.
 // Test: `rbd_writer_takes_a_free_lock_before_any_request`.
 pub(super) fn poll(image: &Image) {
-    let owner = image.state.owner();
     warn_if_unprotected(image);
-    if owner.policy().begin_claim() {
-        owner.jobs.add(Job::Claim);
-    }
-    poll_arrival(image);
+    let begun = image.state.owner().policy().begin_for_writer();
+    start(image, begun);
 }
 
-/// The part of [`poll`] for a node without the map option.
-pub(super) fn poll_arrival(image: &Image) {
-    if image.state.owner().policy().begin_arrival() {
-        image.state.owner().jobs.add(Job::Arrive);
+fn start(image: &Image, begun: Option<Motive>) {
+    if let Some(motive) = begun {
+        image.state.owner().jobs.add(if motive == Motive::Claim { Job::Claim } else { Job::Arrive });
     }
 }
 
 /// Runs [`Job::Arrive`].
 ///
 /// # Errors
-/// As [`Owner::arrive`](crate::driver::rbd::owner::Owner::arrive).
+/// As [`Owner::call_roll`](crate::driver::rbd::owner::Owner::call_roll).
 pub(super) async fn arrive(rq: &Request, image: &Image) -> Result<(), Error> {
     let (owner, waiter) = (image.state.owner(), image.node.arrival.lock().take());
     if !owner.policy().wants_for_writer() {
@@ -138,7 +135,7 @@ fn wait(image: &Image) -> Result<(), Error> {
     };
     let Ok(result) = result else { return Ok(()) };
     match result {
-        Err(Error::LockRefused { .. }) => result,
+        Err(Error::Rival(Rival::Keeper { .. })) => result,
         // The first write tries again.
         Err(error) if has_migrated => {
             lock.report(&error);

@@ -134,14 +134,17 @@ impl Image {
     pub(crate) fn check_perm(&self, writing: Writing) -> Result<(), Error> {
         match writing {
             Writing::None => Ok(()),
-            _ => claim::prepare(self, writing == Writing::Alone),
+            _ => claim::prepare(self, writing),
         }
     }
 
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
     pub(crate) fn set_perm(&self, writing: Writing) {
         self.state.owner().policy().commit_writer(writing);
-        claim::poll_arrival(self);
+        // A device may be without its permission for a moment, which must not end its claim.
+        if writing != Writing::None {
+            claim::poll(self);
+        }
     }
 
     /// See [`Rbd::abort_perm_update`](crate::driver::rbd::Rbd::abort_perm_update).
@@ -188,7 +191,7 @@ impl Image {
         if self.state.owner().policy().activate() {
             self.state.owner().jobs.add(Job::AcquireOptional);
         }
-        claim::poll_arrival(self);
+        claim::poll(self);
     }
 
     /// Checks that no write of this client can reach the cluster after those of the next process.

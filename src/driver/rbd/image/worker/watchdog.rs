@@ -285,7 +285,8 @@ impl Watchdog {
             return cause;
         }
         let owner = self.image.state.owner();
-        match owner.other_owner() {
+        let other = owner.other_owner.lock().clone();
+        match other {
             _ if owner.header.readiness.has(Reason::WatchLost) => Cause::Watch,
             Some(other) if owner.lock.state() == Lock::Acquiring || !owner.is_admitted() => {
                 Cause::Lock(other)

@@ -115,7 +115,7 @@ impl Watcher for Notifications {
             Message::RollCall => {
                 let role = owner.policy().role();
                 if let Some(result) = role.answer() {
-                    answer(ack, result);
+                    ack.send(encode_response(result));
                 }
             }
             Message::AsyncComplete { request, result } => owner.complete_forwarded(request, result),
