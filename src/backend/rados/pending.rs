@@ -2,7 +2,7 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! The operations of a client that no server has answered yet, and the last ones that were slow: for messages
-//! and statistics, and to cancel changes in a full pool.
+//! and statistics, and to cancel changes.
 
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
@@ -237,6 +237,19 @@ impl PendingOperations {
             if record.handle_in(space).is_some_and(|handle| handle.pool == pool)
                 && !record.completion.is_null()
             {
+                cancel(record.completion);
+            }
+        });
+    }
+
+    /// As [`PendingOperations::cancel`], for each change of an object that `is_wanted` accepts.
+    pub(super) fn cancel_changes(
+        &self,
+        is_wanted: impl Fn(&CStr) -> bool,
+        cancel: impl Fn(rados_completion_t),
+    ) {
+        self.0.in_flight.for_each(|record| {
+            if record.effect == Effect::Change && is_wanted(record.object()) && !record.completion.is_null() {
                 cancel(record.completion);
             }
         });

@@ -255,6 +255,15 @@ impl PoolHandle {
         });
     }
 
+    /// Has this connection's changes of the objects that `is_wanted` accepts end with `ECANCELED`, and keeps
+    /// the library from sending them again. An OSD may have executed such a change, or may still do so.
+    pub fn cancel_changes(&self, is_wanted: impl Fn(&CStr) -> bool) {
+        self.cluster().pending().cancel_changes(is_wanted, |completion| {
+            // SAFETY: the handle is valid (type invariant), and so is the completion during this call.
+            unsafe { rados_aio_cancel(self.as_raw(), completion) };
+        });
+    }
+
     /// Cancels reads of this connection, and blocks until `in_flight` lists none.
     pub fn cancel_all(&self, in_flight: impl Fn() -> Vec<Canceller>) {
         while let Some(cancellers) = Some(in_flight()).filter(|cancellers| !cancellers.is_empty()) {

@@ -339,6 +339,10 @@ impl ToErrno for Error {
 
 impl From<Errno> for Error {
     fn from(errno: Errno) -> Self {
+        // A callback of the library has only an errno for this restart, and no OSD answers with it.
+        if errno == Restart::LockLost.errno() {
+            return Restart::LockLost.into();
+        }
         Self::Errno(errno)
     }
 }

@@ -7,14 +7,18 @@ driver. An entry of one second stands for the default of an hour.
 
 import contextlib
 import os
+import random
 import re
 import signal
 import subprocess
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.hosts import Namespace
-from lib.nbd import WRITE
+from lib.model import compare
+from lib.nbd import FLUSH, WRITE, ZEROES
 from lib.qmp import QmpError
 from lib.rbd import Served, c_cell, exported, make, plain, spec
 from lib.rbd_lock import BLOCK, DEFAULT, ESHUTDOWN
@@ -28,7 +32,7 @@ FIRST, LATE, FLUSHED = b"1" * BLOCK, b"l" * BLOCK, b"f" * BLOCK
 # Seconds.
 SHORT = 1
 # For how long our driver trusts a lock that nobody has confirmed, if entries are that short.
-TRUST = 5
+TRUST = 15
 EXPIRE = "mon_osd_blocklist_default_expire"
 HOST_IP = "10.0.1.2"
 
@@ -90,6 +94,10 @@ def outlast_short_entries(ceph):
     ceph.command("osd blocklist", blocklistop="add", addr=address, expire=float(SHORT))
     wait_for(lambda: address not in blocklist(ceph), 60, "the end of a short entry", LONG_PAUSE)
     wait_for_osds(ceph)
+
+
+def outlast_trust(begun):
+    wait_for(lambda: time.monotonic() - begun > TRUST + 3, 60, "the length of the outage")
 
 
 def submit(vm, data, offsets=OFFSETS):
@@ -172,6 +180,9 @@ class Outage:
             if has_written:
                 size = len(old) * WRITES * BLOCK
                 wait_for(lambda: host.unsent_bytes() >= size, 60, "the writes being sent")
+            if self._removes_lock:
+                # TCP gives up after 15 minutes, and the driver cancels its changes after 10.
+                outlast_trust(begun)
             host.time_out_connections()
         for driver in old:
             wait_for(lambda: not self._rbd(driver, "status")["watchers"], 60, "the watch's end", LONG_PAUSE)
@@ -189,7 +200,7 @@ class Outage:
         check_equal(self._lost_blocks(), dict.fromkeys(old, 0))
 
         if self._state != "busy":
-            wait_for(lambda: time.monotonic() - begun > TRUST + 1, 60, "the length of the outage")
+            outlast_trust(begun)
             # The socket of a frozen VM has no room for all writes.
             for vm in old.values():
                 submit(vm, LATE, OFFSETS[:1])
@@ -320,7 +331,86 @@ cases(
     "rbd/cut_off",
     [
         (f"{state} vm overwrites nothing after rbd lock rm and its entry", late_vm_stays_down, state)
-        for state in ("idle", "frozen")
+        for state in ("busy", "idle", "frozen")
+    ],
+    alone=True,
+)
+
+
+def busy_guest(vm, seed, rounds, stop):
+    """Changes each object once in a round, and flushes, until `stop` is set. Returns the disk's data."""
+    chance, data = random.Random(seed), bytearray(WRITES * OBJECT)
+    while not stop.is_set():
+        for start in OFFSETS:
+            offset, is_zeroes = start + chance.randrange(OBJECT // BLOCK) * BLOCK, chance.random() < 0.2
+            block = bytes(BLOCK) if is_zeroes else chance.randbytes(BLOCK)
+            data[offset : offset + BLOCK] = block
+            vm.submit(ZEROES if is_zeroes else WRITE, offset, BLOCK, b"" if is_zeroes else block)
+        check_equal(errors(vm), {0})
+        vm.submit(FLUSH)
+        check_equal(vm.receive()[1], 0)
+        rounds[seed] += 1
+    return bytes(data)
+
+
+def busy_vms_outlast_an_outage(t, begin, end):
+    ceph, vms = t.clusters.killable(), range(20)
+    conf = ceph.with_settings(t.path("ceph.conf"), rbd_blocklist_expire_seconds=SHORT, ms_max_backoff=1)
+    rounds, stop = [0 for _ in vms], threading.Event()
+
+    def wait_for_rounds():
+        before = list(rounds)
+        wait_for(lambda: all(rounds[n] > before[n] + 1 or guests[n].done() for n in vms), 300, "the guests")
+
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(vms)) as threads:
+        clients = []
+        for n in vms:
+            make(t, f"vm{n}", WRITES * OBJECT, "--object-size", f"{OBJECT}B", ceph=ceph, wanted=DEFAULT)
+            served = Served(t, f"vm{n}", ceph=ceph, conf=conf, cache={"direct": n % 2 == 0})
+            clients.append(stack.enter_context(served))
+        guests = [threads.submit(busy_guest, clients[n], n, rounds, stop) for n in vms]
+        try:
+            wait_for_rounds()
+            begin(ceph)
+            try:
+                outlast_trust(time.monotonic() + TRUST)
+            finally:
+                end(ceph)
+            wait_for_rounds()
+        finally:
+            stop.set()
+        for n in vms:
+            compare(guests[n].result(), exported(t, f"vm{n}", ceph=ceph), f"the disk of VM {n}")
+
+
+def freeze(ceph):
+    ceph.stop_mon()
+    ceph.stop_osds()
+
+
+def thaw(ceph):
+    ceph.cont_mon()
+    ceph.cont_osds()
+
+
+def kill(ceph):
+    ceph.kill_mon()
+    for osd in range(3):
+        ceph.kill_osd(osd)
+
+
+def restart(ceph):
+    ceph.start_mon()
+    for osd in range(3):
+        ceph.start_osd(osd)
+
+
+# A frozen OSD executes the cancelled changes, too; a killed one doesn't.
+cases(
+    "rbd/cut_off",
+    [
+        (f"20 busy vms continue after a long outage of a {how} cluster", busy_vms_outlast_an_outage, *steps)
+        for how, steps in (("frozen", (freeze, thaw)), ("killed", (kill, restart)))
     ],
     alone=True,
 )

@@ -24,7 +24,7 @@ use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, JournalHeader};
-use crate::driver::rbd::owner::acquire::{Attempts, Next};
+use crate::driver::rbd::owner::acquire::{Attempts, Next, AGAIN};
 use crate::driver::rbd::owner::lock::{Event, State, GRACE};
 use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::driver::rbd::owner::policy::{Motive, Release};
@@ -462,7 +462,7 @@ impl ExclusiveLock {
         if self.owner().watcher.working_handle() != Some(watch) {
             // The watcher has renewed the cookie already, and would not do so again for a lock with the old
             // handle.
-            return Ok(Next::AGAIN);
+            return Ok(AGAIN);
         }
         let asked = clock::since_boot();
         let taken = self.owner().try_acquire(rq, watch, &mut cookie, attempts).await;
@@ -508,7 +508,7 @@ impl ExclusiveLock {
         if loaded.is_err() || !owner.policy().withholds_lock() {
             self.unlock(rq, context).await;
         }
-        loaded.map(|()| Next::AGAIN)
+        loaded.map(|()| AGAIN)
     }
 
     /// Refreshes, and loads the object map. The caller has the exclusive guard, and the cluster has granted

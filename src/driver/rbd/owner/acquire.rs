@@ -29,10 +29,8 @@ use crate::host::{clock, spawn_blocking, Request};
 
 /// How long the other clients have to answer `RequestLock`, in milliseconds.
 const REQUEST_TIMEOUT: u64 = 5000;
-/// How long the other clients have to answer a roll call, in milliseconds. librados counts whole seconds.
-pub(super) const ROLL_CALL_TIMEOUT: u64 = 1000;
-/// How long the other clients have to acknowledge `AcquiredLock` or `ReleasedLock`, in milliseconds.
-const NOTIFY_TIMEOUT: u64 = 1000;
+/// How long they have for any other notification, in milliseconds. librados counts whole seconds.
+pub(super) const NOTIFY_TIMEOUT: u64 = 1000;
 /// How long to wait for an owner that has promised to release the lock, before the request is repeated.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the request is repeated after an owner's first refusal to release the lock (`EROFS`).
@@ -55,10 +53,8 @@ pub(crate) enum Next {
     Wait(Duration),
 }
 
-impl Next {
-    /// Try again at once.
-    pub(crate) const AGAIN: Self = Self::Wait(Duration::ZERO);
-}
+/// Try again at once.
+pub(crate) const AGAIN: Next = Next::Wait(Duration::ZERO);
 
 /// What the attempts of one acquisition have in common.
 #[derive(Debug)]
@@ -110,7 +106,7 @@ impl Owner {
     /// Has the trust in the lock follow the watch, which a blocklisting ends. Does not block.
     pub(crate) fn follow_watch(&self) {
         let entry = self.settings.config().blocklist_expire_seconds;
-        self.trust.set(self.watcher.confirmed().map_or(0, |at| trust::deadline(at, entry)));
+        self.trust.follow(self.watcher.confirmed().map(|at| trust::deadline(at, entry)));
     }
 
     /// Asks the cluster whether the lock is still this client's, unless it is trusted. The caller has locked
@@ -123,7 +119,9 @@ impl Owner {
         let asked = clock::since_boot();
         if !self.trust.is_valid() {
             if self.find_own_cookie(rq).await?.is_none() {
-                self.notice_loss(self.trust.end());
+                // In this order: a change that has begun must find the node down, or the trust over.
+                self.notice_loss(self.trust.is_held());
+                self.trust.end();
                 return self.header.check_not_blocklisted().and(Err(Restart::LockLost.into()));
             }
             self.trust_lock(asked);
@@ -231,7 +229,7 @@ impl Owner {
             self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
             (Message::RequestLock(client), REQUEST_TIMEOUT)
         } else {
-            (Message::RollCall, ROLL_CALL_TIMEOUT)
+            (Message::RollCall, NOTIFY_TIMEOUT)
         };
         let answers = self.header.notify(rq, &message, timeout).await;
         let reply = Reply::decode(answers.bytes())?;
@@ -266,12 +264,12 @@ impl Owner {
             Step::Break if is_own => {
                 *cookie = Some(watch);
                 let is_renewed = self.set_cookie(rq, &owner.cookie, watch).await?;
-                Ok(if is_renewed { Next::Acquired } else { Next::AGAIN })
+                Ok(if is_renewed { Next::Acquired } else { AGAIN })
             }
             Step::Break if self.break_lock(rq, owner, &info, may_wait).await? => {
                 self.acquire_if_free(rq, watch, cookie, may_wait).await
             }
-            Step::Break => Ok(Next::AGAIN),
+            Step::Break => Ok(AGAIN),
         }
     }
 
@@ -350,20 +348,16 @@ impl Owner {
     ) -> Result<Next, Error> {
         self.transition(Event::Acquire);
         let call = lock::lock(&lock::auto_cookie(watch), lock::AUTO_TAG);
-        match self.call(rq, &call, may_wait).await {
-            Err(errno) if errno.is_denied() || is_full(errno) && !may_wait => Err(errno.into()),
-            Err(errno) if errno == Errno::EBUSY => Ok(Next::AGAIN),
+        let result = match self.call(rq, &call, may_wait).await {
+            Err(errno) if errno.is_denied() || is_full(errno) && !may_wait => return Err(errno.into()),
+            Err(errno) if errno == Errno::EBUSY => return Ok(AGAIN),
             // An existing lock is held by exactly this client and watch.
-            Err(errno) if errno != Errno::EEXIST => {
-                // The OSD may have granted the lock although its reply was lost.
-                *cookie = Some(watch);
-                Err(errno.into())
-            }
-            _ => {
-                *cookie = Some(watch);
-                Ok(Next::Acquired)
-            }
-        }
+            Err(errno) if errno != Errno::EEXIST => Err(errno.into()),
+            _ => Ok(Next::Acquired),
+        };
+        // After an error, too: the OSD may have granted the lock although its reply was lost.
+        *cookie = Some(watch);
+        result
     }
 
     /// Breaks the lock of a dead owner. `seen` is the lock info from before the owner was notified. False if

@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::acquire::{client_of, describe, ROLL_CALL_TIMEOUT};
+use super::acquire::{client_of, describe, NOTIFY_TIMEOUT};
 use super::policy::Role;
 use super::Owner;
 use crate::driver::rbd::error::{Error, Rival};
@@ -67,7 +67,7 @@ impl Owner {
         }
         *self.other_owner.lock() = owner.map(|(owner, _)| describe(owner));
         let requested = Instant::now();
-        let answers = self.header.notify(rq, &Message::RollCall, ROLL_CALL_TIMEOUT).await;
+        let answers = self.header.notify(rq, &Message::RollCall, NOTIFY_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
         // A list of watchers without this client may lack others, too.
         if !self.client().is_some_and(|client| reply.was_watching(client)) {

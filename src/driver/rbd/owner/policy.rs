@@ -497,10 +497,7 @@ impl Policy {
         matches!(self.admission, Admission::NoWriter | Admission::Granted)
     }
 
-    /// As [`Policy::is_admitted`].
-    ///
-    /// # Errors
-    /// The refusal of the node's writer.
+    /// As [`Policy::is_admitted`], but a refusal of the node's writer is an error.
     pub(crate) fn check_admission(&self) -> Result<bool, Error> {
         match &self.admission {
             Admission::Refused(rival) => Err(rival.clone().into()),
@@ -515,10 +512,8 @@ impl Policy {
 
     /// Whether a roll call may refuse the node. A newcomer owns the lock if it has replayed a journal.
     pub(super) fn is_judged(&self) -> bool {
-        if self.is_newcomer() {
-            return self.facts.state != State::Locked;
-        }
-        !self.is_admitted()
+        self.is_newcomer() && self.facts.state != State::Locked
+            || !self.facts.is_exclusive && !self.is_admitted()
     }
 
     /// Whether a client that keeps the lock knows who was there first.

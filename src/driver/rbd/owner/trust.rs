@@ -7,55 +7,67 @@
 //! was frozen, suspended or cut off meanwhile has noticed nothing. So the lock counts only for a part of an
 //! entry's life after the cluster has last confirmed the lock or the watch.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::host::clock;
 
 /// The life of an entry that `rbd lock rm` or librbd makes by default, in seconds.
 const USUAL_ENTRY: u32 = 3600;
-/// The shortest trust in seconds, which has to outlast a round trip.
-const SHORTEST: u32 = 5;
+/// The shortest trust in seconds, which has to outlast the pause between two pings of a watch.
+const SHORTEST: u32 = 15;
 /// The deadline of a client that has not acquired the lock, or has begun to release it.
 const NOT_HELD: u64 = u64::MAX;
 
-/// The deadline, by [`clock::since_boot`].
 #[derive(Debug)]
-pub(crate) struct Trust(AtomicU64);
+pub(crate) struct Trust {
+    /// By [`clock::since_boot`].
+    deadline: AtomicU64,
+    /// The watch was lost since the lock was confirmed.
+    is_doubted: AtomicBool,
+}
 
-/// The deadline for a confirmation at the time `at`. `entry` is `rbd_blocklist_expire_seconds`.
+/// The deadline for a confirmation at the time `at`. `entry` is `rbd_blocklist_expire_seconds`. The usual 10
+/// minutes end before TCP gives up after 15, and librados queues its operations beyond any cancellation.
 pub(super) fn deadline(at: u64, entry: u32) -> u64 {
     let entry = if entry == 0 { USUAL_ENTRY } else { entry.min(USUAL_ENTRY) };
-    at.saturating_add(u64::from((entry / 2).max(SHORTEST)).saturating_mul(1_000_000_000))
+    at.saturating_add(u64::from((entry / 6).max(SHORTEST)).saturating_mul(1_000_000_000))
 }
 
 impl Trust {
     pub(super) fn new() -> Self {
-        Self(AtomicU64::new(NOT_HELD))
+        Self { deadline: AtomicU64::new(NOT_HELD), is_doubted: AtomicBool::new(false) }
     }
 
-    /// Whether the lock needs no confirmation. Cheap enough for each write.
+    /// Whether a change may begin without a confirmation of the lock. Cheap enough for each write.
     pub(crate) fn is_valid(&self) -> bool {
-        clock::since_boot() < self.0.load(Ordering::Acquire)
+        !self.is_held() || !self.is_doubted.load(Ordering::Acquire) && !self.is_over()
+    }
+
+    /// Whether even a change that has begun must not reach an OSD any more.
+    pub(crate) fn is_over(&self) -> bool {
+        clock::since_boot() >= self.deadline.load(Ordering::Acquire)
     }
 
     /// Records that the cluster has named this client as the owner.
     pub(super) fn begin(&self, deadline: u64) {
-        self.0.store(deadline, Ordering::Release);
+        self.deadline.store(deadline, Ordering::Release);
+        self.is_doubted.store(false, Ordering::Release);
     }
 
-    /// Moves the deadline of a lock that is held, unless it has passed: a new watch proves nothing.
-    pub(crate) fn set(&self, deadline: u64) {
-        let moved = |old| (old != NOT_HELD && clock::since_boot() < old).then_some(deadline);
-        self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, moved).unwrap_or_default();
+    /// Follows the watch, which is lost without a `deadline`. A new watch proves nothing.
+    pub(crate) fn follow(&self, deadline: Option<u64>) {
+        self.is_doubted.fetch_or(deadline.is_none(), Ordering::AcqRel);
+        let moved = |old| deadline.filter(|_| old != NOT_HELD && self.is_valid());
+        self.deadline.fetch_update(Ordering::AcqRel, Ordering::Acquire, moved).unwrap_or_default();
     }
 
     /// Whether this client has acquired the lock, and has not begun to release it.
     pub(super) fn is_held(&self) -> bool {
-        self.0.load(Ordering::Acquire) != NOT_HELD
+        self.deadline.load(Ordering::Acquire) != NOT_HELD
     }
 
     /// Records that this client gives the lock up. Returns whether it was held.
     pub(super) fn end(&self) -> bool {
-        self.0.swap(NOT_HELD, Ordering::AcqRel) != NOT_HELD
+        self.deadline.swap(NOT_HELD, Ordering::AcqRel) != NOT_HELD
     }
 }

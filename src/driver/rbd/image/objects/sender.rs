@@ -17,14 +17,15 @@ use std::sync::Arc;
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
 use super::started::{detach_all, Started};
-use crate::backend::rados::{AllocHint, Payload, PoolHandle, WriteOp};
+use crate::backend::rados::{AllocHint, Payload, PoolHandle, Space, WriteOp};
+use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::{cancelled_as_full, is_full, is_object_or_pool_gone, Error};
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::image::chain::ReadAhead;
 use crate::driver::rbd::image::state::{ImageState, TimedOut, WhenFull, WriteContext};
-use crate::driver::rbd::restart::Changed;
-use crate::errno::Errno;
+use crate::driver::rbd::restart::{Changed, Restart};
+use crate::errno::{Errno, ToErrno};
 use crate::host::{Mutex, Request};
 
 /// The only code that changes data objects.
@@ -41,6 +42,7 @@ pub(crate) struct Sender {
 struct Listeners {
     timed_out: Arc<TimedOut>,
     read_ahead: Arc<ReadAhead>,
+    space: Arc<Space>,
     refused: Refused,
 }
 
@@ -77,8 +79,12 @@ impl Listeners {
         result: Result<(), Errno>,
     ) -> Result<(), Errno> {
         // In this order: no fetch may begin between the two.
-        let result = self.timed_out.record(object, result).map_err(cancelled_as_full);
+        let result = self.timed_out.record(object, result);
         self.read_ahead.invalidate(object, footprint);
+        let result = result.map_err(|errno| match errno {
+            Errno::ECANCELED if !self.space.is_any_full() => Restart::LockLost.errno(),
+            errno => cancelled_as_full(errno),
+        });
         if result.is_err_and(is_full) {
             self.refused.insert(object);
         }
@@ -91,6 +97,7 @@ impl Sender {
         let listeners = Arc::new(Listeners {
             timed_out: Arc::clone(state.timed_out()),
             read_ahead,
+            space: Arc::clone(&state.header().space),
             refused: Refused::default(),
         });
         Self { hints: Hints::new(state.object_count()), state, listeners }
@@ -100,9 +107,32 @@ impl Sender {
         &self.listeners.refused
     }
 
-    /// Refuses an operation that a full pool would cancel.
-    fn check_space(&self, pool: &PoolHandle, object: u64) -> Result<(), Errno> {
+    /// Refuses an operation that a full pool would cancel, or that may overwrite the data of the next owner:
+    /// its request may have waited for a parent, the journal or the object map during a whole outage.
+    fn check(&self, pool: &PoolHandle, object: u64) -> Result<(), Errno> {
+        self.check_lock()?;
         pool.check_space().inspect_err(|_| self.listeners.refused.insert(object))
+    }
+
+    fn check_lock(&self) -> Result<(), Errno> {
+        if self.state.owner().trust.is_over() {
+            return Err(Restart::LockLost.errno());
+        }
+        if self.state.header().readiness.has(Reason::Down) {
+            return Err(Errno::from_code(libc::ESHUTDOWN));
+        }
+        Ok(())
+    }
+
+    /// Cancels the changes in flight if the cluster has not confirmed the lock for many minutes. Their
+    /// requests start again, and so wait for a confirmation. Any thread; does not block.
+    // DIVERGES: librbd sends such changes again when its host returns, also after its blocklisting.
+    // Test: `rbd_changes_in_flight_never_arrive_after_a_long_outage_in_which_the_lock_was_broken`.
+    pub(crate) fn cancel_if_cut_off(&self) {
+        if self.state.owner().trust.is_over() {
+            let data = self.state.data();
+            data.pool.cancel_changes(|name| data.identity.names.contains(name.to_bytes()));
+        }
     }
 
     /// Asks the cluster whether the pool of an object has space, with a write that changes nothing.
@@ -160,7 +190,7 @@ impl Sender {
         pool: &PoolHandle,
         mutation: Mutation<'_>,
     ) -> Result<Started, Error> {
-        self.check_space(pool, mutation.range.object)?;
+        self.check(pool, mutation.range.object)?;
         let (range, allowed) = (mutation.range, mutation.allowed_states());
         let is_whole = range.length == self.state.layout().object_size();
         let hint = self.hint(&mutation);
@@ -230,7 +260,7 @@ impl Sender {
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
         let pool = context.pool(WhenFull::Wait);
-        self.check_space(pool, mutation.range.object)?;
+        self.check(pool, mutation.range.object)?;
         let (object, footprint, listeners) =
             (mutation.range.object, mutation.footprint(), Arc::clone(&self.listeners));
         let (allowed, hint) = (mutation.allowed_states(), self.hint(&mutation));
@@ -260,7 +290,7 @@ impl Sender {
     /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
     /// blocklisting.
     pub(crate) fn roll_back(&self, pool: &PoolHandle, object: u64, snapshot: u64) -> Result<(), Errno> {
-        pool.check_space()?;
+        self.check_lock().and(pool.check_space())?;
         let name = self.state.data().identity.names.name(object);
         self.listeners.ended(object, || WHOLE_OBJECT, pool.roll_back(name.as_c_str(), snapshot))
     }

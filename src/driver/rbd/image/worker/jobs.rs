@@ -208,7 +208,6 @@ impl Worker {
     fn poll(&self) {
         let (state, queue) = (&self.image.state, &self.image.state.owner().jobs);
         queue.add_after(Job::Poll, POLL);
-        state.owner().follow_watch();
         self.image.chain.read_ahead().free_unused();
         claim::poll(&self.image);
         if state.settings().poll() {

@@ -3,8 +3,8 @@
 
 //! Detects stalled requests, and reports what they wait for. Runs on the timer thread, and never blocks: the
 //! image's own threads may be waiting, too. For the same reason the watchdog ends the wait for room in the
-//! cache. It also has the OSDs of slow operations looked up, for the statistics and for the log, and it
-//! logs deleted pools.
+//! cache, and the changes of a client that is cut off. It also has the OSDs of slow operations looked up, for
+//! the statistics and for the log, and it logs deleted pools.
 //!
 //! librados does not report that it holds a write back for a full pool. So the watchdog sends a [`Probe`] for
 //! the same object. A read alone would prove nothing: it overtakes a write that waits for a replica, even if
@@ -125,6 +125,8 @@ impl Watchdog {
             return PAUSE;
         }
         self.image.cache.tick(now);
+        self.image.state.owner().follow_watch();
+        self.image.objects.sender().cancel_if_cut_off();
         let header = self.image.state.header();
         report_deleted_pools(header.pool.cluster());
         header.ignore("the probe for space", probe_space(&header.space, header.pool.cluster(), now));

@@ -127,7 +127,7 @@ impl Watcher for Notifications {
         let Some(image) = self.0.upgrade() else { return };
         let owner = image.state.owner();
         owner.header.stats.event(format_args!("the watch is lost: {errno}"));
-        owner.trust.set(0);
+        owner.trust.follow(None);
         owner.watcher.lose(&owner.header);
         image.refresh.invalidate();
         owner.header.check(errno);

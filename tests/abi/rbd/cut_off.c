@@ -1,0 +1,209 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* An outage that outlasts the trust in the lock, with changes in flight. */
+
+#include "map.h"
+
+#include "../host/clock.h"
+
+#define PARENT "parent"
+#define BLOCK 4096
+/* With entries of this many seconds, the lock is trusted for TRUST seconds. */
+#define ENTRY "90"
+#define TRUST 15
+#define OBJECT_WITH_DATA 0
+#define NEW_OBJECT 1
+
+enum kind { WRITE, MERGED_WRITES, CACHED_WRITE, WRITE_AROUND, ZEROES, DISCARD, KINDS };
+
+struct change {
+    BlockDriverState bs;
+    QEMUIOVector *qiov;
+    struct rbd_request *requests[3];
+    unsigned count;
+};
+
+static void open_writer(struct change *change, enum kind kind)
+{
+    bool is_cached = kind == CACHED_WRITE || kind == WRITE_AROUND;
+
+    ceph_configure("rbd_blocklist_expire_seconds", ENTRY);
+    rbd_open_ok(&change->bs, IMAGE_OPTIONS, QBR_O_RDWR | (is_cached ? 0 : QBR_O_NOCACHE));
+    CHECK_INT(rbd_write_at(&change->bs, OBJECT_WITH_DATA * OBJECT, OBJECT, 1), 0);
+    CHECK_INT(rbd_flush(&change->bs), 0);
+    change->qiov = qiov_bytes(kind == WRITE_AROUND ? OBJECT : BLOCK, 2);
+}
+
+/* The guest waits for the change, or for a flush behind it. */
+static void start_change(struct change *change, enum kind kind, unsigned object)
+{
+    struct rbd_request request = { .op = R_WRITE, .bs = &change->bs, .offset = object * OBJECT };
+
+    request.bytes = (int64_t)change->qiov->size;
+    request.qiov = change->qiov;
+    if (kind == CACHED_WRITE || kind == WRITE_AROUND) {
+        CHECK_INT(rbd_run(request), 0);
+        request = (struct rbd_request) { .op = R_FLUSH, .bs = &change->bs };
+    } else if (kind == ZEROES || kind == DISCARD) {
+        request.op = kind == ZEROES ? R_ZERO : R_DISCARD;
+        request.bytes = kind == ZEROES ? BLOCK : OBJECT;
+    }
+    do {
+        change->requests[change->count++] = rbd_start(loop_default(), request);
+    } while (kind == MERGED_WRITES && change->count < 3);
+    ceph_wait_for_held(1);
+}
+
+static void hold(enum ceph_mode mode)
+{
+    for (enum ceph_call call = CEPH_READ; call <= CEPH_WRITE_OP; call++) {
+        ceph_mode(call, mode);
+    }
+}
+
+/* No operation and no ping of the watch is answered for longer than the trust lasts. */
+static void outage(void)
+{
+    ceph_age_watches(2 * TRUST * 1000);
+    clock_pass(1);
+}
+
+static void end_outage(struct change *change, int result)
+{
+    ceph_age_watches(0);
+    hold(CEPH_ON_THREAD);
+    ceph_log_clear();
+    ceph_release_all();
+    while (change->count) {
+        CHECK_INT(rbd_finish(change->requests[--change->count]), result);
+    }
+    qiov_free(change->qiov);
+    rbd_close(&change->bs);
+    warnings_keep(0);
+}
+
+/* Checks the first block of an object: the bytes of a position, or with 0 zeroes. */
+static void check_block(unsigned object, uint64_t position)
+{
+    BlockDriverState bs = { 0 };
+
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    if (position) {
+        check_image(&bs, object * OBJECT, BLOCK, position);
+    } else {
+        check_hole(&bs, object * OBJECT, BLOCK);
+    }
+    rbd_close(&bs);
+}
+
+static void change_in_an_outage(enum kind kind, unsigned object, bool is_lock_broken)
+{
+    struct change change = { 0 };
+
+    open_writer(&change, kind);
+    hold(CEPH_WHEN_RELEASED);
+    start_change(&change, kind, object);
+    outage();
+    if (is_lock_broken) {
+        ceph_lock_as(IMAGE, 0, "", "");
+    }
+    end_outage(&change, is_lock_broken ? -ESHUTDOWN : 0);
+}
+
+static uint64_t position_after(enum kind kind)
+{
+    return kind == ZEROES || kind == DISCARD ? 0 : 2;
+}
+
+TEST(rbd_changes_in_flight_never_arrive_after_a_long_outage_in_which_the_lock_was_broken)
+{
+    /* Only the next owner's lock on the object map refuses a late update of the map. */
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    for (enum kind kind = 0; kind < KINDS; kind++) {
+        change_in_an_outage(kind, OBJECT_WITH_DATA, true);
+        check_block(OBJECT_WITH_DATA, 1);
+    }
+}
+
+TEST(rbd_changes_in_flight_complete_after_a_long_outage_if_the_lock_is_still_there)
+{
+    mapped_image();
+    for (enum kind kind = 0; kind < KINDS; kind++) {
+        change_in_an_outage(kind, OBJECT_WITH_DATA, false);
+        check_block(OBJECT_WITH_DATA, position_after(kind));
+    }
+    CHECK_INT(errors_reported(), 0);
+}
+
+static void make_clone(void)
+{
+    ceph_image(PARENT, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    fill_objects(PARENT, 0, 8, 0);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
+    ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), OBJECTS * OBJECT);
+}
+
+/* The read of the parent is not cancelled, and ends when the host returns. */
+static void copyup_in_an_outage(bool is_lock_broken)
+{
+    struct change change = { 0 };
+
+    make_clone();
+    open_writer(&change, WRITE);
+    ceph_hold_object(ceph_data(PARENT, NEW_OBJECT));
+    start_change(&change, WRITE, NEW_OBJECT);
+    outage();
+    if (is_lock_broken) {
+        ceph_lock_as(IMAGE, 0, "", "");
+    }
+    ceph_hold_object("");
+    end_outage(&change, is_lock_broken ? -ESHUTDOWN : 0);
+    check_block(NEW_OBJECT, is_lock_broken ? NEW_OBJECT * OBJECT : 2);
+}
+
+TEST(rbd_write_that_has_waited_for_its_parent_in_a_long_outage_is_not_sent_without_the_lock)
+{
+    copyup_in_an_outage(true);
+}
+
+TEST(rbd_write_that_has_waited_for_its_parent_in_a_long_outage_completes_with_the_lock)
+{
+    copyup_in_an_outage(false);
+}
+
+TEST(rbd_changes_with_a_journal_complete_after_a_long_outage)
+{
+    mapped_image();
+    ceph_journal(IMAGE, 12, 2);
+    for (enum kind kind = 0; kind < KINDS; kind++) {
+        struct change change = { 0 };
+
+        change_in_an_outage(kind, OBJECT_WITH_DATA, false);
+        check_block(OBJECT_WITH_DATA, position_after(kind));
+        /* This time the entry is in the journal, and the change of the object is in flight. */
+        open_writer(&change, kind);
+        ceph_hold_object(ceph_data(IMAGE, OBJECT_WITH_DATA));
+        start_change(&change, kind, OBJECT_WITH_DATA);
+        outage();
+        ceph_hold_object("");
+        end_outage(&change, 0);
+        check_block(OBJECT_WITH_DATA, position_after(kind));
+    }
+    CHECK_TEXT(ceph_mirror_difference(), "");
+}
+
+TEST(rbd_change_that_only_waits_for_a_slow_osd_is_not_cancelled)
+{
+    struct change change = { 0 };
+
+    mapped_image();
+    open_writer(&change, WRITE);
+    ceph_hold_object(ceph_data(IMAGE, OBJECT_WITH_DATA));
+    start_change(&change, WRITE, OBJECT_WITH_DATA);
+    ceph_log_clear();
+    clock_pass(TRUST + 5);
+    CHECK_INT(ceph_log_count("get_info"), 0);
+    ceph_hold_object("");
+    end_outage(&change, 0);
+    CHECK_INT(ceph_log_count("get_info"), 0);
+}
