@@ -45,6 +45,8 @@ pub(crate) enum Job {
     MakeRoom,
     /// Write all dirty objects back, as they have reached their maximum age.
     WriteBack,
+    /// Write all dirty objects back if the writes have paused.
+    WriteBackIfIdle,
     /// Read the header again.
     Refresh,
     /// Try to acquire the exclusive lock, if this client wants it and can do without.
@@ -72,13 +74,14 @@ pub(crate) enum Job {
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
         Self::Claim,
         Self::MakeRoom,
         Self::WriteBack,
+        Self::WriteBackIfIdle,
         Self::Refresh,
         Self::AcquireOptional,
         Self::Poll,

@@ -609,6 +609,64 @@ TEST(rbd_cached_writes_are_written_when_they_are_old_enough)
     rbd_close(&bs);
 }
 
+static void default_cache(BlockDriverState *bs)
+{
+    rbd_node(bs);
+    CHECK_INT(rbd_flush(bs), 0);
+}
+
+TEST(rbd_cached_write_leaves_when_no_other_one_follows_within_a_millisecond)
+{
+    BlockDriverState bs = { 0 };
+
+    default_cache(&bs);
+    for (unsigned i = 0; i < 3; i++) {
+        CHECK_INT(write_at(&bs, 0, i, 0), 0);
+        clock_pass(0.0009);
+        CHECK_INT(ceph_log_count("write "), i);
+        clock_pass(0.0002);
+        CHECK_INT(ceph_log_count("write "), i + 1);
+    }
+    rbd_close(&bs);
+}
+
+TEST(rbd_cached_writes_without_a_pause_are_merged_up_to_their_maximum_age)
+{
+    BlockDriverState bs = { 0 };
+
+    default_cache(&bs);
+    for (unsigned i = 0; i < 100; i++) {
+        CHECK_INT(rbd_write_at(&bs, i * 512, 512, i * 512), 0);
+        clock_pass(0.0003);
+    }
+    CHECK_INT(ceph_log_count("write "), 1);
+    clock_pass(0.002);
+    CHECK_INT(ceph_log_count("write "), 2);
+    rbd_close(&bs);
+}
+
+TEST(rbd_pauses_of_the_writes_do_not_hasten_the_retry_of_a_failed_write_back)
+{
+    BlockDriverState bs = { 0 };
+    unsigned attempts;
+
+    default_cache(&bs);
+    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EIO);
+    CHECK_INT(write_at(&bs, 0, 0, 0), 0);
+    clock_pass(0.01);
+    attempts = ceph_count(CEPH_WRITE_OP);
+    CHECK(attempts);
+    for (unsigned i = 1; i < 10; i++) {
+        CHECK_INT(write_at(&bs, 0, i, 0), 0);
+        clock_pass(0.01);
+    }
+    CHECK_INT(ceph_count(CEPH_WRITE_OP), attempts);
+    ceph_pass_objects();
+    clock_pass(1);
+    CHECK(object_has(0, 9));
+    rbd_close(&bs);
+}
+
 TEST(rbd_reopen_changes_whether_writes_are_cached)
 {
     BlockDriverState bs = { 0 };

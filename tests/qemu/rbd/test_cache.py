@@ -2,7 +2,7 @@
 """The write-back cache: what Ceph's settings mean for it, and its memory."""
 
 from lib.harness import LONG_PAUSE, cases, check, test, wait_for
-from lib.rbd import LAZY_CACHE, MIB, Served, exported, make, plain, some_bytes, url
+from lib.rbd import LAZY_CACHE, MIB, Served, c_cell, exported, make, plain, some_bytes, url
 
 BLOCK = 4096
 # Settings beside LAZY_CACHE, whether a flush comes first, and whether a write then stays in memory.
@@ -92,3 +92,18 @@ def memory_of_cached_writes_is_bounded_and_given_back(t):
         t.note(
             f"MiB before {before / MIB:.0f}, at most {peak / MIB:.0f}, afterwards {memory('VmRSS') / MIB:.0f}"
         )
+
+
+@test(alone=True)
+def sequential_writes_take_at_most_half_the_operations_of_librbd(t):
+    def operations(name, cell):
+        make(t, name, 32 * MIB)
+        before = plain(t).counters(0)["op_w"]
+        # Both drivers cache only after a flush.
+        image = url(t, name, rbd_cache_writethrough_until_flush="false")
+        done = cell.run("qemu-img", "bench", "-w", "-t", "writeback", "-c", "8192", image, cwd=t.work)
+        check(done.status == 0, done)
+        return plain(t).counters(0)["op_w"] - before
+
+    ours, theirs = operations("a", t.cell), operations("c", c_cell(t))
+    check(2 * ours <= theirs, f"{ours} operations, and {theirs} with the C driver")

@@ -3,7 +3,7 @@
 
 //! What the cache holds, and which writes it admits.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,9 @@ const LARGE: usize = 1 << 20;
 /// The pause before the worker tries a full pool again. With a journal each attempt leaves a tag. A flush
 /// tries at once.
 const FULL_RETRY: Duration = Duration::from_secs(30);
+/// After this long without a write, no further one is likely to be merged. A flush that follows its write
+/// comes earlier, and needs no other thread.
+const PAUSE: Duration = Duration::from_millis(1);
 
 /// What the cache has done with a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +55,10 @@ pub(crate) struct Cache {
     has_seen_flush: AtomicBool,
     /// The timer of [`Job::WriteBack`] is set.
     is_timer_set: AtomicBool,
+    /// The number of the last write when the timer of [`Job::WriteBackIfIdle`] was set; 0 without a timer.
+    watched_write: AtomicU64,
+    /// The worker's last round has failed, so only the timer of [`Job::WriteBack`] begins another one.
+    is_backing_off: AtomicBool,
     /// [`Job::MakeRoom`] is queued.
     is_room_requested: AtomicBool,
     /// The user has been told what becomes of the acknowledged bytes.
@@ -73,6 +80,8 @@ impl Cache {
             is_enabled: AtomicBool::new(false),
             has_seen_flush: AtomicBool::new(!settings.writethrough_until_flush),
             is_timer_set: AtomicBool::new(false),
+            watched_write: AtomicU64::new(0),
+            is_backing_off: AtomicBool::new(false),
             is_room_requested: AtomicBool::new(false),
             is_reported: AtomicBool::new(false),
             room: Mutex::new(()),
@@ -221,6 +230,7 @@ impl Cache {
             self.request_room();
         }
         self.set_timer();
+        self.watch_for_pause();
         match taken {
             Taken::Yes | Taken::YesAndEnough => Admission::Accepted,
             // The end of a write-around wakes no request that waits for room.
@@ -273,6 +283,27 @@ impl Cache {
         }
     }
 
+    fn watch_for_pause(&self) {
+        if self.settings.writes_back_when_idle && self.watched_write.load(Ordering::Relaxed) == 0 {
+            self.watched_write.store(self.dirty.last(), Ordering::Relaxed);
+            self.state.owner().jobs.add_after(Job::WriteBackIfIdle, PAUSE);
+        }
+    }
+
+    /// For [`Job::WriteBackIfIdle`]: whether there are dirty bytes, and no write has come for [`PAUSE`].
+    pub(crate) fn have_writes_paused(&self) -> bool {
+        let watched = self.watched_write.swap(0, Ordering::Relaxed);
+        // This takes a mutex that every write takes. So a write that is not seen here sets the timer itself.
+        let has_paused = self.dirty.last() == watched;
+        if !self.is_dirty() || self.is_backing_off.load(Ordering::Relaxed) {
+            return false;
+        }
+        if !has_paused {
+            self.watch_for_pause();
+        }
+        has_paused
+    }
+
     /// The worker begins to write everything back. If nothing is dirty this returns false, and frees the
     /// memory of an idle cache.
     pub(crate) fn begin_round(&self) -> bool {
@@ -286,6 +317,7 @@ impl Cache {
             return true;
         }
         self.dirty.end_stall();
+        self.is_backing_off.store(false, Ordering::Relaxed);
         if !self.dirty.release_if_idle(Instant::now()) {
             let jobs = &self.state.owner().jobs;
             jobs.add_after(Job::WriteBack, IDLE);
@@ -300,6 +332,7 @@ impl Cache {
     /// The worker has ended a round. After an error the requests that have waited for room fail.
     pub(crate) fn end_round(&self, result: Result<(), Errno>) {
         self.dirty.end_stall();
+        self.is_backing_off.store(result.is_err(), Ordering::Relaxed);
         if let Err(errno) = result {
             self.dirty.refuse_waiting(errno);
         }

@@ -147,7 +147,8 @@ impl Worker {
                     continue;
                 }
                 Job::MakeRoom if WriteBack::make_room(&image.cache, rq).await => continue,
-                Job::MakeRoom | Job::WriteBack => self.write_back(rq).await,
+                Job::WriteBackIfIdle if !image.cache.have_writes_paused() => continue,
+                Job::MakeRoom | Job::WriteBack | Job::WriteBackIfIdle => self.write_back(rq).await,
                 Job::Refresh => {
                     let result = image.refresh.block_and_refresh(rq).await;
                     // The main loop may have stopped waiting.
