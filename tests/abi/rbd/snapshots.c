@@ -328,8 +328,10 @@ TEST(rbd_goto_that_fails_stops_soon)
 
     many_objects(&bs);
     ceph_fail_some(CEPH_ROLLBACK, 0, 1, ENOSPC);
+    ceph_slow_down(CEPH_ROLLBACK, true);
     CHECK_INT(rbd.snapshot_goto(&bs, "one"), -ENOSPC);
-    CHECK(ceph_count(CEPH_ROLLBACK) < 2000);
+    CHECK(ceph_count(CEPH_ROLLBACK) < 100);
+    ceph_slow_down(CEPH_ROLLBACK, false);
     CHECK_INT(rbd.snapshot_goto(&bs, "one"), 0);
     rbd_close(&bs);
 }

@@ -6,6 +6,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "internal.h"
 
@@ -22,6 +23,7 @@ struct fault {
 
 static struct fault faults[CEPH_CALLS];
 static bool closed_gates[CEPH_CALLS];
+static _Atomic bool slow_calls[CEPH_CALLS];
 static unsigned counts[CEPH_CALLS];
 static const char *violation;
 static int alive;
@@ -62,7 +64,15 @@ int ceph_begin(enum ceph_call call)
         }
     }
     ceph_release_lock();
+    if (!error && slow_calls[call]) {
+        usleep(1000);
+    }
     return -error;
+}
+
+void ceph_slow_down(enum ceph_call call, bool on)
+{
+    slow_calls[call] = on;
 }
 
 void ceph_fail(enum ceph_call call, int error)

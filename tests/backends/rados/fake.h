@@ -64,6 +64,8 @@ void ceph_fail_some(enum ceph_call call, int skip, int times, int error);
 /* Calls of this kind wait at their beginning until the gate is open. */
 void ceph_close_gate(enum ceph_call call);
 void ceph_open_gate(enum ceph_call call);
+/* Calls of this kind that don't fail take a millisecond. So on a simulated clock a failure comes first. */
+void ceph_slow_down(enum ceph_call call, bool on);
 /* How often the call was made. */
 unsigned ceph_count(enum ceph_call call);
 void ceph_wait_for(enum ceph_call call, unsigned count);
