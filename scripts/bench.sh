@@ -7,7 +7,8 @@
 # BENCH_SECONDS (of I/O per run, default 0.5, 0.3 for quorum and replication), BENCH_ONLY (only workloads and
 # commands whose name matches this regular expression, as in "^write-4k", "qd1-", "null3", "info|clone"),
 # BENCH_OUT (a folder below build/, default build/bench), BENCH_MODULES (a folder with other modules of this
-# project to measure than those of this checkout). More are in scripts/bench/DRIVER.sh.
+# project to measure than those of this checkout), BENCH_SEED (of the jobs' disks, default a new one). More
+# are in scripts/bench/DRIVER.sh.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -35,7 +36,7 @@ exec 3> >(until read -rt "$PROGRESS_SECONDS" || (($? < 128)); do say "$SECONDS s
 for driver in "${drivers[@]}"; do
     out=$BENCH_OUT/$driver
     mkdir -p "$out"
-    rm -f "$out"/{results,own,boot,zeroes}.txt
+    rm -f "$out"/{results,own,boot,zeroes,jobs}.txt
     bash "$QBR_TOP/scripts/bench/$driver.sh" "$out" 3>&-
     say "everything is in $out"
 done

@@ -19,6 +19,7 @@
 #            seconds
 #   nbd      writes of 4 KiB through an NBD server: each one flushed, or buffered
 #   disk     qemu-img convert of a file system of 2 GiB to a new image
+#   job      imports, exports, backups and mirrors: benches/jobs.py
 #   guest    a virtual machine makes a file system and unpacks files; a full run leaves it out
 #   thin     qemu-img map and convert of thin images of 200 GiB, and of 50 TiB; a full run leaves out the
 #            latter
@@ -99,3 +100,9 @@ step "measuring rbd: ${BENCH_ROUNDS:-5} rounds (a full one takes about five minu
 measure run.py rbd --seconds "${BENCH_SECONDS:-0.5}"
 measure own.py
 measure boot.py
+
+# With a cluster of its own.
+clean_up
+need_packages python3 e2fsprogs iproute2 libnbd-bin
+python3 -B "$QBR_TOP/benches/jobs.py" rbd --out "$out" --modules "$modules" --suite "$suite" \
+    --only "${BENCH_ONLY:-}" ${BENCH_SEED:+--seed "$BENCH_SEED"}

@@ -13,7 +13,8 @@
  * count is a logical clock, so a slow host adds nothing to a chain of single requests: what the client sends
  * belongs to the round after the last one that it has received, and an answer belongs to the last round that
  * was sent on its connection. Concurrent requests count once if the client sends them, and the server answers
- * them, within one round trip. Several processes may share the file.
+ * them, within one round trip. A second long in the file counts the bytes in both directions. Several
+ * processes may share the file.
  */
 
 #define _GNU_SOURCE
@@ -47,7 +48,7 @@ struct relay {
     struct chunk ring[SLOTS];
 };
 
-static atomic_long own_rounds, *rounds = &own_rounds;
+static atomic_long own_counts[2], *rounds = own_counts;
 
 __attribute__((constructor)) static void map_rounds(void)
 {
@@ -56,7 +57,7 @@ __attribute__((constructor)) static void map_rounds(void)
 
     if (path) {
         fd = open(path, O_RDWR);
-        rounds = mmap(NULL, sizeof(*rounds), PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+        rounds = mmap(NULL, sizeof(own_counts), PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
         if (rounds == MAP_FAILED) {
             abort();
         }
@@ -99,6 +100,7 @@ static void send_all(int fd, const char *bytes, ssize_t length)
 {
     ssize_t sent;
 
+    rounds[1] += length;
     while (length > 0 && (sent = send(fd, bytes, take_turn(length), MSG_NOSIGNAL)) > 0) {
         bytes += sent;
         length -= sent;

@@ -1,0 +1,116 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+# Copyright (c) 2026 The qemu-block-rs authors
+"""Whole jobs: imports, exports, backups and mirrors. tests/qemu/lib/jobs.py has the jobs and their disks.
+
+    jobs.py rbd|gluster --out FOLDER --modules FOLDER --suite NAME [--seed N] [--only PATTERN]
+
+Called by scripts/bench/DRIVER.sh. Writes jobs.json and jobs.txt. Each job runs twice with each driver, and each
+result is compared with its source. The run at a round trip of 1 ms gives the seconds. The other run counts the
+consecutive round trips; it is further away, as a slow host makes concurrent requests look like a chain.
+"""
+
+# The tests' library has no annotations.
+# mypy: allow-untyped-calls
+
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import random
+import re
+import signal
+import sys
+import tempfile
+from collections.abc import Iterator
+from typing import Any
+
+sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tests", "qemu"))
+
+from lib import jobs
+from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all
+from lib.ceph import Ceph
+from lib.gluster import Gluster
+from stats import summary
+
+NEAR, FAR = 0.001, 0.02
+# The jobs whose peer is also `rbd import`.
+RBD_IMPORT = "convert-in"
+Sample = dict[str, float]
+
+
+@contextlib.contextmanager
+def servers(driver: str, suite: str, cell: Any) -> Iterator[Any]:
+    """Yields the store for the images. Gluster has three replicas."""
+    server: Any = Ceph("bench-jobs", suite) if driver == "rbd" else Gluster("bench-jobs", suite)
+    try:
+        server.start()
+        if driver == "rbd":
+            server.pool("jobs")
+            yield jobs.Pool(server, "jobs")
+        else:
+            server.volume("jobs", "replica3")
+            yield jobs.Volume(server, "jobs", cell)
+    finally:
+        kill_all()
+        Tree.close_all()
+        server.destroy()
+
+
+def sample(store: Any, cell: Any, judge: Any, disk: str, job: Any) -> Sample:
+    near, far = (jobs.Run(store, cell, judge, disk, round_trip).cost(job) for round_trip in (NEAR, FAR))
+    return dict(near._replace(rounds=far.rounds)._asdict())
+
+
+def row(name: str, samples: dict[str, list[Sample]]) -> list[str]:
+    cells = [name]
+    for field, unit, form in (("rounds", 1, "{:.0f}"), ("seconds", 1, "{:.2f}")):
+        values = [runs[0][field] / unit for runs in samples.values()]
+        cells += ["/".join(map(form.format, values)), f"{samples['c'][0][field] / samples['rust'][0][field]:.1f}"]
+    for field in ("bytes", "allocated"):
+        cells.append("/".join(f"{runs[0][field] / jobs.MIB:.1f}" for runs in samples.values()))
+    return cells
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("driver", choices=("rbd", "gluster"))
+    for option in ("--out", "--modules", "--suite"):
+        parser.add_argument(option, required=True)
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
+    parser.add_argument("--only", default="")
+    args = parser.parse_args()
+
+    names = {f"job-{job}-{disk}": (disk, job) for disk, job in itertools.product(jobs.DISKS, jobs.JOBS)}
+    wanted = {name: cell for name, cell in names.items() if re.search(args.only, f"{name}-")}
+    if not wanted:
+        return
+    in_own_network()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    ours = Cell({"bookworm": "debian12", "trixie": "debian13"}[args.suite])
+    ours.folder, theirs = os.path.abspath(args.modules), ours.stock()
+    results: dict[str, dict[str, list[Sample]]] = {}
+    with tempfile.TemporaryDirectory(dir=BUILD) as work, servers(args.driver, args.suite, ours) as store:
+        for name, (disk, job) in wanted.items():
+            path = os.path.join(work, disk)
+            if not os.path.exists(path):
+                jobs.draw(path, disk, args.seed)
+            subjects = {"c": (theirs, jobs.JOBS[job]), "rust": (ours, jobs.JOBS[job])}
+            if (args.driver, job) == ("rbd", RBD_IMPORT):
+                subjects["rbd import"] = (theirs, jobs.rbd_import)
+            # QEMU's gluster driver waits for seconds at each exit.
+            judge = theirs if args.driver == "rbd" else ours
+            results[name] = {key: [sample(store, cell, judge, path, run)] for key, (cell, run) in subjects.items()}
+            print("    " + "  ".join(row(name, results[name])), file=sys.stderr, flush=True)
+    head = [f"seed {args.seed}; c/rust[/rbd import]", "round trips", "ratio", "seconds", "ratio", "MiB moved"]
+    text = summary([*head, "MiB allocated"], itertools.starmap(row, results.items()), results)
+    for suffix, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
+        with open(os.path.join(args.out, f"jobs.{suffix}"), "w", encoding="utf-8") as out:
+            out.write(content)
+    print(text, end="")
+
+
+if __name__ == "__main__":
+    main()
