@@ -103,6 +103,11 @@ bool qbr_host_migration_is_ending(void)
 #pragma weak blk_exp_close_all
 void monitor_cleanup(void) __attribute__((weak));
 
+bool qbr_host_is_qemu_img(void)
+{
+    return g_strcmp0(g_get_prgname(), "qemu-img") == 0;
+}
+
 void qbr_host_close_nodes_for_exit(void)
 {
     /*

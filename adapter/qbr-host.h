@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 34u
+#define QBR_HOST_VERSION 35u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -81,6 +81,8 @@ QBR_HOST_API void qbr_host_next_turn(QbrTurnFn callback, void *opaque);
 QBR_HOST_API bool qbr_host_vm_is_running(void);
 /* Likewise, whether it has a VM that has yet to run, and that doesn't wait for a migration. */
 QBR_HOST_API bool qbr_host_vm_is_in_prelaunch(void);
+/* Whether the program is qemu-img, whose exit status covers all its writes. */
+QBR_HOST_API bool qbr_host_is_qemu_img(void);
 /*
  * Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main
  * loop.

@@ -11,9 +11,9 @@ use super::guard::{self, Explain};
 use super::out;
 use super::reopen;
 use crate::abi::{
-    QBR_O_INACTIVE, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL,
-    QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK,
-    QBR_REQ_ZERO_WRITE, QBR_WANT_ZERO,
+    QBR_O_INACTIVE, QBR_O_NOCACHE, QBR_O_NO_FLUSH, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC,
+    QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP,
+    QBR_REQ_NO_FALLBACK, QBR_REQ_ZERO_WRITE, QBR_WANT_ZERO,
 };
 use crate::driver::rbd::create_options::CreateOptions;
 use crate::driver::rbd::options::{OptionsError, PAIRS, SECRET_PAIRS};
@@ -23,7 +23,7 @@ use crate::host::image::{
     rbd_info, secret_base64, set_cluster_size, snapshot_name, snapshot_table, RbdEncryption,
 };
 use crate::host::options::{from_create_options, put_into_qdict, take_from_qdict, CreateOpts};
-use crate::host::qemu::{report_error, Bs, DrainedSection};
+use crate::host::qemu::{is_qemu_img, report_error, Bs, DrainedSection};
 use crate::host::stats::{RequestKind, Stats};
 use crate::host::{set_error, Flags, HostError};
 use crate::iov::GuestIov;
@@ -78,7 +78,11 @@ impl Explain for RbdError {
 /// Converts the flags of an open or a reopen. Without `cache.direct` the driver uses its write-back cache.
 fn mode(flags: c_int) -> Mode {
     let access = if flags & QBR_O_RDWR == 0 { Access::Read } else { Access::Write };
-    Mode { access, is_cached: flags & QBR_O_NOCACHE == 0 }
+    // DIVERGES: `qemu-img`, and a node with `cache.no-flush`, cache from their first write. librbd waits for
+    // a flush, which comes at the end or never.
+    // Test: `rbd_writes_that_no_guest_relies_on_are_cached_at_once`.
+    let needs_no_flush = flags & QBR_O_NO_FLUSH != 0 || is_qemu_img();
+    Mode { access, is_cached: flags & QBR_O_NOCACHE == 0, needs_no_flush }
 }
 
 /// The value of a secret object, in base64.

@@ -38,6 +38,7 @@ absent! {
     qbr_host_co_yield();
     qbr_host_co_wake(task: QbrTask);
     qbr_host_next_turn(callback: QbrTurnFn, opaque: *mut c_void);
+    qbr_host_is_qemu_img() -> bool;
     qbr_host_vm_is_running() -> bool;
     qbr_host_vm_is_in_prelaunch() -> bool;
     qbr_host_migration_is_ending() -> bool;

@@ -254,6 +254,13 @@ pub fn is_vm_running() -> bool {
     unsafe { raw::qbr_host_vm_is_running() }
 }
 
+/// Whether the program is `qemu-img`, whose exit status covers all its writes.
+#[must_use]
+pub fn is_qemu_img() -> bool {
+    // SAFETY: the service has no precondition.
+    unsafe { raw::qbr_host_is_qemu_img() }
+}
+
 /// Whether the process has a VM that has yet to run, and that doesn't wait for a migration.
 #[must_use]
 pub fn is_vm_in_prelaunch() -> bool {

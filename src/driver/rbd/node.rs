@@ -62,6 +62,8 @@ pub struct Mode {
     pub access: Access,
     /// Whether writes may be acknowledged before they are durable.
     pub is_cached: bool,
+    /// Whether that holds before the first flush, too: no guest relies on the node being without a cache.
+    pub needs_no_flush: bool,
 }
 
 /// A snapshot as users see it.
@@ -76,7 +78,7 @@ pub struct SnapInfo {
 impl Rbd {
     /// A node of an image that has just been opened.
     pub(super) fn new(image: Arc<Image>, origin: Origin, mode: Mode) -> Self {
-        image.set_cached(mode.is_cached);
+        image.set_cached(mode.is_cached, mode.needs_no_flush);
         Self { image, origin: Arc::new(origin), mode, mode_before: mode }
     }
 
@@ -88,7 +90,7 @@ impl Rbd {
         // DIVERGES: a reopen changes whether writes are cached. The C driver follows `cache.direct` only at
         // the open. Test: `rbd_reopen_changes_whether_writes_are_cached`.
         self.image.change_access(mode.access)?;
-        self.image.set_cached(mode.is_cached);
+        self.image.set_cached(mode.is_cached, mode.needs_no_flush);
         let (image, origin) = (Arc::clone(&self.image), Arc::clone(&self.origin));
         Ok(Self { image, origin, mode, mode_before: self.mode })
     }
@@ -96,7 +98,7 @@ impl Rbd {
     /// Aborts a reopen: restores the previous mode, and closes this node, which the reopen had prepared.
     pub fn abort(self) {
         self.image.state().set_access(self.mode_before.access);
-        self.image.set_cached(self.mode_before.is_cached);
+        self.image.set_cached(self.mode_before.is_cached, self.mode_before.needs_no_flush);
         self.close();
     }
 

@@ -274,9 +274,13 @@ mod tests {
             map.insert((*key).to_owned(), value.as_bytes().to_vec());
         }
         let secret = |_: &CStr| Err(Error::Errno(Errno::EIO));
-        open(map, Mode { access: Access::Write, is_cached: false }, &Stats::default(), secret, |_| {
-            Err(Errno::EACCES)
-        })
+        open(
+            map,
+            Mode { access: Access::Write, is_cached: false, needs_no_flush: false },
+            &Stats::default(),
+            secret,
+            |_| Err(Errno::EACCES),
+        )
         .unwrap_err()
     }
 

@@ -231,7 +231,7 @@ unsigned infos_reported(void);
 const char *info_wait(unsigned index);
 
 /* What the services of these names answer. */
-extern bool vm_is_running, vm_is_in_prelaunch, migration_is_ending;
+extern bool vm_is_running, vm_is_in_prelaunch, migration_is_ending, is_qemu_img;
 /* Whether qbr_host_fail_exit_status() was called. */
 extern _Atomic bool exit_status_is_failed;
 

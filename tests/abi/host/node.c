@@ -40,7 +40,12 @@ bool qbr_host_bs_is_inactive(BlockDriverState *bs)
     return bs->inactive;
 }
 
-bool vm_is_running, vm_is_in_prelaunch, migration_is_ending;
+bool vm_is_running, vm_is_in_prelaunch, migration_is_ending, is_qemu_img;
+
+bool qbr_host_is_qemu_img(void)
+{
+    return is_qemu_img;
+}
 
 bool qbr_host_vm_is_running(void)
 {

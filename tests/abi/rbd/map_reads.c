@@ -360,6 +360,23 @@ TEST(rbd_status_beside_an_owner_goes_by_the_map_as_it_is_stored_now)
     rbd_close(&bs);
 }
 
+TEST(rbd_status_beside_an_owner_loads_the_map_once)
+{
+    BlockDriverState bs = { 0 };
+
+    reader_beside_an_owner(&bs);
+    check_status(&bs, 0, 4 * OBJECT, QBR_BLOCK_ZERO, 4 * OBJECT);
+    /* The owner writes elsewhere. */
+    ceph_map_set(IMAGE, 12, CEPH_EXISTS);
+    check_status(&bs, 4 * OBJECT, 4 * OBJECT, QBR_BLOCK_ZERO, 4 * OBJECT);
+    CHECK_INT(ceph_log_count("object_map_load"), 0);
+    check_status(&bs, 8 * OBJECT, 8 * OBJECT, QBR_BLOCK_ZERO, 4 * OBJECT);
+    clock_pass(2);
+    check_status(&bs, 12 * OBJECT, OBJECT, QBR_BLOCK_DATA, OBJECT);
+    CHECK_INT(ceph_log_count("object_map_load"), 1);
+    rbd_close(&bs);
+}
+
 TEST(rbd_status_of_a_part_of_an_object_knows_what_an_owner_has_written)
 {
     BlockDriverState bs = { 0 };

@@ -140,6 +140,7 @@ static void store(struct object *object, const struct map *map)
 
     store_set_length(object, 0);
     store_write(object, 0, stored.data, stored.length);
+    store_touch(object);
     free(stored.data);
 }
 

@@ -3,8 +3,11 @@
 
 //! The object map: two bits for each data object, with checksums. Source: RBD format document, section 13.
 
+use std::ops::Range;
+
 use super::calls::Call;
 use super::encoding::{DecodeError, Decoder, Encoder, Reason};
+use crate::range::{as_len, as_u64};
 
 /// The most objects that an image with a map can have.
 pub const MAX_OBJECTS: u64 = 256_000_000;
@@ -95,6 +98,15 @@ impl ObjectMap {
     #[must_use]
     pub fn encode_bare(&self) -> Vec<u8> {
         Encoder::new().bytes(&self.encode_header()).raw(&self.data).bytes(b"").finish()
+    }
+
+    /// Where the map's object has the states of some objects, and those bytes.
+    #[must_use]
+    pub fn stored(&self, objects: &Range<u64>) -> (u64, &[u8]) {
+        let (first, end) = (position(objects.start).0, as_len(objects.end.div_ceil(PER_BYTE)));
+        let data_offset = Encoder::new().bytes(&self.encode_header()).finish().len();
+        let bytes = self.data.get(first..end.min(self.data.len())).unwrap_or_default();
+        (as_u64(data_offset.saturating_add(first)), bytes)
     }
 
     /// The structure in front of the data.

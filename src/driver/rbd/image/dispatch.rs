@@ -114,6 +114,7 @@ impl Image {
         if requests.timestamps().record(io.kind, &config) {
             self.state.owner().jobs.add(Job::Poll);
         }
+        requests.count_traffic(io);
         (requests.track(io), config)
     }
 
@@ -157,7 +158,7 @@ impl Image {
                 self.refresh.validate(rq, sources).await
             };
             let needs = if dirty.is_empty() { Access::Read } else { Access::Write };
-            let _reading = chain.read_ahead().begin_read();
+            let _reading = chain.read_ahead().begin_read(range.len());
             self.restart(rq, needs, attempt).await?;
             self.refresh.validate_snapshot(rq).await?;
         }
@@ -230,7 +231,9 @@ impl Image {
                 Admission::WriteThrough => return self.writer.write(rq, &guard, iov, range).await,
             }
         };
-        self.restart(rq, Access::Write, attempt).await
+        let result = self.restart(rq, Access::Write, attempt).await;
+        self.cache.wrote(range);
+        result
     }
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
@@ -247,6 +250,11 @@ impl Image {
         if config.qos.is_limited {
             self.throttle(rq, node, io, &tracked).await?;
         }
+        let rest = if self.state.owner().is_admitted() { self.cache.skip_hole(range) } else { range };
+        if rest.is_empty() && !range.is_empty() && range.end() <= self.state.size() {
+            return Ok(());
+        }
+        let range = if rest.is_empty() { range } else { rest };
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.guard_for(rq, range).await?;

@@ -145,8 +145,8 @@ impl Image {
     }
 
     /// See [`Cache::set_enabled`].
-    pub(crate) fn set_cached(&self, is_cached: bool) {
-        self.cache.set_enabled(is_cached);
+    pub(crate) fn set_cached(&self, is_cached: bool, needs_no_flush: bool) {
+        self.cache.set_enabled(is_cached, needs_no_flush);
         self.state.settings().set_cached((self.state.access() == Access::Write).then_some(is_cached));
     }
 

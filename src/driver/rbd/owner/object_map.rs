@@ -412,14 +412,14 @@ impl LockedMap {
     }
 }
 
-/// Reads a map without locking it; `None` if the map is missing or unreadable.
+/// Reads a map and the version of its object without locking it; `None` if the map is missing or unreadable.
 pub(crate) async fn load_unlocked(
     header: &Header,
     rq: &Request,
     object: &CStr,
-) -> Result<Option<ObjectMap>, Error> {
+) -> Result<Option<(ObjectMap, u64)>, Error> {
     match header.ask_object(rq, object, &[object_map::load()]).await {
-        Ok(replies) => Ok(ObjectMap::decode(replies.bytes(0)).ok()),
+        Ok(replies) => Ok(ObjectMap::decode(replies.bytes(0)).ok().map(|map| (map, replies.version()))),
         Err(errno) if errno.code() == libc::ESHUTDOWN => Err(errno.into()),
         Err(_) => Ok(None),
     }

@@ -137,7 +137,7 @@ pub(crate) async fn of_snapshot(
     if !snapshot.flags.object_map_is_valid() {
         return Ok(None);
     }
-    load_unlocked(header, rq, &id.object_map(Some(snapshot.info.id))).await
+    Ok(load_unlocked(header, rq, &id.object_map(Some(snapshot.info.id))).await?.map(|(map, _)| map))
 }
 
 /// As [`of_snapshot`], for a client without the exclusive lock. `rbd feature enable` flags the maps and then
@@ -163,7 +163,7 @@ pub(crate) async fn of_head(
         Kind::Format2(id)
             if state.features.contains(Features::OBJECT_MAP) && state.flags.object_map_is_valid() =>
         {
-            load_unlocked(header, rq, &id.object_map(None)).await
+            Ok(load_unlocked(header, rq, &id.object_map(None)).await?.map(|(map, _)| map))
         }
         _ => Ok(None),
     }

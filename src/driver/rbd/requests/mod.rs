@@ -9,6 +9,7 @@ mod slow;
 mod stalls;
 mod throttle;
 mod timestamps;
+mod traffic;
 
 pub(crate) use io::{Io, Kind};
 pub(crate) use slow::{Observation, SlowObjects};
@@ -23,6 +24,7 @@ use crate::host::stats::Wait;
 use crate::host::{InFlight, InFlightEntry, Request};
 use throttle::Throttle;
 use timestamps::Timestamps;
+use traffic::Traffic;
 
 /// The requests of an open image.
 #[derive(Debug, Default)]
@@ -30,6 +32,7 @@ pub(crate) struct Requests {
     in_flight: InFlight<Io>,
     throttle: Throttle,
     timestamps: Timestamps,
+    traffic: Traffic,
 }
 
 /// A request counts as in flight until this is dropped.
@@ -39,6 +42,16 @@ impl Requests {
     /// Counts a request as in flight.
     pub(crate) fn track(&self, io: Io) -> Tracked<'_> {
         InFlight::add(&self.in_flight, io)
+    }
+
+    /// See [`Traffic::count`].
+    pub(crate) fn count_traffic(&self, io: Io) {
+        self.traffic.count(io);
+    }
+
+    /// See [`Traffic::has_burst_ended`].
+    pub(crate) fn has_burst_ended(&self) -> bool {
+        self.traffic.has_burst_ended()
     }
 
     /// Waits until the limits allow a request of `node`, which `tracked` stands for.

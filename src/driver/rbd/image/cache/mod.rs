@@ -24,6 +24,7 @@
 //! writes that wait for room, and they are written through until the worker has tried every dirty object.
 
 mod dirty;
+mod hole;
 mod overlay;
 mod store;
 mod write_around;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::dirty::{DirtyObjects, Piece, Taken, IDLE};
+use super::hole::KnownHole;
 use super::overlay::Overlay;
 use super::write_around::WriteArounds;
 use crate::backend::rados::Payload;
@@ -32,6 +33,8 @@ const FULL_RETRY: Duration = Duration::from_secs(30);
 /// After this long without a write, no further one is likely to be merged. A flush that follows its write
 /// comes earlier, and needs no other thread.
 const PAUSE: Duration = Duration::from_millis(1);
+/// How many objects one search for the end of a hole looks at.
+const HOLE_OBJECTS: u64 = 1024;
 
 /// What the cache has done with a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +55,8 @@ pub(crate) struct Cache {
     settings: CacheConfig,
     /// The node was opened with `cache.direct=off`.
     is_enabled: AtomicBool,
+    /// A write may be cached although no flush has shown that the node's user flushes.
+    needs_no_flush: AtomicBool,
     has_seen_flush: AtomicBool,
     /// The timer of [`Job::WriteBack`] is set.
     is_timer_set: AtomicBool,
@@ -67,6 +72,7 @@ pub(crate) struct Cache {
     room: Mutex<()>,
     dirty: Arc<DirtyObjects>,
     arounds: Arc<WriteArounds>,
+    hole: KnownHole,
 }
 
 impl Cache {
@@ -78,6 +84,7 @@ impl Cache {
             objects,
             settings,
             is_enabled: AtomicBool::new(false),
+            needs_no_flush: AtomicBool::new(false),
             has_seen_flush: AtomicBool::new(!settings.writethrough_until_flush),
             is_timer_set: AtomicBool::new(false),
             watched_write: AtomicU64::new(0),
@@ -87,6 +94,7 @@ impl Cache {
             room: Mutex::new(()),
             dirty: Arc::default(),
             arounds: Arc::default(),
+            hole: KnownHole::default(),
         }
     }
 
@@ -104,7 +112,8 @@ impl Cache {
 
     /// Chooses whether writes may be acknowledged before they are durable. Nothing is dirty, and no write is
     /// in flight.
-    pub(crate) fn set_enabled(&self, is_enabled: bool) {
+    pub(crate) fn set_enabled(&self, is_enabled: bool, needs_no_flush: bool) {
+        self.needs_no_flush.store(needs_no_flush, Ordering::Relaxed);
         self.is_enabled.store(is_enabled, Ordering::Relaxed);
     }
 
@@ -116,7 +125,7 @@ impl Cache {
     /// Whether writes may be acknowledged before they are durable.
     pub(crate) fn is_active(&self) -> bool {
         self.is_enabled.load(Ordering::Relaxed)
-            && self.has_seen_flush.load(Ordering::Relaxed)
+            && (self.has_seen_flush.load(Ordering::Relaxed) || self.needs_no_flush.load(Ordering::Relaxed))
             && self.settings.max_dirty > 0
     }
 
@@ -385,6 +394,33 @@ impl Cache {
         let first = self.arounds.first_of(&objects).into_iter().chain(self.dirty.first_of(objects)).min()?;
         let set = layout.set_of(first);
         Some(ByteRange::between(set.offset().max(range.offset()), set.end().min(range.end())))
+    }
+
+    /// The rest of a range that is to be zeroed, behind its beginning that is known to read as zeroes.
+    // DIVERGES: zeroes in a known hole take no operation, also in an object that exists.
+    // Test: `rbd_zeroes_between_the_writes_of_a_copy_take_no_operation`.
+    pub(crate) fn skip_hole(&self, range: ByteRange) -> ByteRange {
+        let (state, layout) = (&self.state, self.state.layout());
+        let Some(guard) = state.try_shared() else { return range };
+        // A parent shows in missing objects, and a journal has an entry for each change.
+        if self.objects.chain().overlap() > 0 || self.objects.object_needs(&guard, 0).journal {
+            return range;
+        }
+        let reach = i64::try_from(layout.object_size().saturating_mul(HOLE_OBJECTS)).unwrap_or(i64::MAX);
+        let end = range.offset().saturating_add(reach).min(state.size());
+        self.hole.skip(state.epoch(), range, |from| {
+            let searched = ByteRange::between(from, end);
+            // The cache comes first: it may write its bytes back meanwhile.
+            let cached = self.first_cached_set(searched);
+            let stored = layout.objects_of_sets(searched).find(|object| !guard.is_absent(*object));
+            let starts = cached.into_iter().chain(stored.map(|object| layout.set_of(object)));
+            starts.fold(end, |end, set| end.min(set.offset())).max(from)
+        })
+    }
+
+    /// Records that a write has ended, with any result, and whether or not it was cached.
+    pub(crate) fn wrote(&self, range: ByteRange) {
+        self.hole.fill(range);
     }
 
     /// Waits for the write-arounds to the objects of a range; without a range, for all.

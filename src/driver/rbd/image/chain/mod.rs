@@ -414,7 +414,9 @@ impl Chain {
             }
             guess = Some((recent.map, found));
         }
-        match (self.load_unlocked_map(rq).await?, guess) {
+        let wanted =
+            guess.as_ref().map(|(map, found)| (map, layout.objects_of_sets(range.truncate(found.0.bytes))));
+        match (self.unlocked_map.current(rq, &self.state, wanted).await?, guess) {
             (Some(map), Some((recent, found))) if Arc::ptr_eq(&map, &recent) => Ok(found),
             (map, _) => find(&|part| map.as_ref().map(|map| by_map(map, part))).await,
         }
@@ -510,7 +512,7 @@ impl Chain {
     /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
     /// blocklisting.
     pub(super) async fn load_unlocked_map(&self, rq: &Request) -> Result<Option<Arc<ObjectMap>>, Error> {
-        self.unlocked_map.current(rq, &self.state).await
+        self.unlocked_map.current(rq, &self.state, None).await
     }
 
     /// Drops the map that was loaded without the lock, as another client may have changed it.

@@ -14,10 +14,14 @@
 //! objects. So a map is dropped before the image gets other parents, and whenever another client notifies a
 //! change.
 
+use std::ffi::CStr;
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::backend::rados::ReadOp;
+use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::{self, Version};
@@ -51,7 +55,9 @@ pub(super) struct Loaded {
     pub(super) is_locked: bool,
     /// The version of the header object, which changes when a client takes the lock.
     version: u64,
-    /// When the header last had that version.
+    /// The version of the map's object.
+    map_version: u64,
+    /// When the header last had its version, and the map was current.
     checked: Instant,
 }
 
@@ -78,11 +84,12 @@ impl UnlockedMap {
     }
 
     /// A map that lists the objects of all writes that were acknowledged before this call; `None` if there is
-    /// no valid map.
+    /// no valid map. `wanted` is a map that the caller has, and may be returned if that holds for its objects.
     pub(super) async fn current(
         &self,
         rq: &Request,
         state: &ImageState,
+        wanted: Option<(&Arc<ObjectMap>, Range<u64>)>,
     ) -> Result<Option<Arc<ObjectMap>>, Error> {
         let (header, snapshot) = (state.header(), state.data().snapshot);
         let Slot { loaded: last, generation } = self.0.lock().clone();
@@ -95,7 +102,21 @@ impl UnlockedMap {
         }
         let checked = Instant::now();
         let mut version = match last {
-            Some(last) if last.is_locked => last.version,
+            Some(last) if last.is_locked => {
+                let wanted =
+                    wanted.filter(|(map, _)| Arc::ptr_eq(map, &last.map)).map(|(_, objects)| objects);
+                let agreement = compare(rq, header, &id.object_map(None), &last, wanted).await;
+                if agreement == Agreement::None {
+                    last.version
+                } else {
+                    let Some((version, _)) = version_if_usable(rq, state).await? else { return Ok(None) };
+                    if version == last.version {
+                        let checked = if agreement == Agreement::Whole { checked } else { last.checked };
+                        return Ok(self.keep(state, generation, Loaded { checked, ..last }));
+                    }
+                    version
+                }
+            }
             last => {
                 let Some((version, _)) = version_if_usable(rq, state).await? else { return Ok(None) };
                 if let Some(last) = last.filter(|last| last.version == version) {
@@ -106,14 +127,16 @@ impl UnlockedMap {
         };
         // An owner changes the header now and then, for its timestamps.
         for _ in 0..2 {
-            let Some(map) = load_unlocked(header, rq, &id.object_map(snapshot)).await? else { break };
+            let Some((map, map_version)) = load_unlocked(header, rq, &id.object_map(snapshot)).await? else {
+                break;
+            };
             let checked = Instant::now();
             let Some((after, is_locked)) = version_if_usable(rq, state).await? else { break };
             if mem::replace(&mut version, after) == after {
                 return Ok(self.keep(
                     state,
                     generation,
-                    Loaded { map: Arc::new(map), is_locked, version, checked },
+                    Loaded { map: Arc::new(map), is_locked, version, map_version, checked },
                 ));
             }
         }
@@ -130,6 +153,39 @@ impl UnlockedMap {
             slot.loaded = Some(loaded);
         }
         Some(map)
+    }
+}
+
+/// How much of a loaded map agrees with the stored one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Agreement {
+    None,
+    Wanted,
+    Whole,
+}
+
+/// Compares a loaded map with the stored one, without moving the whole map. After an error a load follows,
+/// which deals with it.
+// DIVERGES: block status beside an owner loads the map once; librbd loads it for each query.
+// Test: `rbd_status_beside_an_owner_loads_the_map_once`.
+async fn compare(
+    rq: &Request,
+    header: &Header,
+    object: &CStr,
+    loaded: &Loaded,
+    wanted: Option<Range<u64>>,
+) -> Agreement {
+    let read = async |(offset, length)| {
+        header.pool.ask(rq, object, ReadOp::new().ok()?.read_from(offset, length)).await.ok()
+    };
+    if read((0, 1)).await.is_some_and(|replies| replies.version() == loaded.map_version) {
+        return Agreement::Whole;
+    }
+    match wanted.map(|objects| loaded.map.stored(&objects)).filter(|(_, bytes)| !bytes.is_empty()) {
+        Some((at, bytes)) if read((at, bytes.len())).await.is_some_and(|now| now.bytes(0) == bytes) => {
+            Agreement::Wanted
+        }
+        _ => Agreement::None,
     }
 }
 

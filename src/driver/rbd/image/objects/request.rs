@@ -111,7 +111,7 @@ impl Objects {
         &self.state
     }
 
-    pub(super) fn chain(&self) -> &Chain {
+    pub(in crate::driver::rbd::image) fn chain(&self) -> &Chain {
         &self.chain
     }
 

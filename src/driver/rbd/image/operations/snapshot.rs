@@ -254,7 +254,7 @@ async fn remove_map(task: Task<'_>, context: &WriteContext, snapshot: &Snapshot)
         && !(may_be_merged && snapshot_maps::is_missing(header, rq, &object).await)
     {
         let removed = if snapshot.flags.fast_diff_is_valid() {
-            load_unlocked(header, rq, &object).await?
+            load_unlocked(header, rq, &object).await?.map(|(map, _)| map)
         } else {
             None
         };

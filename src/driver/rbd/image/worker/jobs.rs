@@ -19,7 +19,7 @@ use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
 use crate::driver::rbd::owner::lock::GRACE;
 use crate::driver::rbd::owner::policy::Release;
 use crate::errno::ToErrno;
-use crate::host::{block_on, unwind, Request};
+use crate::host::{block_on, trim_heap, unwind, Request};
 
 /// The pause before a release of the lock looks again whether a replay has ended.
 const REPLAY_POLL: Duration = Duration::from_millis(20);
@@ -60,8 +60,13 @@ impl Worker {
                 drop(gate);
                 drop(unwind::catch(|| self.image.remove_queued_orphans()));
                 self.cancel_operations();
+                // A job closes its target right after the burst.
+                let had_burst = (0..2).any(|_| self.image.state.requests().has_burst_ended());
                 drop(self);
                 drop(closing);
+                if had_burst {
+                    trim_heap();
+                }
                 return;
             }
             if closing.is_some() {
@@ -210,6 +215,9 @@ impl Worker {
         let (state, queue) = (&self.image.state, &self.image.state.owner().jobs);
         queue.add_after(Job::Poll, POLL);
         self.image.chain.read_ahead().free_unused();
+        if state.requests().has_burst_ended() {
+            trim_heap();
+        }
         claim::poll(&self.image);
         if state.settings().poll() {
             queue.add(Job::ReadPoolSettings);

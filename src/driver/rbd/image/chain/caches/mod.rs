@@ -10,6 +10,7 @@
 
 mod block;
 mod daemon;
+mod depth;
 mod lease;
 mod memory;
 mod pace;

@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 
 use super::block::Block;
+use super::depth::Depth;
 use super::lease::Lease;
 use super::pace::Pace;
 use super::source::{Object, Source};
@@ -44,6 +45,7 @@ pub(crate) struct ReadAhead {
     /// Changed under the mutex.
     has_own_data: AtomicBool,
     pace: Pace,
+    depth: Depth,
 }
 
 /// The part of a read that lies in one block.
@@ -57,11 +59,12 @@ struct Piece {
 }
 
 /// See [`ReadAhead::begin_read`].
-pub(crate) struct Reading<'a>(&'a Pace);
+pub(crate) struct Reading<'a>(&'a ReadAhead, usize);
 
 impl Drop for Reading<'_> {
     fn drop(&mut self) {
-        self.0.end(clock::coarse());
+        self.0.pace.end(clock::coarse());
+        self.0.depth.end(self.1);
     }
 }
 
@@ -87,10 +90,12 @@ impl ReadAhead {
         }
     }
 
-    /// Records the pace of a read of the guest, which lasts until the result is dropped.
-    pub(crate) fn begin_read(&self) -> Reading<'_> {
-        self.pace.begin(clock::coarse());
-        Reading(&self.pace)
+    /// Records a read of the guest of so many bytes, which lasts until the result is dropped.
+    pub(crate) fn begin_read(&self, bytes: usize) -> Reading<'_> {
+        let now = clock::coarse();
+        self.pace.begin(now);
+        self.depth.begin(bytes, now);
+        Reading(self, bytes)
     }
 
     /// Whether the cluster has just confirmed the lock. Starts the next confirmation if it is due, and the
@@ -159,7 +164,8 @@ impl ReadAhead {
             cost = cost.zip(advice).map(|(cost, advice)| cost.plus(advice.cost));
             ahead = advice.map_or(0, |advice| advice.ahead);
         }
-        let is_served = table.can_afford(cost?);
+        let is_deep = self.depth.is_deep(clock::coarse());
+        let is_served = if is_deep { cost? == 0 } else { table.can_afford(cost?) };
         drop(table);
         // The lease comes last, so random reads cause no checks.
         let is_leased = |tenure| self.is_leased(source.state.owner(), tenure);
@@ -170,7 +176,7 @@ impl ReadAhead {
             let (block, is_own_fetch) = self.get_or_fetch(source, key, &range)?;
             Some(Piece { key, range, block, is_own_fetch })
         });
-        Some((pieces.collect::<Option<_>>()?, ahead))
+        Some((pieces.collect::<Option<_>>()?, if is_deep { 0 } else { ahead }))
     }
 
     /// Starts the fetches of the `count` blocks behind `key`, as far as they may be read ahead.

@@ -1,0 +1,106 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""Whole jobs: their results, their round trips beside QEMU's driver, and a failure of their last write."""
+
+import contextlib
+import os
+import random
+
+from lib import jobs
+from lib.costs import traffic
+from lib.harness import cases, check, check_equal, test, wait_for
+from lib.qmp import Daemon
+from lib.rbd import MIB, POOL, Served, c_cell, fill, make, node, plain, some_bytes, url
+from lib.rbd_lock import DEFAULT
+
+from .test_cut_off import configure
+
+TIB = 1 << 40
+# A loaded host makes concurrent requests look like a chain, which a greater distance prevents.
+ROUND_TRIP = 0.05
+# The round trips of QEMU's driver, divided by ours.
+GAINS = {"convert-in": 2.5, "convert-in-existing": 2.5, "dd-in": 3}
+# nbdcopy is not among the packages of the tests.
+JOBS = [name for name in jobs.JOBS if not name.startswith("nbdcopy")]
+
+
+def run(t, cell, job, round_trip=0):
+    return jobs.Run(jobs.Pool(plain(t), POOL), cell, c_cell(t), t.path("disk"), round_trip).cost(jobs.JOBS[job])
+
+
+def is_right(t, job):
+    jobs.draw(t.path("disk"), "aged-small", job)
+    run(t, t.cell, job)
+
+
+def is_quick(t, job):
+    jobs.draw(t.path("disk"), "aged-small", job)
+    theirs, ours = (run(t, cell, job, ROUND_TRIP).rounds for cell in (c_cell(t), t.cell))
+    check(theirs >= GAINS[job] * ours, f"{ours} round trips, and {theirs} with the C driver")
+
+
+def fails(t, job):
+    """The OSDs refuse to make an object longer than 3 MiB, which only the last MiB of data needs."""
+    with open(t.path("disk"), "wb") as disk:
+        disk.write(random.Random(job).randbytes(3 * MIB + 65536))
+    with contextlib.ExitStack() as stack:
+        ceph = plain(t)
+        configure(stack, ceph, "osd", "osd_max_object_size", 3 * MIB)
+        limit = {"osd_max_object_size": str(3 * MIB)}
+        wait_for(lambda: ceph.command("config get", 0, var=next(iter(limit))) == limit, 60, "the OSD's limit")
+        try:
+            run(t, t.cell, job)
+        except jobs.JobFailed:
+            return
+    check(False, "the job has succeeded")
+
+
+cases("rbd/jobs", [(f"{job} copies each byte", is_right, job) for job in JOBS])
+cases("rbd/jobs", [(f"{job} takes a fraction of the round trips of librbd", is_quick, job) for job in GAINS])
+cases(
+    "rbd/jobs",
+    [(f"{job} fails if its last write does", fails, job) for job in JOBS if job in jobs.IMPORTS],
+    alone=True,
+)
+
+
+@test(alone=True)
+def status_beside_a_vm_moves_the_map_once(t):
+    def moved(size):
+        name = f"size{size}"
+        make(t, name, size, wanted=DEFAULT)
+        with Served(t, name) as vm:
+            for extent in range(1, 65):
+                vm.write(extent * size // 128, b"d")
+            vm.flush()
+            before = traffic(plain(t))
+            done = t.cell.run("qemu-img", "map", "-U", "-f", "raw", url(t, name), cwd=t.work)
+            check_equal((done.status, len(done.out.splitlines())), (0, 65))
+            # The map has two bits for each 4 MiB.
+            return (traffic(plain(t)) - before).total() - size // (16 * MIB)
+
+    small, large = moved(TIB), moved(10 * TIB)
+    check(large < 1.1 * small, f"{small} and {large} bytes beside one map")
+
+
+@test(alone=True)
+def memory_of_a_backup_is_given_back(t):
+    make(t, "a", 256 * MIB, wanted=DEFAULT)
+    fill(t, some_bytes(MIB) * 256)
+
+    @contextlib.contextmanager
+    def growth_after_a_backup(cell):
+        with open(t.path("backup"), "wb") as target, Daemon(cell, t.work) as daemon:
+            target.truncate(256 * MIB)
+            daemon.add(node(t))
+            daemon.add(jobs.Run.file(target.name, "target"))
+            before = daemon.memory("VmRSS")
+            jobs.block_job(daemon, "blockdev-backup", device="r", target="target", sync="full")
+            yield lambda: 1024 * (daemon.memory("VmRSS") - before)
+            check_equal(daemon.quit(), 0)
+        os.remove(target.name)
+
+    with growth_after_a_backup(c_cell(t)) as growth:
+        limit = growth() + 10 * MIB
+    with growth_after_a_backup(t.cell) as growth:
+        wait_for(lambda: growth() <= limit, 30, "the end of the growth")
+        t.note(f"{growth() / MIB:.0f} MiB stay, and {limit / MIB - 10:.0f} with the C driver")
