@@ -5,9 +5,10 @@
 
     jobs.py rbd|gluster --out FOLDER --modules FOLDER --suite NAME [--seed N] [--only PATTERN]
 
-Called by scripts/bench/DRIVER.sh. Writes jobs.json and jobs.txt. Each job runs twice with each driver, and each
-result is compared with its source. The run at a round trip of 1 ms gives the seconds. The other run counts the
-consecutive round trips; it is further away, as a slow host makes concurrent requests look like a chain.
+Called by scripts/bench/DRIVER.sh. Writes jobs.json and jobs.txt. Each job runs twice with each driver, and
+each result is compared with its source. The run at a round trip of 1 ms gives the seconds. The other run
+counts the consecutive round trips. It is further away, as a slow host makes concurrent requests look like a
+chain.
 """
 
 # The tests' library has no annotations.
@@ -65,9 +66,9 @@ def sample(store: Any, cell: Any, judge: Any, disk: str, job: Any) -> Sample:
 
 def row(name: str, samples: dict[str, list[Sample]]) -> list[str]:
     cells = [name]
-    for field, unit, form in (("rounds", 1, "{:.0f}"), ("seconds", 1, "{:.2f}")):
-        values = [runs[0][field] / unit for runs in samples.values()]
-        cells += ["/".join(map(form.format, values)), f"{samples['c'][0][field] / samples['rust'][0][field]:.1f}"]
+    for field, form in (("rounds", "{:.0f}"), ("seconds", "{:.2f}")):
+        values = [runs[0][field] for runs in samples.values()]
+        cells += ["/".join(map(form.format, values)), f"{values[0] / values[1]:.2f}"]
     for field in ("bytes", "allocated"):
         cells.append("/".join(f"{runs[0][field] / jobs.MIB:.1f}" for runs in samples.values()))
     return cells
@@ -102,7 +103,9 @@ def main() -> None:
                 subjects["rbd import"] = (theirs, jobs.rbd_import)
             # QEMU's gluster driver waits for seconds at each exit.
             judge = theirs if args.driver == "rbd" else ours
-            results[name] = {key: [sample(store, cell, judge, path, run)] for key, (cell, run) in subjects.items()}
+            results[name] = {
+                key: [sample(store, cell, judge, path, run)] for key, (cell, run) in subjects.items()
+            }
             print("    " + "  ".join(row(name, results[name])), file=sys.stderr, flush=True)
     head = [f"seed {args.seed}; c/rust[/rbd import]", "round trips", "ratio", "seconds", "ratio", "MiB moved"]
     text = summary([*head, "MiB allocated"], itertools.starmap(row, results.items()), results)

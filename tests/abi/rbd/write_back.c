@@ -1012,3 +1012,32 @@ TEST(rbd_write_that_finds_the_cache_full_has_room_made)
     ceph_release_all();
     rbd_close(&bs);
 }
+
+/* Two writes to one object with a pause between them, and a flush. Returns how many operations they take. */
+static unsigned flush_after_a_pause(BlockDriverState *bs)
+{
+    struct rbd_request *flush;
+
+    ceph_log_clear();
+    ceph_hold_object(ceph_data(IMAGE, 0));
+    CHECK_INT(rbd_write_at(bs, 0, 512, 0), 0);
+    clock_pass(0.002);
+    CHECK_INT(rbd_write_at(bs, 512, 512, 512), 0);
+    flush = rbd_start(loop_default(), (struct rbd_request) { .op = R_FLUSH, .bs = bs });
+    clock_pass(0);
+    ceph_hold_object("");
+    ceph_release_all();
+    CHECK_INT(rbd_finish(flush), 0);
+    return ceph_log_count("write rbd_data.");
+}
+
+TEST(rbd_write_back_after_a_pause_holds_up_only_the_first_of_many_flushes)
+{
+    BlockDriverState bs = { 0 };
+
+    rbd_node(&bs);
+    CHECK_INT(rbd_flush(&bs), 0);
+    CHECK_INT(flush_after_a_pause(&bs), 2);
+    CHECK_INT(flush_after_a_pause(&bs), 1);
+    rbd_close(&bs);
+}

@@ -313,5 +313,6 @@ TEST(rbd_device_that_gets_its_permission_back_is_not_refused)
     CHECK_INT(attach(&second, ALONE, 0), 0);
     CHECK_INT(rbd.check_perm(&first, WRITER, ALONE, NULL), 0);
     rbd.set_perm(&first, WRITER, ALONE);
-    close_two(&first, &second);
+    CHECK_INT(write_object(&first, 1), -EROFS);
+    close_two(&second, &first);
 }

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Whole jobs, such as imports and backups, on disks that are drawn from a seed. For tests and for benches/."""
+"""Whole jobs, such as imports and backups, on disks from a seed. benches/ uses them, too."""
 
 import collections
 import contextlib
@@ -122,8 +122,8 @@ class JobFailed(Exception):
 
 
 class Run:
-    """One job with the programs of `cell`, at a distance of `round_trip` seconds from `store`. `disk` is the path
-    of the raw data. The programs of `judge` prepare the images, and compare the result."""
+    """One job with the programs of `cell`, at a distance of `round_trip` seconds from `store`. `disk` is the
+    path of the raw data. The programs of `judge` prepare the images, and compare the result."""
 
     def __init__(self, store, cell, judge, disk, round_trip):
         self.store, self.disk, self.size, self._judge = store, disk, os.path.getsize(disk), judge
@@ -195,7 +195,7 @@ class Run:
 
     @contextlib.contextmanager
     def daemon(self, *nodes):
-        """A storage daemon with these nodes. Their open and close count, and the start of the daemon doesn't."""
+        """A storage daemon with these nodes. Their open and close count, but not the daemon's start."""
         with Daemon(self._cell, self.work) as daemon, self.timed():
             for node in nodes:
                 daemon.add(node)
@@ -346,7 +346,9 @@ def nbdcopy_out(run):
 def rbd_import(run):
     """Ceph's own tool, which is a peer of the imports."""
     words = ["rbd", "-c", run.store.ceph.conf, "import", "--no-progress", run.disk]
-    argv = Tree.get(run.store.ceph.suite).argv(run.work, run.distance, [*words, f"{run.store.pool}/{run.name}"])
+    argv = Tree.get(run.store.ceph.suite).argv(
+        run.work, run.distance, [*words, f"{run.store.pool}/{run.name}"]
+    )
     with run.timed():
         subprocess.run(argv, check=True)
     return run.compare(run.url)

@@ -24,7 +24,9 @@ JOBS = [name for name in jobs.JOBS if not name.startswith("nbdcopy")]
 
 
 def run(t, cell, job, round_trip=0):
-    return jobs.Run(jobs.Pool(plain(t), POOL), cell, c_cell(t), t.path("disk"), round_trip).cost(jobs.JOBS[job])
+    return jobs.Run(jobs.Pool(plain(t), POOL), cell, c_cell(t), t.path("disk"), round_trip).cost(
+        jobs.JOBS[job]
+    )
 
 
 def is_right(t, job):

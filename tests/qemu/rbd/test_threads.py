@@ -114,6 +114,7 @@ def four_threads_and_librbd_pass_the_lock_on(t):
 def two_nodes_of_one_image_in_four_threads_pass_the_lock_on(t):
     size = 8 * MIB
     make(t, "a", size, "--object-size", "65536B", wanted=DEFAULT)
+    plain(t).rbd("config", "image", "set", spec(t), "rbd_default_map_options", "rw")
     half = size // UNIT // 2
     with guest(t, 4, shares_lock=True) as machine:
         # Either has every other unit.

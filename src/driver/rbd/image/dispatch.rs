@@ -54,7 +54,10 @@ impl Image {
         }
         for left in (0..MAX_RESTARTS).rev() {
             let restart = match attempt().await {
-                Ok(value) => return Ok(value),
+                Ok(value) => {
+                    self.state.record_success(needs);
+                    return Ok(value);
+                }
                 Err(Error::Restart(restart)) => restart,
                 Err(error) => return Err(self.failed(error)),
             };
@@ -449,8 +452,9 @@ impl Image {
         requester: Option<RequestId>,
     ) -> Result<Option<ParentSpec>, Error> {
         let Self { state, chain, objects, refresh, lock, .. } = self;
-        // A snapshot may exist already when the lock is lost, so only a resize starts again then.
-        let is_repeatable = matches!(operation, Operation::Resize { .. } | Operation::Grow(_));
+        // A snapshot may exist already when the lock is lost, so it doesn't start again then.
+        let is_repeatable =
+            matches!(operation, Operation::Resize { .. } | Operation::Grow(_) | Operation::Rollback(_));
         let attempt = async || {
             if requester.is_none() {
                 Box::pin(self.check_snapshot_name(rq, operation)).await?;

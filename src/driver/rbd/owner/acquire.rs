@@ -138,7 +138,7 @@ impl Owner {
         }
         self.transition(Event::Contest);
         let readiness = &self.header.readiness;
-        if !self.policy().is_read_only() && !readiness.has(Reason::Blocklisted) {
+        if !self.policy().is_read_only && !readiness.has(Reason::Blocklisted) {
             self.stay_down("has lost its exclusive lock, and stays down for writes: the lock was broken");
         }
     }
@@ -182,7 +182,7 @@ impl Owner {
             return Err(Errno::ECANCELED.into());
         }
         let waits_for_space = motive.waits_for_space(self.settings.config().aborts_on_full);
-        if self.policy().is_newcomer() {
+        if self.policy().calls_roll_first() {
             if let Some(pause) = self.call_roll(rq, waits_for_space, ()).await? {
                 return Ok(Next::Wait(pause));
             }
@@ -282,7 +282,7 @@ impl Owner {
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         if code == 0 {
-            if !mem::replace(&mut attempts.is_promised, true) && !self.policy().is_read_only() {
+            if !mem::replace(&mut attempts.is_promised, true) && !self.policy().is_read_only {
                 self.count_turn(owner, id.instance);
             }
             return Ok(Next::Wait(RELEASE_TIMEOUT));

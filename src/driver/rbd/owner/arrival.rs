@@ -54,10 +54,10 @@ impl Owner {
         waiter: T,
     ) -> Result<Option<Duration>, Error> {
         self.policy().check_admission()?;
-        if self.policy().has_called_roll() {
+        let (is_judged, is_exclusive) = (self.policy().is_judged(), self.settings.config().is_exclusive);
+        if is_exclusive && self.policy().earlier.is_some() {
             return Ok(None);
         }
-        let (is_judged, is_exclusive) = (self.policy().is_judged(), self.settings.config().is_exclusive);
         let info =
             if is_judged || !is_exclusive { self.header.lock_info(rq).await? } else { Info::default() };
         let is_other = |id: &ClientId| !self.header.is_own(id.instance);
@@ -72,6 +72,9 @@ impl Owner {
         // A list of watchers without this client may lack others, too.
         if !self.client().is_some_and(|client| reply.was_watching(client)) {
             return Ok(Some(RETRY));
+        }
+        if is_judged != self.policy().is_judged() {
+            return Ok(Some(Duration::ZERO));
         }
         let as_owner = |who: &ClientId| owner.filter(|(_, id)| id.instance == who.instance).map(|it| it.0);
         let mut roles: Vec<_> = reply.acks.iter().map(|(who, ack)| (*who, Role::decode(ack))).collect();

@@ -4,20 +4,7 @@
 //! The state machine of the exclusive lock. No I/O. [`policy`](super::policy) decides when to use it.
 //!
 //! If an image has an exclusive lock, only the lock's owner writes. The cluster knows the owner by its watch,
-//! whose handle is in the lock's cookie. This table has all transitions; any other event leaves the state as
-//! it is.
-//!
-//! | state | event | next state |
-//! | --- | --- | --- |
-//! | any but `Disabled` | the header has no exclusive lock any more | `Disabled` |
-//! | `Disabled` | the header has an exclusive lock | `Unlocked` |
-//! | `Unlocked`, `Releasing`, `Unknown`, `Contested` | this client begins to acquire the lock | `Acquiring` |
-//! | `Acquiring` | this client owns the lock, and has read the header and object map | `Locked` |
-//! | `Acquiring` | another client owns the lock, or this client gives up its request | `Unlocked` |
-//! | `Locked`, `Acquiring`, `Unknown`, `Contested` | this client begins to release the lock | `Releasing` |
-//! | any but `Disabled` | the cluster does not list this client as the owner | `Unlocked` |
-//! | any but `Disabled`, `Unlocked` | it is unknown whether the cluster lists this client as the owner | `Unknown` |
-//! | `Locked` | another client says that it has the lock | `Contested` |
+//! whose handle is in the lock's cookie. [`State::after`] has all transitions.
 
 use std::time::Duration;
 
@@ -74,7 +61,7 @@ pub(crate) enum Event {
 }
 
 impl State {
-    /// The state after an event, by the table above.
+    /// The state after an event.
     pub(crate) fn after(self, event: Event) -> Self {
         match (self, event) {
             (_, Event::Disabled) => Self::Disabled,

@@ -183,7 +183,7 @@ pub(super) struct Facts {
 #[derive(Debug, Default)]
 pub(crate) struct Policy {
     facts: Facts,
-    is_read_only: bool,
+    pub(super) is_read_only: bool,
     /// The node could be opened for writing: see [`Policy::set_lockable`].
     is_lockable: bool,
     /// Why this client has last taken the lock, or tried to. `None` once it gives the lock up by itself. The
@@ -201,13 +201,17 @@ pub(crate) struct Policy {
     /// See [`Policy::begin_for_writer`].
     begun: Option<Motive>,
     admission: Admission,
+    /// See [`Policy::lapse`].
+    has_lapsed: bool,
+    /// The client that had last got the lock from this one at the lapse. It is no later writer.
+    peer: Option<u64>,
     /// See [`Policy::await_answers`].
     awaited: Option<Vec<ClientId>>,
     /// A present owner of the lock has taken it after a newcomer's first roll call.
     has_found_no_owner: bool,
     /// The clients that were there before this one began to keep the lock, and may write. `None` before the
     /// roll call.
-    earlier: Option<Vec<ClientId>>,
+    pub(super) earlier: Option<Vec<ClientId>>,
     /// The client that this one has last promised the lock to.
     promised_to: Option<u64>,
     /// When block status has last tried to acquire the lock.
@@ -240,13 +244,6 @@ impl Policy {
         self.has_written = true;
         // A write replaces any other motive.
         self.motive = self.motive.and(Some(Motive::Write));
-    }
-
-    /// Whether the owner's object map counts for reads only under a lease. A client that is cut off does not
-    /// learn that its lock was broken. One that has written trusts its map all the same, as librbd does.
-    /// Before that, librbd would have no lock, and would wait for the cluster.
-    pub(crate) fn needs_lease(&self) -> bool {
-        self.writes() && !self.has_written
     }
 
     /// Whether a write past the end is that of a tool, and so has [`Motive::Growth`]. A running guest, the
@@ -383,11 +380,6 @@ impl Policy {
         (self.is_read_only, self.begun) = (access == Access::Read, None);
     }
 
-    /// Whether QEMU may only read from the node.
-    pub(super) fn is_read_only(&self) -> bool {
-        self.is_read_only
-    }
-
     /// Gives the lock up for another process.
     pub(crate) fn inactivate(&mut self) {
         let had_lock = self.facts.state == State::Locked && self.motive.is_some();
@@ -424,6 +416,7 @@ impl Policy {
         (self.has_written, self.activity) = (old.has_written, old.activity);
         (self.writing, self.committed, self.strongest) = (old.writing, old.committed, old.strongest);
         (self.admission, self.awaited) = (old.admission.clone(), old.awaited.clone());
+        self.lapse();
     }
 
     /// Prepares the permission to write. True if a roll call has to precede the answer to QEMU; with
@@ -492,6 +485,27 @@ impl Policy {
         (self.admission, self.awaited) = (Admission::Due, None);
     }
 
+    /// Asks for a new decision, as a later writer may have started without seeing this one. With `exclusive`
+    /// that writer keeps the lock.
+    fn lapse(&mut self) {
+        if self.is_admitted() && self.has_had_writer() && !self.is_inactive() && !self.facts.is_exclusive {
+            self.reset_admission();
+            (self.has_lapsed, self.peer) = (true, self.promised_to);
+        }
+    }
+
+    /// Records that the watch is lost. A later writer blocklists only the owner of the lock.
+    pub(crate) fn lose_watch(&mut self) {
+        if self.facts.state != State::Locked && self.writing != Writing::Shared {
+            self.lapse();
+        }
+    }
+
+    /// Whether this client needs a roll call even before it acquires the lock.
+    pub(super) fn calls_roll_first(&self) -> bool {
+        self.is_newcomer() || self.has_lapsed && !self.is_admitted()
+    }
+
     /// Whether the node may change data. Needs no [`Facts`] to be true.
     pub(super) fn is_admitted(&self) -> bool {
         matches!(self.admission, Admission::NoWriter | Admission::Granted)
@@ -505,8 +519,7 @@ impl Policy {
         }
     }
 
-    /// Whether this client needs a roll call even before it requests the lock, as it has `exclusive`.
-    pub(super) fn is_newcomer(&self) -> bool {
+    fn is_newcomer(&self) -> bool {
         self.facts.is_exclusive && !matches!(self.admission, Admission::Granted)
     }
 
@@ -516,17 +529,13 @@ impl Policy {
             || !self.facts.is_exclusive && !self.is_admitted()
     }
 
-    /// Whether a client that keeps the lock knows who was there first.
-    pub(super) fn has_called_roll(&self) -> bool {
-        self.facts.is_exclusive && self.earlier.is_some()
-    }
-
     /// Whether another client with this role refuses the node.
     pub(super) fn is_refused_by(&self, client: &ClientId, role: Role, is_owner: bool) -> bool {
         // A later writer is refused itself, unless this client was silent or a newcomer in its roll call.
         let has_client = |awaited: &Vec<ClientId>| awaited.iter().any(|id| id.instance == client.instance);
         let counts = is_owner || self.facts.is_exclusive || self.awaited.as_ref().is_none_or(has_client);
         match role {
+            _ if self.peer == Some(client.instance) => false,
             Role::Reader => false,
             Role::Writer => counts && (self.facts.is_exclusive || self.writing == Writing::Alone),
             Role::Alone | Role::Keeper => counts,
@@ -568,7 +577,10 @@ impl Policy {
     }
 
     /// The node's answer to a roll call.
-    pub(crate) fn role(&self) -> Role {
+    pub(crate) fn answer_roll_call(&mut self) -> Role {
+        if !self.has_writer() {
+            self.lapse();
+        }
         if self.is_inactive() && !self.facts.is_exclusive {
             // Its VM may continue at any time, and must not notice another client's setting.
             Role::Unknown

@@ -361,6 +361,12 @@ impl DirtyObjects {
         self.state.lock().has_failed()
     }
 
+    /// Whether bytes wait for an operation that writes older bytes of their object.
+    pub(super) fn has_blocked(&self) -> bool {
+        let is_blocked = |object: &Object| object.sent.is_some() && !object.generations.is_empty();
+        self.bytes() > 0 && self.state.lock().objects.values().any(is_blocked)
+    }
+
     /// Whether the worker is known to make no room; see [`DirtyObjects::tick`].
     pub(super) fn is_stalled(&self) -> bool {
         self.state.lock().is_stalled

@@ -20,7 +20,7 @@ use crate::driver::rbd::image::state::{ImageState, SharedGuard};
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::errno::Errno;
 use crate::host::stats::Wait;
-use crate::host::{Mutex, Request};
+use crate::host::{clock, Mutex, Request};
 use crate::iov::{GuestIov, Span};
 use crate::range::{as_len, ByteRange};
 
@@ -33,6 +33,9 @@ const FULL_RETRY: Duration = Duration::from_secs(30);
 /// After this long without a write, no further one is likely to be merged. A flush that follows its write
 /// comes earlier, and needs no other thread.
 const PAUSE: Duration = Duration::from_millis(1);
+/// For how many nanoseconds a pause starts no write-back after one has held up a flush. Such a guest flushes
+/// soon anyway.
+const PAUSES_IGNORED: u64 = 5_000_000_000;
 /// How many objects one search for the end of a hole looks at.
 const HOLE_OBJECTS: u64 = 1024;
 
@@ -62,6 +65,8 @@ pub(crate) struct Cache {
     is_timer_set: AtomicBool,
     /// The number of the last write when the timer of [`Job::WriteBackIfIdle`] was set; 0 without a timer.
     watched_write: AtomicU64,
+    /// From when on a pause starts a write-back, by [`clock::coarse`].
+    watches_from: AtomicU64,
     /// The worker's last round has failed, so only the timer of [`Job::WriteBack`] begins another one.
     is_backing_off: AtomicBool,
     /// [`Job::MakeRoom`] is queued.
@@ -88,6 +93,7 @@ impl Cache {
             has_seen_flush: AtomicBool::new(!settings.writethrough_until_flush),
             is_timer_set: AtomicBool::new(false),
             watched_write: AtomicU64::new(0),
+            watches_from: AtomicU64::new(0),
             is_backing_off: AtomicBool::new(false),
             is_room_requested: AtomicBool::new(false),
             is_reported: AtomicBool::new(false),
@@ -120,6 +126,9 @@ impl Cache {
     /// Records that the node's user flushes.
     pub(crate) fn saw_flush(&self) {
         self.has_seen_flush.store(true, Ordering::Relaxed);
+        if self.dirty.has_blocked() {
+            self.watches_from.store(clock::coarse().saturating_add(PAUSES_IGNORED), Ordering::Relaxed);
+        }
     }
 
     /// Whether writes may be acknowledged before they are durable.
@@ -293,7 +302,10 @@ impl Cache {
     }
 
     fn watch_for_pause(&self) {
-        if self.settings.writes_back_when_idle && self.watched_write.load(Ordering::Relaxed) == 0 {
+        if self.settings.writes_back_when_idle
+            && self.watched_write.load(Ordering::Relaxed) == 0
+            && clock::coarse() >= self.watches_from.load(Ordering::Relaxed)
+        {
             self.watched_write.store(self.dirty.last(), Ordering::Relaxed);
             self.state.owner().jobs.add_after(Job::WriteBackIfIdle, PAUSE);
         }

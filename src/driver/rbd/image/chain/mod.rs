@@ -484,7 +484,9 @@ impl Chain {
     /// Whether the owner of the lock may use its object map instead of a round trip.
     fn trusts_lock(&self) -> bool {
         let owner = self.state.owner();
-        let needs_lease = owner.policy().needs_lease();
+        // A client that is cut off does not learn that its lock was broken. One that has written trusts its
+        // map all the same, as librbd does. Before that, librbd would have no lock, and would wait.
+        let needs_lease = !self.state.has_changed() && owner.policy().writes();
         !needs_lease || self.state.tenure().is_some_and(|tenure| self.read_ahead().is_leased(owner, tenure))
     }
 

@@ -84,7 +84,7 @@ impl UnlockedMap {
     }
 
     /// A map that lists the objects of all writes that were acknowledged before this call; `None` if there is
-    /// no valid map. `wanted` is a map that the caller has, and may be returned if that holds for its objects.
+    /// no valid map. The caller's map in `wanted` is returned if that holds for the objects beside it.
     pub(super) async fn current(
         &self,
         rq: &Request,

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
@@ -43,6 +44,8 @@ struct Listeners {
     timed_out: Arc<TimedOut>,
     read_ahead: Arc<ReadAhead>,
     space: Arc<Space>,
+    /// Changes are being cancelled, as the client is cut off.
+    is_cut_off: AtomicBool,
     refused: Refused,
 }
 
@@ -82,7 +85,9 @@ impl Listeners {
         let result = self.timed_out.record(object, result);
         self.read_ahead.invalidate(object, footprint);
         let result = result.map_err(|errno| match errno {
-            Errno::ECANCELED if !self.space.is_any_full() => Restart::LockLost.errno(),
+            Errno::ECANCELED if self.is_cut_off.load(Ordering::Acquire) || !self.space.is_any_full() => {
+                Restart::LockLost.errno()
+            }
             errno => cancelled_as_full(errno),
         });
         if result.is_err_and(is_full) {
@@ -98,6 +103,7 @@ impl Sender {
             timed_out: Arc::clone(state.timed_out()),
             read_ahead,
             space: Arc::clone(&state.header().space),
+            is_cut_off: AtomicBool::new(false),
             refused: Refused::default(),
         });
         Self { hints: Hints::new(state.object_count()), state, listeners }
@@ -129,7 +135,9 @@ impl Sender {
     // DIVERGES: librbd sends such changes again when its host returns, also after its blocklisting.
     // Test: `rbd_changes_in_flight_never_arrive_after_a_long_outage_in_which_the_lock_was_broken`.
     pub(crate) fn cancel_if_cut_off(&self) {
-        if self.state.owner().trust.is_over() {
+        let is_cut_off = self.state.owner().trust.is_over();
+        self.listeners.is_cut_off.store(is_cut_off, Ordering::Release);
+        if is_cut_off {
             let data = self.state.data();
             data.pool.cancel_changes(|name| data.identity.names.contains(name.to_bytes()));
         }

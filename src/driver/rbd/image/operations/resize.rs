@@ -20,9 +20,11 @@ use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::object_map::MAX_OBJECTS;
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::striping::{check_size, Layout, ObjectRange};
-use crate::driver::rbd::format::{calls, format1};
+use crate::driver::rbd::format::{calls, format1, lock};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
 use crate::driver::rbd::journal::OpRecord;
+use crate::driver::rbd::owner::lock::State as Lock;
+use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::range::ByteRange;
 
@@ -193,7 +195,7 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
             Kind::Format1 { .. } => op.assert_exists().write(&size.to_le_bytes(), format1::SIZE_OFFSET),
             Kind::Format2(_) => set_size(op, size),
         };
-        state.header().change(rq, steps).await?;
+        change_size(task, steps).await?;
         state.set_size(new);
         task.chain.limit_overlap(new);
         task.chain.restore_migration_overlap(new);
@@ -254,12 +256,31 @@ impl Shrink {
     async fn lower_overlap(&self, task: Task<'_>, context: &WriteContext) -> Result<(), Error> {
         if task.chain.overlap() > self.size {
             // Setting a smaller size for a moment lowers the overlap for good.
-            task.state.header().change(task.rq, |op| set_size(set_size(op, self.size), self.old)).await?;
+            change_size(task, |op| set_size(set_size(op, self.size), self.old)).await?;
             if !context.is_migrating {
                 task.chain.limit_overlap(check_size(self.size)?);
             }
         }
         Ok(())
+    }
+}
+
+/// Changes the header only if this client still owns the lock, if there is one.
+// DIVERGES: a size that arrives after a long outage changes nothing. It would cut off what the next owner has
+// added. Test: `rbd_returning_growth_does_not_cut_off_what_the_successor_has_written`.
+async fn change_size(task: Task<'_>, steps: impl Fn(WriteOp) -> WriteOp) -> Result<(), Error> {
+    let Task { rq, state, .. } = task;
+    let cookie =
+        state.owner().cookie.write(rq).await?.filter(|_| state.owner().lock.state() != Lock::Disabled);
+    let guard = cookie.map(|watch| lock::assert_locked(&lock::auto_cookie(watch), lock::AUTO_TAG));
+    let guarded =
+        |op| steps(guard.iter().fold(op, |op: WriteOp, it| op.exec(it.class, it.method, &it.input)));
+    match state.header().change(rq, guarded).await {
+        Err(Errno::EBUSY) if guard.is_some() => {
+            state.owner().lose_lock();
+            Err(Restart::LockLost.into())
+        }
+        result => Ok(result?),
     }
 }
 

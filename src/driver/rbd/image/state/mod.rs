@@ -46,6 +46,8 @@ pub(crate) struct ImageState {
     size_limit: AtomicI64,
     /// See [`ImageState::epoch`].
     epoch: AtomicU64,
+    /// A request that changes the image has succeeded.
+    has_changed: AtomicBool,
     /// How often a refresh was required. Locked while [`Reason::NeedsRefresh`] is set, or cleared without the
     /// exclusive guard.
     refreshes_required: Mutex<u64>,
@@ -77,6 +79,7 @@ impl ImageState {
             size: AtomicI64::new(size),
             size_limit: AtomicI64::new(i64::MAX),
             epoch: AtomicU64::new(0),
+            has_changed: AtomicBool::new(false),
             refreshes_required: Mutex::new(0),
             snapshots: Mutex::new(Arc::new(snapshots)),
             is_writable: AtomicBool::new(access == Access::Write),
@@ -177,6 +180,19 @@ impl ImageState {
     /// Records such an event. The caller has the exclusive guard.
     pub(crate) fn advance_epoch(&self) {
         self.epoch.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Records that a request which needs this access has succeeded.
+    pub(crate) fn record_success(&self, access: Access) {
+        // The load keeps the cache line shared among the threads of a busy disk.
+        if access == Access::Write && !self.has_changed() {
+            self.has_changed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a request that changes the image has succeeded.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.has_changed.load(Ordering::Relaxed)
     }
 
     /// How many objects the image can have at its size.

@@ -113,7 +113,7 @@ impl Watcher for Notifications {
             }
             Message::Unquiesce(request) => owner.jobs.unquiesce(request),
             Message::RollCall => {
-                let role = owner.policy().role();
+                let role = owner.policy().answer_roll_call();
                 if let Some(result) = role.answer() {
                     ack.send(encode_response(result));
                 }
@@ -128,6 +128,7 @@ impl Watcher for Notifications {
         let owner = image.state.owner();
         owner.header.stats.event(format_args!("the watch is lost: {errno}"));
         owner.trust.follow(None);
+        owner.policy().lose_watch();
         owner.watcher.lose(&owner.header);
         image.refresh.invalidate();
         owner.header.check(errno);
