@@ -201,13 +201,16 @@ def clone_with_a_parent_in(t, pool, content):
 def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
     ceph, content, pool = plain(t), some_bytes(16 * MIB), t.image("pool")
     clone_with_a_parent_in(t, pool, content)
+    # The copies begin when a write has acquired the lock.
+    ceph.rbd("lock", "add", spec(t), "script")
+    (lock,) = ceph.rbd_json("lock", "ls", spec(t))
     with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_clone_copy_on_read="true")) as client:
-        # The copies begin when a write has acquired the lock. A fourth read would acquire it, too.
         for offset in range(0, 12 * MIB, 4 * MIB):
             client.read(offset, BLOCK)
         ceph.set_pool(pool, "min_size", 2)
         try:
             wait_for_osds(ceph)
+            ceph.rbd("lock", "rm", "--rbd-blocklist-on-break-lock=false", spec(t), "script", lock["locker"])
             client.write(16 * MIB, bytes(BLOCK))
             client.flush()
             wait_for(lambda: "qbr-rbd-job" in client.daemon.threads(), 30, "the copy")
