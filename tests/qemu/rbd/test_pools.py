@@ -89,7 +89,7 @@ PLACES = {
     "the grandparent's pool": ([level(DOOMED, features=PLAIN), level(), level()], INHERITED),
     "the grandparent's data pool": ([level(data=DOOMED, features=PLAIN), level(), level()], INHERITED),
     # The data outlives these pools.
-    "the header's pool": ([level(DOOMED, DATA_POOL)], {"first_write", "write_to_a_hole", "discard"}),
+    "the header's pool": ([level(DOOMED, DATA_POOL)], {"write_to_a_hole", "discard"}),
     "the pool of a parent with a data pool": ([level(DOOMED, DATA_POOL), level()], set()),
     "the journal's pool": ([level(features=JOURNALED)], set(WRITES)),
 }
@@ -188,7 +188,7 @@ class Disk:
         self._client.flush()
 
     def first_write(self, offset):
-        """Has to acquire the lock."""
+        """librbd has to acquire the lock."""
         if offset:
             self.write(offset)
 
