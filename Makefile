@@ -5,7 +5,7 @@ top := $(patsubst %/,%,$(dir $(abspath $(lastword $(MAKEFILE_LIST)))))
 $(if $(word 2,$(top)),$(error The path of this checkout has a space. Move the checkout to a path without one))
 
 # Variables given on make's command line or in the environment reach the scripts.
-$(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS VERSION $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
+$(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE GLUSTER_SOURCE DRIVER STEPS VERSION $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
 
 commands := demo check lint check-extra quick check-all differential modules qemu servers servers-stop bench deb audit release clean
 

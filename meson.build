@@ -145,6 +145,19 @@ foreach driver : modules
                 install_dir: module_dir)
 endforeach
 
+# The gluster driver looks for it beside its module. scripts/modules.sh builds it by itself, with a cache.
+translator = files('packaging/gluster/make-translator', 'packaging/gluster/make-patch', 'packaging/gluster/missed-writes.c')
+if 'gluster' in drivers and get_option('gluster_source') != ''
+  custom_target('translator',
+                output: run_command(translator[0], '--name', check: true).stdout().strip(),
+                command: [translator[0], meson.current_source_dir() / get_option('gluster_source'), '@OUTDIR@'],
+                depend_files: translator,
+                install: true,
+                install_dir: module_dir)
+elif 'gluster' in modules and not get_option('modules_only')
+  warning('without -Dgluster_source, replicated Gluster volumes are only partly protected (docs/gluster.md)')
+endif
+
 if get_option('modules_only')
   subdir_done()
 endif
@@ -158,6 +171,7 @@ install_subdir('adapter', install_dir: data)
 install_data('scripts/build/integrate.py', 'scripts/build/review-qemu.py', install_dir: data / 'scripts/build',
              install_mode: 'rwxr-xr-x')
 install_data('scripts/build/review-qemu.json', install_dir: data / 'scripts/build')
+install_data(translator, install_dir: data / 'packaging/gluster')
 install_man('docs/qemu-block-rs.7')
 pc_template = files('packaging/qemu-block-rs.pc.in')
 pc = {'name': 'qemu-block-rs', 'description': 'Block drivers for QEMU in Rust (@0@)'.format(', '.join(drivers)),

@@ -49,6 +49,15 @@ groups:
         annotations:
           summary: "The modules for the installed QEMU could not be built"
           description: "On {{ $labels.instance }}, run: qemu-block-rs status"
+      # The rebuild after an update of Gluster takes a few minutes.
+      - alert: QemuGlusterTranslatorMissing
+        expr: qemu_block_rs_gluster_translator_missing == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "New VMs are only partly protected against a Gluster brick that returns"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs status"
       # The other alerts say nothing about a disk that is missing.
       - alert: QemuDiskMetricsIncomplete
         expr: qemu_block_rs_unread_processes > 0

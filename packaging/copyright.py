@@ -82,6 +82,12 @@ Copyright: 2003-2026 Fabrice Bellard and the QEMU developers
 License: GPL-2
  QEMU as a whole is under version 2 of the GNU General Public License: /usr/share/common-licenses/GPL-2.
  The file debian/copyright in the tarball has the details.
+
+Files: gluster.tar.gz
+Copyright: 2007-2023 Red Hat, Inc. and the Gluster developers
+License: GPL-2
+ Gluster offers these files under the GNU Lesser General Public License, version 3 or later, or under
+ version 2 of the GNU General Public License: /usr/share/common-licenses/GPL-2.
 {TAIL}"""
 
 

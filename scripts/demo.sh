@@ -207,6 +207,7 @@ reason=$(why_not_installed)
 # All that this host needs, while the demo can still do without it.
 packages='e2fsprogs python3 procps iproute2'
 [[ -n $reason ]] || packages+=" strace $(qemu_packages "$series"; blkio_packages "$series"; source_packages)"
+[[ -n $reason ]] || packages+=" $(translator_packages)"
 ! builds_archive_for "$suite" || packages+=" $(archive_packages) $(rust_packages)"
 # shellcheck disable=SC2086
 try_packages $packages || continue_in_tree "$suite" "$harm"

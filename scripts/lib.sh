@@ -155,8 +155,8 @@ need_root() {
     ((EUID)) || { close_logs; return; }
     may_be_root || cannot "this needs root, as it mounts file systems and starts servers in them"
     local name file keep=("PATH=$PATH")
-    for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE DRIVER STEPS CI TERM DEBUG SSL_CERT_FILE \
-        SSL_CERT_DIR CURL_CA_BUNDLE \
+    for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK {QEMU,GLUSTER}_SOURCE DRIVER STEPS CI TERM DEBUG \
+        SSL_CERT_FILE SSL_CERT_DIR CURL_CA_BUNDLE \
         http_proxy https_proxy no_proxy; do
         [[ -z ${!name:-} ]] || keep+=("$name=${!name}")
     done
@@ -431,6 +431,11 @@ apt_transport_settings() {
 archive_packages() {
     echo gcc g++ libc6-dev binutils pkg-config libclang-dev libglusterfs-dev librados-dev libradospp-dev \
         libcryptsetup-dev libssl-dev
+}
+
+# What packaging/gluster/make-translator needs.
+translator_packages() {
+    echo gcc libc6-dev binutils patch pkg-config libglusterfs-dev libssl-dev libtirpc-dev liburcu-dev uuid-dev
 }
 
 # What fetching a source package needs.

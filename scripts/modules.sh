@@ -5,8 +5,8 @@
 # Usage: modules.sh [--dev]
 # --dev: with the unoptimised archive, into $QBR_BUILD/modules-dev. For make demo and make check only.
 # Variables: QBR_MODULES_DIR (where block-*.so go; default $QBR_BUILD/modules), QEMU_SOURCE (source folder of
-# the installed QEMU, where Debian's archive does not have it any more), QBR_PACKAGE_VERSION (see
-# meson_options.txt), QBR_BUILD, QBR_SRC.
+# the installed QEMU, where Debian's archive does not have it any more), GLUSTER_SOURCE (the same for Gluster;
+# see gluster-translator.sh), QBR_PACKAGE_VERSION (see meson_options.txt), QBR_BUILD, QBR_SRC.
 # Prints the folder. Try a module with: QEMU_MODULE_DIR=FOLDER qemu-img info rbd:POOL/IMAGE
 # For quorum and replication, and for gluster in QEMU 11.1: LD_PRELOAD=FOLDER/qbr-loader.so COMMAND
 set -euo pipefail
@@ -61,7 +61,7 @@ step "building modules for ${version}"
 number=$(sed 's/.* version \([0-9.]*\).*/\1/' <<< "$version")
 rust=$([[ -n ${QBR_ARCHIVE:-} ]] || rust_packages) || exit
 # shellcheck disable=SC2046,SC2086
-need_packages binutils $(qemu_packages "$number") $(blkio_packages "$number") $rust \
+need_packages binutils $(qemu_packages "$number") $(blkio_packages "$number") $(translator_packages) $rust \
     $([[ -n ${QEMU_SOURCE:-} ]] || source_packages) $([[ -n ${QBR_ARCHIVE:-} ]] || archive_packages)
 
 src=$("$QBR_TOP/scripts/build/qemu-source.sh" "${QEMU_SOURCE:-installed}")
@@ -103,6 +103,7 @@ mkdir -p "$MODULES"
 for file in "$WORK/build"/*.so; do
     cmp -s "$file" "$MODULES/${file##*/}" || install -m 644 "$file" "$MODULES/"
 done
+"$QBR_TOP/scripts/build/gluster-translator.sh" "$MODULES"
 say "the modules in $MODULES fit the installed QEMU: ${DRIVERS[*]}"
 compgen -G "/usr/lib/*/glusterfs/*/xlator" > /dev/null ||
     say "before gluster is used: apt-get install glusterfs-common" \

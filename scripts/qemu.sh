@@ -8,6 +8,7 @@
 #   SYSTEM=1            qemu-system-x86_64 too (the default are the tools: qemu-img, qemu-io, qemu-nbd,
 #                       qemu-storage-daemon)
 #   STOCK=1             QEMU's own C drivers, otherwise built the same way: for comparisons
+#   GLUSTER_SOURCE      the source of the installed Gluster; see scripts/build/gluster-translator.sh
 #   QBR_CONFIGURE       further options of QEMU's configure
 #   QBR_BUILD, QBR_SRC, QBR_ARCHIVE (a ready Rust archive)
 # Leaves runnable programs in build/qemu-VERSION[-stock][-builtin]/ and prints that folder. For a source
@@ -65,7 +66,9 @@ if [[ -z ${STOCK:-} ]]; then
         mv "$tree.new" "$tree"
         echo "$source_key" > "$mark"
     fi
-    applied=$(python3 "$QBR_TOP/scripts/build/integrate.py" apply "$tree" --archive "$QBR_ARCHIVE")
+    # All builds share one translator, which is added below.
+    applied=$(python3 "$QBR_TOP/scripts/build/integrate.py" apply "$tree" --archive "$QBR_ARCHIVE" \
+        --gluster-source none)
     step "$applied"
     flock -u 7
 fi
@@ -116,5 +119,6 @@ step "building QEMU $(< "$tree/VERSION") in ${folder#"$QBR_TOP/"} (minutes the f
 run_logged "build-$name" ninja -C "$folder" "${targets[@]}" || die "QEMU could not be built"
 # It finds its modules from the folder it stands in.
 ln -f "$folder/storage-daemon/qemu-storage-daemon" "$folder/qemu-storage-daemon"
+[[ -n ${STOCK:-} ]] || "$QBR_TOP/scripts/build/gluster-translator.sh" "$folder"
 say "$("$folder/qemu-img" --version | sed -n 1p)"
 echo "$folder"

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Put the drivers of this project into a QEMU source tree, and take them out again.
 
-usage: integrate.py apply  TREE [--drivers NAME,...] [--archive FILE]
+usage: integrate.py apply  TREE [--drivers NAME,...] [--archive FILE] [--gluster-source DIRECTORY|none]
        integrate.py revert TREE
        integrate.py status TREE
 
@@ -14,6 +14,9 @@ schema back. Default are all drivers that have an adapter, and build/lib/libqemu
 that was installed with this script. A second apply brings the tree up to date with the adapters and changes
 nothing that is up to date already. revert restores every byte and removes every file that apply added. The
 originals and the list of what was done are kept in TREE/.qemu-block-rs until then.
+
+With the source of the installed Gluster, QEMU's build also makes our replicate translator, and installs it
+beside the gluster driver. Without it, replicated volumes are only partly protected (docs/gluster.md).
 
 A setting of Ceph that a distribution has added to its block/rbd.c, as Proxmox has for the cache, is kept.
 
@@ -30,6 +33,8 @@ import subprocess
 import sys
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+FIX = os.path.join(TOP, "packaging", "gluster")
+MAKE_TRANSLATOR = os.path.join(FIX, "make-translator")
 KEEP = ".qemu-block-rs"
 MESON = "block/meson.build"
 TOP_MESON = "meson.build"
@@ -317,6 +322,20 @@ def edit_meson(text, names, archive, has_wrapper):
     return substitute(text, LIST_START, literal(start), "the list of block modules")
 
 
+def translator_text(source):
+    """The Meson lines that build our replicate translator. The driver looks beside its module or program."""
+    return f"""
+if glusterfs.found()
+  qbr_make_translator = find_program({quote(MAKE_TRANSLATOR)})
+  custom_target('qbr-replicate', build_by_default: true,
+                output: run_command(qbr_make_translator, '--name', check: true).stdout().strip(),
+                command: [qbr_make_translator, {quote(source)}, '@OUTDIR@'],
+                depend_files: [{quote(FIX + "/make-patch")}, {quote(FIX + "/missed-writes.c")}],
+                install: true, install_dir: enable_modules ? qemu_moddir : get_option('bindir'))
+endif
+"""
+
+
 def edit_top_meson(text, names):
     """meson.build with the libraries of the given drivers looked for."""
     for name in names:
@@ -349,7 +368,7 @@ def check_names(path, data):
             )
 
 
-def wanted_files(original_of, names, archive):
+def wanted_files(original_of, names, archive, gluster_source):
     """All files that differ from QEMU's own: path in the tree -> content."""
     files = with_gluster(original_of) if "gluster" in names and original_of("block/gluster.c") is None else {}
     for target, source in [(f"block/{name}.c", f"adapter/{name}.c") for name in names] + list(SHARED.items()):
@@ -370,6 +389,12 @@ def wanted_files(original_of, names, archive):
         files[TOP_MESON] = edit_top_meson(
             (files.get(TOP_MESON) or original_of(TOP_MESON)).decode(), names
         ).encode()
+    if gluster_source:
+        words = [f"{FIX}/make-patch", gluster_source]
+        if subprocess.run(words, stdout=subprocess.DEVNULL, check=False).returncode:
+            raise Refused(f"{gluster_source} is no source of Gluster that the fix fits; nothing was changed")
+        top = files.get(TOP_MESON) or original_of(TOP_MESON)
+        files[TOP_MESON] = top + translator_text(os.path.abspath(gluster_source)).encode()
     return files
 
 
@@ -453,10 +478,10 @@ class Tree:
         del self.record["files"][name]
 
 
-def apply(tree, names, archive):
+def apply(tree, names, archive, gluster_source):
     """Bring the tree to the wanted state; returns whether anything had to be done."""
     tree.check_unchanged()
-    files = wanted_files(tree.original, names, archive)
+    files = wanted_files(tree.original, names, archive, gluster_source)
     review = [
         sys.executable,
         os.path.join(TOP, "scripts", "build", "review-qemu.py"),
@@ -541,6 +566,7 @@ def main():
     parser.add_argument("tree")
     parser.add_argument("--drivers", help="comma-separated; default: all that have an adapter")
     parser.add_argument("--archive")
+    parser.add_argument("--gluster-source", help="the source of the installed Gluster, or none")
     args = parser.parse_args()
     try:
         tree = Tree(args.tree)
@@ -549,7 +575,13 @@ def main():
             if not os.path.exists(archive):
                 raise Refused(f"there is no archive {archive}; scripts/build/archive.sh makes it")
             names = chosen_drivers(args.drivers)
-            done = apply(tree, names, archive)
+            gluster_source = args.gluster_source if "gluster" in names else "none"
+            done = apply(tree, names, archive, None if gluster_source == "none" else gluster_source)
+            if not gluster_source:
+                print(
+                    "warning: without --gluster-source, replicated Gluster volumes are only partly protected",
+                    file=sys.stderr,
+                )
             print(f"{tree.path}: {', '.join(names)} {'put in' if done else 'in place already'}")
             for name, value in ceph_settings(tree.original("block/rbd.c")) if "rbd" in names else ():
                 print(f"{tree.path}: {name}={value} of block/rbd.c is kept")

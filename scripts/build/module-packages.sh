@@ -88,16 +88,19 @@ install_qemu() {
 # write_source QEMU_VERSION QEMU_SOURCE OUR_PACKAGE: the source package of the modules, in the current
 # directory, and unpacked in source/. Debian has no binary package with QEMU's source, so it is in here.
 write_source() {
-    local name maintainer version copyright=kit/usr/share/doc/libqemu-block-rs-dev/copyright
+    local name maintainer version gluster copyright=kit/usr/share/doc/libqemu-block-rs-dev/copyright
     name=$(package_name "$1") maintainer=$(dpkg-deb -f "$3" Maintainer) version=$(dpkg-deb -f "$3" Version)
     local tar=(tar --sort=name --owner=0 --group=0 --numeric-owner "--mtime=./$copyright" -I 'gzip -n1')
     mkdir source
     "${tar[@]}" -cf source/qemu.tar.gz --exclude=./.pc -C "$2" .
+    gluster=$("$QBR_TOP/scripts/build/gluster-source.sh")
+    "${tar[@]}" -cf source/gluster.tar.gz -C "$gluster" .
     "${tar[@]}" -cf "${name}_${version%-*}.orig.tar.gz" source
     cp -r "$QBR_TOP/packaging/modules" source/debian
     chmod -R u+w,go=rX source/debian
     sed -i "s|@PACKAGE@|$name|; s|@MAINTAINER@|$maintainer|; s|@QEMU@|$1|; s|@VERSION@|$version|;
         s|@QEMU_SOURCE@|$(installed_qemu source:Version)|;
+        s|@GLUSTER_SOURCE@|$(< "$gluster/.debian-source-version")|;
         s|@RUST@|$(dpkg-deb -f "$3" Static-Built-Using)|" source/debian/control
     python3 "$QBR_TOP/packaging/copyright.py" --modules "$copyright" > source/debian/copyright
     cat > source/debian/changelog << END
@@ -123,8 +126,8 @@ build() {
     # The tree of a cross build has these from the start.
     # shellcheck disable=SC2046
     [[ $ARCHITECTURE != "$(dpkg --print-architecture)" ]] ||
-        need_packages debhelper $(qemu_packages "$(< "$source/VERSION")") $(blkio_packages \
-        "$(< "$source/VERSION")")
+        need_packages debhelper $(translator_packages) $(qemu_packages "$(< "$source/VERSION")") \
+            $(blkio_packages "$(< "$source/VERSION")")
 
     mkdir -p /build/modules
     cd /build/modules

@@ -132,7 +132,7 @@ end-volume
 END
     cat > "$dir/sbin/wrapper" << END
 #!/bin/bash
-LD_PRELOAD='${QBR_BRICK_PRELOAD:-}' exec -a "\$0" '$real' "\$@" --volfile-server-port=$port
+exec -a "\$0" '$real' "\$@" --volfile-server-port=$port
 END
     cat > "$dir/sbin/filter" << END
 #!/bin/sh

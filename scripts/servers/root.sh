@@ -36,7 +36,7 @@ packages() {
         echo build-essential crossbuild-essential-arm64 rustc cargo libclang-dev meson ninja-build
         echo {qemu-utils,qemu-block-extra,qemu-system-x86,pkgconf,libstd-rust-dev}:arm64
         echo lib{aio,blkio,cryptsetup,glib2.0,glusterfs,rados,radospp,ssl,uring,zstd}-dev:arm64 \
-            zlib1g-dev:arm64
+            {zlib1g,libtirpc,liburcu,uuid}-dev:arm64
         return
     fi
     echo ca-certificates procps iproute2 attr strace e2fsprogs xz-utils python3

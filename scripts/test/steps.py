@@ -358,11 +358,12 @@ def cells(host):
     # PostgreSQL and fio, while servers and QEMU are killed.
     for driver in ("rbd", "gluster", "quorum"):
         yield qemu_tests(f"{driver}-software", ALL, 1, "debian13", driver, "trixie", "--part software")
-    # Gluster's fixed client. Its build is long, so Debian 12's runs on request. Its PostgreSQL is too old.
-    for cell, tiers, more in (("debian13", ALL, "--topic gluster/software"), ("debian12", NAMED, "")):
-        suite, topics = DEBIAN_CELLS[cell][0], f"--topic gluster/fix {more}"
+    # A brick that returns: our translator, and Gluster's fixed packages, whose build is long.
+    for cell, tiers in (("debian13", ALL), ("debian12", NAMED)):
+        suite = DEBIAN_CELLS[cell][0]
+        yield qemu_tests("gluster-returns", tiers, 1, cell, "gluster", suite, "--topic gluster/returns")
         yield Step(f"gluster-deb-{suite}", SETUP, 2, f"scripts/gluster-deb.sh {suite}", (f"tree-{suite}",))
-        step = qemu_tests("gluster-fix", tiers, 1, cell, "gluster", suite, topics, "QBR_GLUSTER_FIX=1")
+        step = qemu_tests("gluster-fix", tiers, 1, cell, "gluster", suite, "--topic gluster/fix")
         yield step._replace(needs=(*step.needs, f"gluster-deb-{suite}"))
     # The client of Ceph 18 with servers of Ceph 20.
     yield qemu_tests(

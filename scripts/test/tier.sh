@@ -35,6 +35,7 @@ packages() {
     echo tmux valgrind
     has_servers || return 0
     source_packages
+    translator_packages
     qemu_packages 7.2
     blkio_packages 10.0
     echo python3-pexpect procps

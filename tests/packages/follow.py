@@ -417,6 +417,21 @@ class Updates:
         ):
             check(re.search(line, metrics), metrics)
 
+    def update_of_gluster_is_followed(self):
+        """Only Debian can sign another build of Gluster, so here the package's translator is hidden."""
+        (packaged,) = glob.glob(self.tree.path(f"{OURS}/*/qbr-replicate-*.so"))
+        os.rename(packaged, f"{packaged}.hidden")
+        status, found = self.status()
+        check_equal((status, found["gluster_translator_missing"]), (1, True))
+        self.tree.apt("install", "--reinstall", "libglusterfs0")
+        self.wait_for_service()
+        check("new VMs get the replicate translator" in (said := self.journal()), said)
+        check_equal(self.status()[0], 0)
+        # The driver loads the translator before it looks for a server.
+        done = self.tree.run("env", "LD_DEBUG=files", "qemu-img", "info", "gluster+unix:///a/b?socket=/none")
+        check(re.search("calling init: .*/qemu-block-rs/gluster/qbr-replicate-", done.err), done)
+        os.rename(f"{packaged}.hidden", packaged)
+
     def update_without_network_leaves_the_driver_of_qemu(self):
         self.diskless = Emulator(self.tree, self.tree.base, "-name", "diskless")
         with self.setting(SERVICE, "[Service]\nPrivateNetwork=yes\n"):
@@ -677,6 +692,7 @@ class Updates:
         status_reads_no_file_of_another_user,
         status_shows_a_user_the_modules_of_its_own_processes,
         metrics_timer_writes_its_file_once_it_is_enabled,
+        update_of_gluster_is_followed,
         update_without_network_leaves_the_driver_of_qemu,
         log_that_status_names_is_there,
         failures_are_repeated_after_a_pause,

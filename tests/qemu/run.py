@@ -54,8 +54,7 @@ SIGNALS = []
 
 def label(cell):
     """The cell's name, and that of the servers' tree if the programs are of another one."""
-    name = cell.name if cell.suite in (None, cell.servers) else f"{cell.name}-{cell.servers}"
-    return f"{name}-fix" if cell.has_gluster_fix else name
+    return cell.name if cell.suite in (None, cell.servers) else f"{cell.name}-{cell.servers}"
 
 
 def part_of(function):

@@ -18,6 +18,8 @@ tests:
       - { series: 'qemu_block_rs_process_driver_info{vm="stock on purpose",provider="qemu",state="ok"}', values: 1x1500 }
       - { series: 'qemu_block_rs_rebuild_failed{vm="failed"}', values: 1x1500 }
       - { series: 'qemu_block_rs_rebuild_failed{vm="built"}', values: 0x1500 }
+      - { series: 'qemu_block_rs_gluster_translator_missing{vm="missing"}', values: 1x1500 }
+      - { series: 'qemu_block_rs_gluster_translator_missing{vm="rebuilt"}', values: 1x5 0x1500 }
       - { series: 'qemu_block_rs_unread_processes{vm="incomplete"}', values: 1x1500 }
       - { series: 'qemu_block_rs_unread_processes{vm="complete"}', values: 0x1500 }
       - { series: 'node_textfile_mtime_seconds{vm="stale",file="/a/qemu-block-rs.prom"}', values: 0x1500 }
@@ -39,5 +41,6 @@ tests:
           - { labels: '{alertname="QemuDriverOutdated",vm="old"}', value: 1 }
           - { labels: '{alertname="QemuDriverNotReplaced",vm="stock"}', value: 1 }
           - { labels: '{alertname="QemuDriverRebuildFailed",vm="failed"}', value: 1 }
+          - { labels: '{alertname="QemuGlusterTranslatorMissing",vm="missing"}', value: 1 }
           - { labels: '{alertname="QemuDiskMetricsIncomplete",vm="incomplete"}', value: 1 }
           - { labels: '{alertname="QemuDiskMetricsStale",vm="stale"}', value: 1 }

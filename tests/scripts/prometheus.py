@@ -30,6 +30,7 @@ sys.exit(command.main())
 STATUS = {
     "state": "warning",
     "rebuild_failed": True,
+    "gluster_translator_missing": True,
     "drivers": {"rbd": {"provider": "qemu", "version": "1", "state": "warning"}},
     "running": [
         {
@@ -121,6 +122,7 @@ def series_in_the_tests_of_the_rules_are_real(folder):
         "qemu_block_rs_oldest_request_age_seconds{vm=",
         "qemu_block_rs_quorum_degraded{vm=",
         "qemu_block_rs_rebuild_failed 1",
+        "qemu_block_rs_gluster_translator_missing 1",
         "qemu_block_rs_unread_processes 0",
         "qemu_block_rs_disk_failing{vm=",
         'process_driver_info{vm="old",driver="rbd",provider="qemu-block-rs",version="0.1",state="warning"} 1',

@@ -14,7 +14,6 @@ sys.path.insert(0, os.path.join(TOP, "benches"))
 sys.modules["rados"] = mock.Mock()
 import boot  # noqa: E402
 import gluster  # noqa: E402
-import gluster_fix  # noqa: E402
 import own  # noqa: E402
 import quorum  # noqa: E402
 import rbd  # noqa: E402
@@ -48,8 +47,6 @@ def checks():
     yield "a clone boots with UEFI", any(boot.UEFI in cell for cell in boot.CELLS.values())
     sizes = [size for name, (size, *_) in zeroes.cells() if name.startswith("zeroes-job")]
     yield "a job copies a large disk", max(sizes) >= REAL_SIZE
-    sizes = [gluster_fix.DISKS[load.disk] for load in gluster_fix.loads() if load.fsync_ms]
-    yield "the fix of Gluster's client meets a large disk with a slow flush", max(sizes) >= REAL_SIZE
 
 
 def main():

@@ -46,6 +46,7 @@ def report_of(item, gluster):
     with (
         mock.patch.object(command, "Libvirt", return_value=libvirt),
         mock.patch.object(command.machine, "package_version", side_effect=[gluster]),
+        mock.patch.object(command.machine, "translator_name", return_value=None),
     ):
         list(command.disks_of_vms(report))
     return " ".join(word for line in command.lines(report.result()) for word in line.split())
@@ -71,21 +72,22 @@ def only_running_vms_share_an_image():
     assert not is_shared(["a"], ["b"]) and not is_shared([], ["a", "b"])
 
 
-def gluster_disk_without_the_fixed_client_is_ok_and_leads_to_the_manual():
+def gluster_disk_without_the_translator_is_a_warning():
     for gluster in ("11.1-6", None, FileNotFoundError()):
         text = report_of(ON_GLUSTER, gluster)
-        assert text.startswith("OK: ") and "fixed client is not installed" in text
-        assert '"When a brick returns"' in text
+        assert text.startswith("WARNING: ") and "translator is missing" in text
+        assert '"Without the translator"' in text
 
 
-def fixed_gluster_client_is_reported_as_installed():
-    text = report_of(ON_GLUSTER, "11.1-6qbr1")
-    assert text.startswith("OK: ") and "fixed client is installed" in text and "started before" in text
-    assert "brick" not in text
+def gluster_disk_with_a_fixed_translator_is_ok():
+    with mock.patch.object(command.machine, "has_translator_beside", return_value=True):
+        texts = [report_of(ON_GLUSTER, "11.1-6")]
+    for text in (*texts, report_of(ON_GLUSTER, "11.1-6qbr2")):
+        assert text.startswith("OK: ") and "on Gluster" in text and "brick" not in text
 
 
 def host_without_gluster_disks_hears_nothing_of_the_fix():
-    for gluster in ("11.1-6", "11.1-6qbr1"):
+    for gluster in ("11.1-6", "11.1-6qbr2"):
         assert "gluster" not in report_of(DISK, gluster).lower()
 
 
@@ -127,8 +129,8 @@ TESTS = [
     refusal_is_critical_if_librbd_opens_the_image_or_fails_for_another_reason,
     refused_snapshot_is_critical_only_if_it_exists,
     only_running_vms_share_an_image,
-    gluster_disk_without_the_fixed_client_is_ok_and_leads_to_the_manual,
-    fixed_gluster_client_is_reported_as_installed,
+    gluster_disk_without_the_translator_is_a_warning,
+    gluster_disk_with_a_fixed_translator_is_ok,
     host_without_gluster_disks_hears_nothing_of_the_fix,
 ]
 

@@ -256,7 +256,17 @@ def setting_under_a_condition_is_refused(bench):
     assert snapshot(bench.tree) == bench.before and bench.run("apply", "--drivers", "quorum")[0]
 
 
+def missing_source_of_gluster_is_named_and_a_wrong_one_refused(bench):
+    shutil.copytree(os.path.join(TOP, "packaging/gluster"), os.path.join(bench.project, "packaging/gluster"))
+    done, output = bench.run("apply", "--gluster-source", bench.tree)
+    assert not done and "no source of Gluster" in output and snapshot(bench.tree) == bench.before, output
+    assert "without --gluster-source" in bench.run("apply")[1]
+    for options in (("--gluster-source", "none"), ("--drivers", "rbd")):
+        assert "warning" not in bench.run("apply", *options)[1], options
+
+
 TESTS = [
+    missing_source_of_gluster_is_named_and_a_wrong_one_refused,
     apply_and_revert,
     second_apply_touches_nothing,
     new_adapter_is_taken_over,

@@ -224,6 +224,7 @@ def named_steps_bring_only_what_they_need(_):
         "gluster-alone@debian13",
         "gluster@debian13",
         "gluster-software@debian13",
+        "gluster-returns@debian13",
         "gluster-deb-trixie",
         "gluster-fix@debian13",
     ], names

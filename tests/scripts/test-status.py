@@ -18,6 +18,8 @@ import tempfile
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 OLD, NEW = "a" * 40, "b" * 40
 QEMU, OURS = "usr/lib/x86_64-linux-gnu/qemu", "usr/lib/x86_64-linux-gnu/qemu-block-rs"
+LIBRARIES = "usr/lib/x86_64-linux-gnu"
+DEBIANS_TRANSLATOR = f"/{LIBRARIES}/glusterfs/11.1/xlator/cluster/afr.so"
 TOOLS = "usr/lib/qemu-block-rs"
 # A process that runs the statements in its first argument, as the user nobody if it can, and waits for the
 # end of its input.
@@ -80,7 +82,7 @@ class Bench:
         """`gluster`: the version of glusterfs-common. Each other package has `version`."""
         self.write(
             "bin/dpkg-query",
-            f"#!/bin/sh\n[ $4 = glusterfs-common ] && v={gluster} || v={version}\nprintf \"installed $v\"\n",
+            f'#!/bin/sh\n[ $4 = glusterfs-common ] && v={gluster} || v={version}\nprintf "installed $v"\n',
         )
         os.chmod(self.path("bin/dpkg-query"), 0o755)
 
@@ -128,11 +130,16 @@ class Bench:
         os.mkdir(self.path(f"proc/{pid}/map_files"))
         os.link(self.path(module), self.path(f"proc/{pid}/map_files/7f00-7f10"))
 
-    def start_on_replicas(self, pid, module, ending=""):
+    def install_gluster(self, build):
+        """Returns the name of our translator for this build."""
+        self.write(f"{LIBRARIES}/glusterfs/11.1/xlator/cluster/replicate.so", "")
+        self.write(f"{LIBRARIES}/libglusterfs.so.0", "\4\0\0\0\x14\0\0\0\3\0\0\0GNU\0" + build * 20)
+        return f"qbr-replicate-{build.encode().hex() * 20}.so"
+
+    def start_on_replicas(self, pid, module, ending="", path=DEBIANS_TRANSLATOR):
         """A VM that has mapped Gluster's translator for replicated volumes."""
         self.start(pid, ["kvm"], module)
         with open(self.path(f"proc/{pid}/maps"), "a", encoding="utf-8") as maps:
-            path = "/usr/lib/x86_64-linux-gnu/glusterfs/11.1/xlator/cluster/afr.so"
             maps.write(f"00008f00-00008f10 r--p 00000000 fe:00 13      {path}{ending}\n")
 
     @contextlib.contextmanager
@@ -334,13 +341,30 @@ def replicated_volume_without_the_fixed_client_is_a_warning(bench):
     bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so")
     found = bench.status(1)
     assert (found["gluster_fix"], found["running"][0]["gluster_client"]) == (False, "unfixed"), found
-    assert "! Gluster's fixed client is not installed" in bench.run().stdout
+    assert "a replicated volume, without our translator" in bench.run().stdout
+
+
+def vm_with_our_translator_is_ok(bench):
+    translator = f"{OURS}/{OLD}/{bench.install_gluster('a')}"
+    bench.write(translator, "")
+    bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so", path=bench.path(translator))
+    found = bench.status(0)
+    assert (found["gluster_fix"], found["running"][0]["gluster_client"]) == (True, "fixed"), found
+
+
+def update_of_gluster_is_a_warning_until_its_translator_is_built(bench):
+    bench.write(f"{OURS}/{OLD}/{bench.install_gluster('a')}", "")
+    name = bench.install_gluster("\n")
+    assert bench.status(1)["gluster_translator_missing"] is True
+    assert "! our replicate translator is missing" in bench.run().stdout
+    bench.write(f"{OURS}/gluster/{name}", "")
+    assert bench.status(0)["gluster_translator_missing"] is False
 
 
 def volume_with_one_copy_needs_no_fixed_client(bench):
     bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-gluster.so")
     assert bench.status(0)["running"][0]["gluster_client"] is None
-    assert "fixed client" not in bench.run().stdout
+    assert "translator" not in bench.run().stdout
 
 
 def gluster_vm_with_the_driver_of_qemu_is_ok_and_leads_to_the_manual(bench):
@@ -349,20 +373,20 @@ def gluster_vm_with_the_driver_of_qemu_is_ok_and_leads_to_the_manual(bench):
     bench.start_on_replicas(7, f"{QEMU}/block-gluster.so.distrib")
     assert bench.status(0)["gluster_fix"] is False
     text = bench.run().stdout
-    assert "! Gluster's fixed client is not installed" in text and '"When a brick returns"' in text, text
+    assert "brick that returns" in text and "starts with our gluster driver" in text, text
 
 
 def vm_that_started_before_the_fixed_client_is_a_warning(bench):
-    bench.install_package("1.0", gluster="11.1-6qbr1")
+    bench.install_package("1.0", gluster="11.1-6qbr2")
     bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so", " (deleted)")
     assert bench.status(1)["gluster_fix"] is True
     text = bench.run().stdout
-    assert "fixed client is installed" in text and "started before" in text and "brick" not in text, text
+    assert "no longer installed" in text and "gets it when it starts" in text, text
 
 
 def update_of_gluster_that_removes_the_fix_is_noticed(bench):
     bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so")
-    for version, has_fix in (("11.1-6qbr1", True), ("11.1-6+deb13u1", False)):
+    for version, has_fix in (("11.1-6qbr2", True), ("11.1-6+deb13u1", False)):
         bench.install_package("1.0", gluster=version)
         assert bench.status(0 if has_fix else 1)["gluster_fix"] is has_fix, version
 
@@ -385,7 +409,7 @@ def vm_that_asks_for_our_driver_is_ok_on_a_host_that_does_not(bench):
 
 def host_without_gluster_disks_hears_nothing_of_the_fix(bench):
     bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-rbd.so")
-    for version in ("11.1-6", "11.1-6qbr1"):
+    for version in ("11.1-6", "11.1-6qbr2"):
         bench.install_package("1.0", gluster=version)
         assert bench.status(0)["gluster_fix"] is None and "Gluster" not in bench.run().stdout, version
 
@@ -607,6 +631,8 @@ TESTS = [
     running_machine_is_listed_with_its_name_and_driver,
     running_machine_with_the_driver_of_qemu_is_a_warning,
     replicated_volume_without_the_fixed_client_is_a_warning,
+    vm_with_our_translator_is_ok,
+    update_of_gluster_is_a_warning_until_its_translator_is_built,
     volume_with_one_copy_needs_no_fixed_client,
     gluster_vm_with_the_driver_of_qemu_is_ok_and_leads_to_the_manual,
     vm_that_started_before_the_fixed_client_is_a_warning,

@@ -15,6 +15,9 @@ QEMU_MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
 # the same order.
 OURS = "/usr/lib/x86_64-linux-gnu/qemu-block-rs"
 REBUILT = f"{OURS}/rebuilt"
+# Our replicate translators that `rebuild` has built. The gluster driver also looks beside its module.
+TRANSLATORS = f"{OURS}/gluster"
+LIBGLUSTERFS = "/usr/lib/x86_64-linux-gnu/libglusterfs.so.0"
 # The values of QEMU_MODULE_DIR that give one VM our rbd and gluster, or QEMU's own, whatever the host has.
 OVERRIDES = {f"{TOOLS}/{name}": name for name in ("on", "off")}
 SETTINGS = "/etc/default/qemu-block-rs"
@@ -28,14 +31,14 @@ SWITCHED = ("gluster", "rbd")
 OUR_MARK = b"qemu-block-rs ABI"
 # In the ELF note that meson.build gives the modules of a package.
 OUR_VERSION = re.compile(rb'"name":"qemu-block-rs","version":"([0-9A-Za-z.+~:-]{1,100})"')
-# What `status` and `check` say of Gluster's client. A process keeps the client that it has loaded.
-GLUSTER_FIXED = "Gluster's fixed client is installed"
-GLUSTER_FIXED_ADVICE = "Restart or migrate each VM that was started before its installation."
+# The ELF note with a build ID, on a little-endian host.
+BUILD_ID = re.compile(rb"\x04\0\0\0\x14\0\0\0\x03\0\0\0GNU\0(.{20})", re.DOTALL)
+# What `status` and `check` say without a translator.
 GLUSTER_UNFIXED = (
-    "Gluster's fixed client is not installed, so a brick that returns can destroy flushed data of a "
-    "replicated volume"
+    "our replicate translator is missing for the installed Gluster, so replicated volumes are only partly "
+    "protected against a brick that returns"
 )
-GLUSTER_UNFIXED_ADVICE = 'Read "When a brick returns" in /usr/share/doc/qemu-block-rs/docs/gluster.md.'
+GLUSTER_UNFIXED_ADVICE = 'Read "Without the translator" in /usr/share/doc/qemu-block-rs/docs/gluster.md.'
 
 
 class Binary(NamedTuple):
@@ -105,13 +108,31 @@ def package_version(package: str, field: str = "Version") -> str | None:
     return version if version and status != "config-files" else None
 
 
-def has_gluster_fix() -> bool:
+def has_fixed_gluster_package() -> bool:
     """Whether the installed glusterfs-common has the version suffix of scripts/gluster-deb.sh."""
     try:
-        return bool(re.search(r"qbr\d+$", package_version("glusterfs-common") or ""))
+        return (package_version("glusterfs-common") or "").endswith("qbr2")
     except FileNotFoundError:
         # `check --modules` also runs on a host without dpkg.
         return False
+
+
+def translator_name() -> str | None:
+    """The name of our replicate translator for the installed libglusterfs; None without Gluster's client."""
+    found = BUILD_ID.search(read(LIBGLUSTERFS) or b"")
+    has_client = glob.glob(f"{os.path.dirname(LIBGLUSTERFS)}/glusterfs/*/xlator/cluster/replicate.so")
+    return f"qbr-replicate-{found[1].hex()}.so" if found and has_client else None
+
+
+def has_translator_beside(module: str | None) -> bool:
+    name = translator_name()
+    return bool(name and module and os.path.exists(f"{os.path.dirname(os.path.realpath(module))}/{name}"))
+
+
+def has_gluster_fix(module: str | None) -> bool:
+    """Whether our gluster module at this path gets a replicate translator with our fix."""
+    is_rebuilt = os.path.exists(f"{TRANSLATORS}/{translator_name()}")
+    return has_translator_beside(module) or is_rebuilt or has_fixed_gluster_package()
 
 
 def module_for(stamp: str | None, driver: str) -> str | None:

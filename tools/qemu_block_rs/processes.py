@@ -27,7 +27,7 @@ PROGRAMS = re.compile(r"qemu-(system-.*|img|io|nbd|storage-da(emon)?|kvm)|kvm")
 MAPPED_MODULE = re.compile(
     rf"0*(\w+)-0*(\w+)(?: \S+){{4}} +(/.*/block-({'|'.join(machine.DRIVERS)})\.so[^ /]*)( \(deleted\))?"
 )
-# Gluster's client maps this translator only for a replicated volume.
+# Gluster's client maps its own translator only for a replicated volume, and only without ours.
 MAPPED_REPLICATE = re.compile(
     r" /usr/lib/[\w-]+/glusterfs/[\w.]+/xlator/cluster/(?:afr|replicate)\.so( \(deleted\))?$", re.MULTILINE
 )
@@ -70,7 +70,8 @@ class Process(NamedTuple):
     replaced_stamp: str | None = None
     # Its QEMU_MODULE_DIR.
     module_dir: str | None = None
-    # Whether it has loaded Gluster's translator for replicated volumes: "installed", or "replaced" since.
+    # Its translator for replicated volumes: Gluster's "installed" one, one that was "replaced" since, or our
+    # "fixed" one.
     replicate: str | None = None
     # What monitor/figures.py has read; None if the process can't be inspected.
     disks: list[Any] | None = None
@@ -139,8 +140,10 @@ def loaded_modules(pid: int) -> dict[str, LoadedModule] | None:
 
 def replicate_of(pid: int) -> str | None:
     """Raises OSError."""
-    found = MAPPED_REPLICATE.search(read_text(pid, "maps", MAX_MAPS))
-    return None if not found else "replaced" if found[1] else "installed"
+    maps = read_text(pid, "maps", MAX_MAPS)
+    if found := MAPPED_REPLICATE.search(maps):
+        return "replaced" if found[1] else "installed"
+    return "fixed" if "/qbr-replicate-" in maps else None
 
 
 def replaced_stamp(pid: int) -> str | None:

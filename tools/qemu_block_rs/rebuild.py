@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Build the modules for the installed build of QEMU from the ready archive, test them, and select them.
+Also build our replicate translator for the installed build of Gluster.
 
 usage: rebuild [--again | --at-boot | --stop]
 
@@ -239,6 +240,7 @@ def compile_modules(build: Build, source: str) -> None:
         unprivileged(
             f"{PROJECT}/scripts/modules.sh",
             QEMU_SOURCE=source,
+            GLUSTER_SOURCE="none",
             QBR_ARCHIVE=ARCHIVE,
             QBR_PACKAGE_VERSION=build.version,
         )
@@ -328,13 +330,60 @@ def select(build: Build) -> None:
                 shutil.rmtree(f"{machine.REBUILT}/{name}")
 
 
+def needed_translator(build: Build) -> str | None:
+    """The name of the translator for the installed Gluster, unless this version of our package has one."""
+    name = machine.translator_name()
+    is_built = machine.read(f"{machine.TRANSLATORS}/{name}.version") == build.version.encode()
+    is_packaged = machine.has_translator_beside(f"{machine.OURS}/{build.stamp}/block-gluster.so")
+    return None if is_built or is_packaged else name
+
+
+def build_translator(build: Build, name: str) -> None:
+    """Earlier translators stay: a VM that is older than an update of Gluster may open its first volume."""
+    source = unprivileged(
+        f"{PROJECT}/scripts/build/gluster-source.sh",
+        network=True,
+        QBR_MIRROR=machine.setting("MIRROR"),
+        QBR_SECURITY_MIRROR=machine.setting("SECURITY_MIRROR"),
+    )
+    unprivileged(f"{PROJECT}/packaging/gluster/make-translator", source.decode().strip(), WORK)
+    write(f"{STAGING}/{name}", unprivileged("cat", f"{WORK}/{name}"))
+    with updates.between_updates():
+        if machine.translator_name() != name:
+            raise Failed("Gluster was updated during the rebuild")
+        os.makedirs(machine.TRANSLATORS, exist_ok=True)
+        os.replace(f"{STAGING}/{name}", f"{machine.TRANSLATORS}/{name}")
+        write(f"{machine.TRANSLATORS}/{name}.version", build.version.encode())
+
+
+def follow_gluster(build: Build, is_prepared: bool) -> bool:
+    """Get the translator for the installed Gluster; whether nothing is missing then. The modules work without
+    it, so a failure stops nothing else."""
+    name = needed_translator(build)
+    if not name:
+        return True
+    say("building the replicate translator for Gluster")
+    try:
+        if not is_prepared:
+            prepare(build)
+        build_translator(build, name)
+    except (Failed, machine.WrongSetting, OSError) as error:
+        say(f"error: no new replicate translator for Gluster: {error}")
+        return False
+    finally:
+        if not is_prepared:
+            clean_up()
+    say("new VMs get the replicate translator")
+    return True
+
+
 def follow(build: Build, again: bool) -> bool:
-    """Get modules for a build; whether it has them then."""
+    """Get modules for a build, and the translator; whether the host has both then."""
     if not all(build):
         return True
     if has_modules(build):
         # A rebuild, or an update, may have been interrupted before it had selected them.
-        return updates.select_after_update()
+        return updates.select_after_update() and follow_gluster(build, is_prepared=False)
     if not again and (reason := why_not_now(last_attempt(build))):
         say(f"error: no new modules for QEMU {build.qemu}: {reason}")
         return False
@@ -348,6 +397,7 @@ def follow(build: Build, again: bool) -> bool:
         compile_modules(build, source)
         step(build, "testing the modules")
         test_modules(settings["SCRATCH_IMAGES"].split())
+        has_translator = follow_gluster(build, is_prepared=True)
         select(build)
     except (Failed, machine.WrongSetting, OSError) as error:
         clean_up("downloads", "log")
@@ -363,7 +413,7 @@ def follow(build: Build, again: bool) -> bool:
     clean_up()
     record(build, "done", "")
     say(f"the modules for QEMU {build.qemu} are selected")
-    return True
+    return has_translator
 
 
 def at_boot() -> int:
@@ -420,12 +470,12 @@ def main(words: list[str]) -> int:
         signal.signal(signal.SIGALRM, lambda *_: os.write(1, b"still running\n"))
         signal.setitimer(signal.ITIMER_REAL, 30, 30)
     with updates.lock(LOCK, fcntl.lockf):
-        done: Build | None = None
+        done: tuple[Build, str | None] | None = None
         succeeded = True
         # systemd doesn't start the service again for an update that comes while it runs.
         while True:
             updates.wait_for_dpkg()
-            build = installed_build()
-            if build == done:
+            build, translator = installed_build(), machine.translator_name()
+            if (build, translator) == done:
                 return 0 if succeeded else 1
-            done, succeeded = build, follow(build, bool(arguments))
+            done, succeeded = (build, translator), follow(build, bool(arguments))

@@ -38,9 +38,13 @@ SHOWN = {
     UNKNOWN: "unknown",
 }
 GLUSTER_CLIENTS = {
-    "unfixed": "; a replicated volume, without the fixed client",
-    "replaced": "; a replicated volume, with a Gluster client that is no longer installed",
+    "unfixed": "; a replicated volume, without our translator",
+    "replaced": "; a replicated volume, with a translator of Gluster that is no longer installed",
 }
+GLUSTER_ADVICE = (
+    "Without our translator, a Gluster brick that returns can destroy flushed data.",
+    "A VM gets it when it starts with our gluster driver, on a host that has the translator.",
+)
 # What is being done about missing modules without qemu-block-rs-auto.
 NO_REBUILD = "nothing on this host builds it"
 
@@ -50,12 +54,12 @@ Entry = dict[str, Any]
 
 class Host(NamedTuple):
     """`stamp`: of the installed QEMU. `version`: of our package. `wanted`: the drivers that the settings
-    name. `has_gluster_fix`: whether Gluster's fixed client is installed."""
+    name. `has_fixed_package`: whether Gluster's own translator has our fix."""
 
     stamp: str | None
     version: str | None
     wanted: list[str]
-    has_gluster_fix: bool
+    has_fixed_package: bool
 
 
 class Selection(NamedTuple):
@@ -180,10 +184,10 @@ def module_entry(is_wanted: bool, is_allowed: bool, module: processes.LoadedModu
 
 
 def gluster_client(process: processes.Process, host: Host) -> str | None:
-    """The client with which a process has opened a replicated volume: "fixed", "unfixed", or "replaced" if
-    another one was installed since. None without such a volume."""
+    """The translator that a process has for replicated volumes: "fixed", "unfixed", or "replaced" if another
+    one was installed since. None if it has loaded none."""
     if process.replicate == "installed":
-        return "fixed" if host.has_gluster_fix else "unfixed"
+        return "fixed" if host.has_fixed_package else "unfixed"
     return process.replicate
 
 
@@ -247,6 +251,12 @@ def read_settings() -> tuple[dict[str, str], set[str]]:
     return settings, wrong
 
 
+def translator_advice() -> str:
+    if os.path.exists(f"{machine.TOOLS}/rebuild"):
+        return "qemu-block-rs-auto.service will build it; `qemu-block-rs rebuild` tries now, and shows errors"
+    return machine.GLUSTER_UNFIXED_ADVICE.removesuffix(".")
+
+
 def report() -> Entry:
     settings, wrong = read_settings()
     host = Host(
@@ -254,7 +264,7 @@ def report() -> Entry:
         machine.package_version("qemu-block-rs"),
         # With a wrong value, `select` changes nothing.
         settings["DRIVERS"].split() if "DRIVERS" in settings else machine.selected_drivers(),
-        machine.has_gluster_fix(),
+        machine.has_fixed_gluster_package(),
     )
     drivers = {driver: selection(driver, host)._asdict() for driver in machine.DRIVERS} if host.stamp else {}
     found, unfinished = processes.running(processes.with_modules)
@@ -267,6 +277,11 @@ def report() -> Entry:
         advice = "reinstall qemu-block-extra" if qemu else "only Debian's qemu-block-extra can be switched"
         problems.append({"state": state, "reason": f"{machine.QEMU_MODULES} has no rbd module; {advice}"})
     problems += [{"state": UNKNOWN, "reason": reason} for reason in unfinished]
+    has_fix = machine.has_gluster_fix(machine.module_for(host.stamp, "gluster"))
+    is_ours = drivers.get("gluster", {}).get("provider") == US
+    lacks_translator = bool(is_ours and not has_fix and machine.translator_name())
+    if lacks_translator:
+        problems.append({"state": WARNING, "reason": f"{machine.GLUSTER_UNFIXED}. {translator_advice()}"})
     uses_gluster = any("gluster" in (process.modules or ()) for process in found)
     return {
         "state": worst({entry["state"] for entry in [*problems, *drivers.values(), *running]}),
@@ -276,7 +291,8 @@ def report() -> Entry:
         "problems": problems,
         "drivers": drivers,
         "running": running,
-        "gluster_fix": host.has_gluster_fix if uses_gluster else None,
+        "gluster_fix": has_fix if uses_gluster else None,
+        "gluster_translator_missing": lacks_translator,
     }
 
 
@@ -363,11 +379,8 @@ def text(found: Entry) -> str:
     lines += [marked(entry, process_line(entry)) for entry in found["running"]] or ["  no QEMU process"]
     if any(is_restart_due(entry, found["drivers"]) for entry in found["running"]):
         lines += ["", "A running VM keeps its drivers. Shut each marked VM down and start it, or migrate it."]
-    clients = {entry["gluster_client"] for entry in found["running"]} - {None}
-    if clients and not found["gluster_fix"]:
-        lines += ["", f"! {machine.GLUSTER_UNFIXED}.", f"  {machine.GLUSTER_UNFIXED_ADVICE}"]
-    elif "replaced" in clients:
-        lines += ["", f"  {machine.GLUSTER_FIXED}.", f"  {machine.GLUSTER_FIXED_ADVICE}"]
+    if any(entry["gluster_client"] in GLUSTER_CLIENTS for entry in found["running"]):
+        lines += ["", *GLUSTER_ADVICE]
     return "\n".join(map(processes.escaped, lines))
 
 

@@ -22,6 +22,7 @@ use super::durability::{Change, Doubt, Standing};
 use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
+use super::missed::{self, Missed};
 use super::spares::Spare;
 use super::state::{State, Unblock, DISCONNECTED};
 use super::transfer::{Operation, Transfer, Vector};
@@ -90,6 +91,7 @@ pub struct File {
     committing: RwLock<()>,
     /// See [`File::look_for_outages`].
     looks_for_outages: AtomicBool,
+    missed: Missed,
     state: Arc<State>,
     /// The result of closing the file. `Drop` sets it, and [`File::close`] waits for it.
     closed: Arc<OnceCell<Result<(), Error>>>,
@@ -112,6 +114,8 @@ impl File {
     pub fn open(connection: &Connection, path: &CStr, flags: i32) -> Result<Arc<Self>, Error> {
         if flags & libc::O_ACCMODE != libc::O_RDONLY {
             connection.mark_changed()?;
+            // The log gets its warning now, and not with the first flush.
+            missed::needs_record(connection.volume()?);
         }
         let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path, flags);
         // SAFETY: `fd` is valid (type invariant).
@@ -162,6 +166,8 @@ impl File {
             last_hole: Mutex::new(None),
             committing: RwLock::new(()),
             looks_for_outages: AtomicBool::new(false),
+            // SAFETY: `fd` is valid as long as this file (type invariant).
+            missed: unsafe { Missed::new(fd) },
             state: Arc::new(State::new(connection.name(), path)),
             closed: Arc::default(),
             connection: connection.share(),
@@ -524,6 +530,7 @@ impl File {
     pub fn truncate(&self, length: i64) -> Result<(), Error> {
         let _call = self.begin_changing_call();
         self.known_length.fetch_min(length, Ordering::Relaxed);
+        self.missed.truncate(length);
         // SAFETY: `fd` is valid (type invariant); the attributes are not wanted.
         self.call("glfs_ftruncate", |fd| unsafe {
             glfs_ftruncate(fd, length, ptr::null_mut(), ptr::null_mut())
@@ -604,18 +611,22 @@ impl File {
         range: ByteRange,
     ) -> Result<i64, Errno> {
         let (_call, offset) = (self.begin_changing_call(), range.offset());
-        let result = match source {
-            Source::Guest(iov) => self.vectored(request, iov, skip, offset, Operation::Write).await,
-            Source::Copy(bytes) => {
-                let bytes = bytes.get(skip..).and_then(|rest| rest.get(..range.len())).or_broken()?;
-                let element =
-                    libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
-                let operation = Operation::Write(Vector { elements: &raw const element, count: 1, offset });
-                // SAFETY: as in `pread`; the library only reads the bytes.
-                let written = unsafe { self.transfer(request, operation) };
-                self.state.noticed(written.await)
+        let write = async {
+            match source {
+                Source::Guest(iov) => self.vectored(request, iov, skip, offset, Operation::Write).await,
+                Source::Copy(bytes) => {
+                    let bytes = bytes.get(skip..).and_then(|rest| rest.get(..range.len())).or_broken()?;
+                    let element =
+                        libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
+                    let operation =
+                        Operation::Write(Vector { elements: &raw const element, count: 1, offset });
+                    // SAFETY: as in `pread`; the library only reads the bytes.
+                    let written = unsafe { self.transfer(request, operation) };
+                    self.state.noticed(written.await)
+                }
             }
         };
+        let result = self.missed.write(request, &self.connection, range, write).await;
         self.state.held_back.add(range);
         self.state.count_change();
         result
@@ -644,6 +655,7 @@ impl File {
         self.check_lost()?;
         let _call = begin_call(&self.state);
         let covered = self.state.durability.covered();
+        self.missed.record(request, &self.connection).await?;
         // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the
         // earlier fsync is syncing, even if they were written since it began. When the second call begins,
         // every fsync in flight began after the changes in `covered`. The C driver calls fsync once, so its

@@ -3,6 +3,9 @@
 
 //! A graph of translators, as its volfile describes it. No I/O.
 
+const DEFAULT_SHARD_SIZE: i64 = 64 << 20;
+const MIN_SHARD_SIZE: i64 = 4 << 20;
+
 /// One graph of a client.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
@@ -18,6 +21,7 @@ struct Translator {
     subvolumes: Vec<String>,
     /// How many subvolumes a dispersed set can do without.
     redundancy: Option<usize>,
+    shard_size: Option<i64>,
 }
 
 /// Bricks that store the same files.
@@ -45,6 +49,7 @@ impl Graph {
                     translators.push(Translator { name: name.to_owned(), ..Translator::default() });
                 }
                 (&["type", kind], Some(last)) => kind.clone_into(&mut last.kind),
+                (&["option", "shard-block-size", size], Some(last)) => last.shard_size = parse_size(size),
                 (&["option", "redundancy", count], Some(last)) => last.redundancy = count.parse().ok(),
                 (["subvolumes", names @ ..], Some(last)) => {
                     last.subvolumes = names.iter().map(|name| (*name).to_owned()).collect();
@@ -87,6 +92,29 @@ impl Graph {
     pub(super) fn dates_writes(&self) -> bool {
         self.of_kind("features/utime").next().is_some() && self.of_kind("features/shard").next().is_none()
     }
+
+    /// The names of the replicate translators.
+    pub(super) fn replica_sets(&self) -> impl Iterator<Item = &str> {
+        self.of_kind("cluster/replicate").map(|set| set.name.as_str())
+    }
+
+    /// The bytes in a shard of a new file, if the volume has shards.
+    pub(super) fn shard_size(&self) -> Option<i64> {
+        self.of_kind("features/shard").next().map(|shard| shard.shard_size.unwrap_or(DEFAULT_SHARD_SIZE))
+    }
+}
+
+/// A size such as `64MB`. Gluster also takes fractions, for which the result is the smallest size of a shard.
+fn parse_size(text: &str) -> Option<i64> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let shift = match unit.chars().next().map(|letter| letter.to_ascii_uppercase()) {
+        Some('K') => 10,
+        Some('M') => 20,
+        Some('G') => 30,
+        Some('T') => 40,
+        _ => 0,
+    };
+    Some(number.parse::<i64>().unwrap_or(0).checked_mul(1 << shift)?.max(MIN_SHARD_SIZE))
 }
 
 #[cfg(test)]
@@ -108,5 +136,19 @@ mod tests {
         assert_eq!(quorums("cluster/replicate", 2), [1]);
         assert_eq!(quorums("cluster/replicate", 3), [2]);
         assert_eq!(quorums("cluster/disperse\n option redundancy 2", 6), [4]);
+    }
+
+    #[test]
+    fn shard_size_is_the_option_or_the_default() {
+        let size =
+            |lines: &str| Graph::new(String::new(), format!("volume s\n{lines}").as_bytes()).shard_size();
+        assert_eq!(size("type features/utime"), None);
+        assert_eq!(size("type features/shard"), Some(64 << 20));
+        for (text, mib) in [("512MB", 512), ("1gb", 1024), ("8388608", 8), ("4.5MB", 4)] {
+            assert_eq!(
+                size(&format!("type features/shard\noption shard-block-size {text}")),
+                Some(mib << 20)
+            );
+        }
     }
 }

@@ -16,6 +16,7 @@ mod graph;
 mod held_back;
 mod last_hole;
 mod meta;
+mod missed;
 mod reaper;
 mod registry;
 mod server;
@@ -23,6 +24,7 @@ mod sessions;
 mod spares;
 mod state;
 mod transfer;
+mod translator;
 mod volume;
 mod watch;
 

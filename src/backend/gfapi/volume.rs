@@ -8,15 +8,17 @@ use std::ffi::{CStr, CString};
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::error::Error;
 use super::frames;
 use super::gate::Gate;
+use super::graph::Graph;
 use super::meta::Meta;
 use super::server::{Family, Server};
 use super::sessions::{session, LastLook, Sessions};
+use super::translator;
 use crate::errno::Errno;
 use crate::host::Mutex;
 use crate::sys::gfapi::{
@@ -95,6 +97,8 @@ pub(super) struct Volume {
     is_changed: AtomicBool,
     /// The last version that this client has seen of each file, by path.
     pub(super) versions: Mutex<BTreeMap<CString, Version>>,
+    /// Whether its replicate translator has our fix; unset until `missed.rs` has asked.
+    pub(super) records_missed_writes: OnceLock<bool>,
 }
 
 // SAFETY: libgfapi serialises on its own locks: glfs.h offers one glfs_t to all threads of a program (its
@@ -106,6 +110,7 @@ unsafe impl Sync for Volume {}
 impl Volume {
     /// Makes a client that has not talked to any server yet.
     pub(super) fn new(spec: &VolumeSpec) -> Result<Self, Error> {
+        translator::load();
         // SAFETY: the name is a C string; the library copies it.
         let fs = unsafe { glfs_new(spec.volume.as_ptr()) };
         // INVARIANT: a new handle is valid until glfs_fini().
@@ -115,6 +120,7 @@ impl Volume {
             last_look: LastLook::default(),
             is_changed: AtomicBool::new(false),
             versions: Mutex::default(),
+            records_missed_writes: OnceLock::new(),
         };
         NonNull::new(fs).map(volume).ok_or_else(|| Error::last("glfs_new"))
     }
@@ -291,9 +297,19 @@ impl Volume {
         }
     }
 
-    /// See [`Graph::dates_writes`](super::graph::Graph::dates_writes).
+    /// See [`Graph::dates_writes`].
     pub(super) fn dates_writes(&self) -> bool {
         self.gate.graph().dates_writes()
+    }
+
+    /// The graph that the client is known to use.
+    pub(super) fn graph(&self) -> Arc<Graph> {
+        self.gate.graph()
+    }
+
+    /// What a translator of `graph` says about itself; empty if that can't be read. Does not contact a brick.
+    pub(super) fn private_state(&self, graph: &Graph, translator: &str) -> String {
+        self.pass(|| self.meta().of_translator(&graph.name, translator, "private"))
     }
 
     /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.

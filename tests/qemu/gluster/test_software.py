@@ -21,9 +21,6 @@ class Image:
         self.t, self.gluster, self._bricks = t, t.gluster, itertools.cycle(range(3))
         self.gluster.volume(VOLUME, "replica3")
         self.gluster.volume_set(VOLUME, "group", "virt")
-        if not t.cell.has_gluster_fix:
-            # Otherwise either driver may lose data when a brick returns; see docs/gluster.md.
-            self.gluster.volume_set(VOLUME, "cluster.post-op-delay-secs", "0")
         t.img("create", "-q", "-f", "raw", t.url(volume=VOLUME), str(SIZE))
 
     def node(self):

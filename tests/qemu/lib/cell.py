@@ -200,7 +200,7 @@ class Cell:
         self.folder, self.driver = os.path.join(BUILD, folder), driver
         self.emulator, native = EMULATED.get(suite, (None, suite))
         self.suite, self.servers = suite, servers or native or host_suite()
-        self._started, self.has_gluster_fix = [], bool(os.environ.get("QBR_GLUSTER_FIX"))
+        self._started, self.has_gluster_fix = [], False
         if is_stock and suite is None:
             # An integrated build has no C driver; the distribution's programs are the reference.
             self.suite = self.servers

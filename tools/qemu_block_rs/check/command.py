@@ -355,7 +355,8 @@ def check_readable(report: Report, conf: str | None, uid: int | None, subjects: 
             report.add(kinds.CLOSED_CONFIGURATION, subject, text)
 
 
-def disks_of_vms(report: Report) -> Iterator[Disk]:
+def disks_of_vms(report: Report, modules: str | None = None) -> Iterator[Disk]:
+    """`modules`: the directory of our modules, if they are not the package's."""
     libvirt = Libvirt()
     items: list[Item] = list(libvirt.other_processes())
     for vm in libvirt.names + libvirt.shut_off:
@@ -365,7 +366,9 @@ def disks_of_vms(report: Report) -> Iterator[Disk]:
             items += [item._replace(uid=uid) if isinstance(item, Disk) else item for item in found]
         except Failure as failure:
             items.append(Unchecked({"vm": vm}, str(failure)))
-    has_fix = any(isinstance(item, OnGluster) for item in items) and machine.has_gluster_fix()
+    has_fix = any(isinstance(item, OnGluster) for item in items) and machine.has_gluster_fix(
+        f"{modules}/block-gluster.so" if modules else machine.module_for(machine.installed_stamp(), "gluster")
+    )
     for item in items:
         if isinstance(item, Unchecked):
             report.add(kinds.NOT_CHECKED, item.subject, item.reason)
@@ -380,7 +383,7 @@ def disks_of_vms(report: Report) -> Iterator[Disk]:
 def check_all(options: argparse.Namespace, report: Report) -> None:
     modules = [drivers.our_module(options.modules), *([drivers.qemus_module()] if options.compare else [])]
     check_libraries()
-    default = ceph_keys.default_conf()
+    default, directory = ceph_keys.default_conf(), options.modules and os.path.abspath(options.modules)
     groups: dict[str | None, list[Disk]] = {}
     # Nothing that Ceph's configuration names may come from the working directory.
     os.chdir("/")
@@ -389,7 +392,7 @@ def check_all(options: argparse.Namespace, report: Report) -> None:
             check_readable(report, default, usual_user_id(), [{"host": os.uname().nodename}])
         check_configuration(options, modules, report, options.conf or default, [Client(options.id)], [])
         return
-    for disk in with_sharing(list(disks_of_vms(report))):
+    for disk in with_sharing(list(disks_of_vms(report, directory))):
         groups.setdefault(disk.client.conf or default, []).append(disk)
     for conf, disks in groups.items():
         for uid in {disk.uid for disk in disks}:

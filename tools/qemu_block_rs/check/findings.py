@@ -67,14 +67,11 @@ SETTING = Finding(
 GLUSTER_FIXED = Finding(
     "gluster",
     "ok",
-    f"the image is on Gluster, and was not opened. {machine.GLUSTER_FIXED}",
-    f"{machine.GLUSTER_FIXED_ADVICE} Read the section on gluster in divergences.md.",
+    "the image is on Gluster, and was not opened",
+    "Read the section on gluster in divergences.md.",
 )
 GLUSTER_UNFIXED = Finding(
-    "gluster",
-    "ok",
-    f"the image is on Gluster, and was not opened. {machine.GLUSTER_UNFIXED}",
-    f"{machine.GLUSTER_UNFIXED_ADVICE} Also read the section on gluster in divergences.md.",
+    "gluster-translator", "warning", machine.GLUSTER_UNFIXED, machine.GLUSTER_UNFIXED_ADVICE
 )
 SHUT_OFF = Finding(
     "shut-off",

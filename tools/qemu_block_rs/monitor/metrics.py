@@ -71,6 +71,7 @@ FAMILIES = {
     "driver_info": ("gauge", "Who provides a driver to a QEMU that starts now."),
     "process_driver_info": ("gauge", "Who provides a driver that a running QEMU has loaded."),
     "rebuild_failed": ("gauge", "1 if the modules for the installed QEMU could not be built."),
+    "gluster_translator_missing": ("gauge", "1 if no replicate translator fits the installed Gluster."),
 }
 # The name of a series without PREFIX, its labels, and its value.
 Samples = Iterator[tuple[str, str, float]]
@@ -156,8 +157,9 @@ def disk_samples(disk: Disk) -> Samples:
 def status_samples(status: dict[str, Any]) -> Samples:
     for state in ("ok", "warning", "critical", "unknown"):
         yield "status", labels_text(state=state), int(status["state"] == state)
-    if "rebuild_failed" in status:
-        yield "rebuild_failed", "", int(status["rebuild_failed"])
+    for name in ("rebuild_failed", "gluster_translator_missing"):
+        if name in status:
+            yield name, "", int(status[name])
     for driver, entry in status.get("drivers", {}).items():
         yield (
             "driver_info",
