@@ -50,6 +50,7 @@ static const char *const qbr_gluster_strong_runtime_opts[] = {
     .bdrv_co_truncate = qbr_gluster_co_truncate,                                                  \
     .QBR_BDRV_GETLENGTH = qbr_gluster_getlength,                                                  \
     .QBR_BDRV_GET_ALLOCATED_FILE_SIZE = qbr_gluster_get_allocated_file_size,                      \
+    .bdrv_has_zero_init = bdrv_has_zero_init_1,                                                   \
     .bdrv_co_preadv = qbr_gluster_co_preadv,                                                      \
     .bdrv_co_pwritev = qbr_gluster_co_pwritev,                                                    \
     .bdrv_co_pwrite_zeroes = qbr_gluster_co_pwrite_zeroes,                                        \

@@ -82,7 +82,11 @@ fn create_now(create: &Create) -> Result<(), Error> {
     let result = file
         .length()
         .map_err(Error::from)
-        .and_then(|length| resize(&file, length, create.length, create.preallocation));
+        // DIVERGES: a new image reads as zeroes, and the adapter says so. `O_TRUNC` empties only the first
+        // shard, so the C driver keeps the others' data, and has QEMU fill each hole.
+        // Test: `conversion_is_thin_and_leaves_nothing_of_an_old_image`.
+        .and_then(|length| resize(&file, length, 0, Preallocation::Off))
+        .and_then(|()| resize(&file, 0, create.length, create.preallocation));
     file.record_version();
     let result = result.and(file.close().map_err(|source| failed(create, source)));
     // DIVERGES: what could not be made as requested is removed, so a failed create leaves no empty file. The

@@ -7,9 +7,8 @@
 //!
 //! These are as in the C driver on purpose: the order in which missing options are reported, ignored members
 //! of a server (`keep-alive`), port 0 as "not given", the clamping of `debug`, the ignored user and fragment
-//! of a URI, a `max_transfer` of 512 MiB, no `has_zero_init`, a create that empties an existing image, and
-//! block status by `SEEK_DATA`. QEMU's warning that gluster is deprecated is about its own driver, and is
-//! left out.
+//! of a URI, a `max_transfer` of 512 MiB, a create that empties an existing image, and block status by
+//! `SEEK_DATA`. QEMU's warning that gluster is deprecated is about its own driver, and is left out.
 
 pub mod options;
 pub mod uri;

@@ -116,6 +116,23 @@ def create_on_each_kind_of_volume_gives_the_size(t):
 
 
 @test(core=True)
+def conversion_is_thin_and_leaves_nothing_of_an_old_image(t):
+    source = t.path("source")
+    with open(source, "wb") as file:
+        file.truncate(16 * MIB)
+        os.pwrite(file.fileno(), os.urandom(65536), 9 * MIB)
+    for volume in ("shard", "plain"):
+        url = t.url(volume=volume)
+        t.img("create", "-q", "-f", "raw", url, "16M")
+        t.io(url, "write -P 3 0 16M")
+        t.img("create", "-q", "-f", "raw", url, "16M")
+        t.io(url, "read -P 0 0 16M", "write -P 3 0 16M")
+        t.img("convert", "-f", "raw", "-O", "raw", source, url)
+        t.img("compare", "-f", "raw", "-F", "raw", source, url)
+    check(os.stat(t.brick()).st_blocks * 512 < MIB, os.stat(t.brick()))
+
+
+@test(core=True)
 def info_tells_virtual_size_and_disk_size(t):
     t.img("create", "-q", "-f", "raw", t.url(), "64M")
     t.io(t.url(), "write 8M 3M")
