@@ -79,7 +79,8 @@ impl Graph {
                 Set { bricks: bricks.collect(), quorum }
             })
             .collect();
-        for brick in self.bricks() {
+        // The daemon that serves snapshots stores no write.
+        for brick in self.bricks().filter(|brick| !brick.ends_with("-snapd-client")) {
             if !sets.iter().any(|set| set.bricks.contains(&brick)) {
                 sets.push(Set { bricks: vec![brick], quorum: 1 });
             }
@@ -128,6 +129,11 @@ mod tests {
         let volfile =
             format!("{}volume set\n type {kind}\n subvolumes {}\n", bricks.concat(), names.join(" "));
         Graph::new(String::new(), volfile.as_bytes()).sets().iter().map(|set| set.quorum).collect()
+    }
+
+    #[test]
+    fn daemon_of_snapshots_is_no_set() {
+        assert_eq!(Graph::new(String::new(), b"volume v-snapd-client\n type protocol/client\n").sets(), []);
     }
 
     #[test]
