@@ -207,7 +207,9 @@ cases(
 def outage_of_another_brick_of_a_distributed_volume_leaves_a_shared_disk_usable(t):
     with Volume(t, "distribute") as volume, Vm(t, volume) as vm:
         volume.create("disk")
-        (other,) = (at for at in volume.bricks if not os.path.exists(t.brick("disk", volume.name, at)))
+        # The other brick may have an empty file that points to the image.
+        files = [Path(t.brick("disk", volume.name, at)) for at in volume.bricks]
+        (other,) = (at for at, file in enumerate(files) if not (file.exists() and file.stat().st_size))
         vm.guest.add(volume.node("disk") | {"debug": 7, "logfile": str(vm.log)})
         disk = Disk(vm.guest, 0, "g", 1, 8, (), {"share-rw": True, "write-cache": "on"})
         t.gluster.cli("volume", "profile", volume.name, "start")
