@@ -15,6 +15,9 @@ use crate::host::{block_on, spawn_thread, Condvar, Mutex, Request};
 const TICK: Duration = Duration::from_millis(500);
 /// The thread exits after this many rounds without a change.
 const IDLE_TICKS: u32 = 10;
+/// After this many rounds at risk, the changes are synced: an idle guest need not flush, and an outage would
+/// end its node for ever after. Linux writes dirty pages back after the same 30 s.
+const RISK_TICKS: u32 = 60;
 
 /// Starts and wakes the threads of one node. If a thread can't start, the next change tries again.
 #[derive(Debug)]
@@ -74,7 +77,7 @@ impl Keeper {
     }
 
     fn run(&self) {
-        let (mut idle_ticks, mut synced) = (0_u32, None);
+        let (mut idle_ticks, mut risk_ticks, mut synced) = (0_u32, 0_u32, None);
         loop {
             let (mut state, _) =
                 self.woken.wait_timeout_while(self.state.lock(), TICK, |state| !state.is_urgent);
@@ -89,9 +92,11 @@ impl Keeper {
             let is_running = state.is_running;
             drop(state);
             let (true, Some(unflushed)) = (is_running, unflushed) else { return };
+            risk_ticks = if is_at_risk { (risk_ticks % RISK_TICKS).saturating_add(1) } else { 0 };
             if is_at_risk {
+                let is_old = risk_ticks == RISK_TICKS;
                 // A failure leaves the file in doubt or lost, and the guest's next request finds that.
-                drop(block_on(async |rq| round(rq, &unflushed, has_change, &mut synced).await));
+                drop(block_on(async |rq| round(rq, &unflushed, has_change, is_old, &mut synced).await));
             }
         }
     }
@@ -119,6 +124,7 @@ async fn round(
     rq: &Request,
     unflushed: &Unflushed,
     has_change: bool,
+    is_old: bool,
     synced: &mut Option<u64>,
 ) -> Result<(), Errno> {
     let connections = unflushed.file.standing(rq).await?.new_connections;
@@ -126,8 +132,11 @@ async fn round(
         // The fsync succeeds if the file's own bricks are still there. Otherwise the client drops the writes
         // that it holds back, which it would send unchecked when the bricks return.
         unflushed.cover(unflushed.file.fsync(rq)).await?;
-    } else if has_change {
-        unflushed.confirm(rq).await?;
+    } else if has_change || is_old || unflushed.file.may_resend() {
+        // The answer comes first: in a full volume it waits, where an fsync would fail.
+        if unflushed.confirm(rq).await? && is_old {
+            unflushed.cover(unflushed.file.fsync(rq)).await?;
+        }
     }
     Ok(())
 }

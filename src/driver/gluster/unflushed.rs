@@ -118,7 +118,7 @@ impl Unflushed {
             return Ok(false);
         }
         let covered = (!self.file.may_resend()).then(|| self.kept.begin_flush());
-        self.last_change(rq).await?;
+        let changed = self.last_change(rq).await?;
         if !self.file.standing(rq).await?.continues(before) {
             return Ok(false);
         }
@@ -126,6 +126,9 @@ impl Unflushed {
         if let Some(covered) = covered {
             self.file.outdate_changes();
             self.kept.end_flush(covered);
+        } else if changed.is_some_and(|time| !self.times.lock().explain(time)) {
+            // The node's next write would hide the other writer, whose data the copies may be older than.
+            return self.cover(self.file.fsync(rq)).await;
         }
         Ok(true)
     }
@@ -180,20 +183,33 @@ impl Unflushed {
         }
         self.times.lock().settle(began);
         let writes = self.kept.newest();
+        let sent = self.send_copies(rq, &writes, standing).await;
+        if sent != Ok(true) {
+            // The client would keep the copies that it has acknowledged, and send them unchecked at any time.
+            self.file.fsync(rq).await.unwrap_or_default();
+        } else if self.cover(self.file.fsync_resent(rq, standing)).await? {
+            self.stats.event(format_args!("{} unflushed changes were sent again", writes.len()));
+        }
+        sent.map(drop)
+    }
+
+    /// Returns false after another outage, beyond which the check for other writers doesn't hold.
+    async fn send_copies(
+        &self,
+        rq: &Request,
+        writes: &[KeptWrite<Kind>],
+        standing: Standing,
+    ) -> Result<bool, Errno> {
         for batch in writes.chunks(BATCH) {
-            // The check above doesn't hold beyond another outage.
             if !self.file.standing(rq).await?.continues(standing) {
-                return Ok(());
+                return Ok(false);
             }
             let send = async |rq: &Request, write: &KeptWrite<Kind>| {
                 self.send(rq, write.kind, write.range, Source::Copy(write.data.as_slice())).await
             };
             rq.join_all(batch.iter(), send).await.into_iter().try_for_each(|sent| sent)?;
         }
-        if self.cover(self.file.fsync_resent(rq, standing)).await? {
-            self.stats.event(format_args!("{} unflushed changes were sent again", writes.len()));
-        }
-        Ok(())
+        Ok(true)
     }
 
     /// Whether reads return the data of all copies. The client holds no other kind of change back.

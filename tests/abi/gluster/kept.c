@@ -435,3 +435,68 @@ TEST(write_with_fua_over_an_unflushed_change_does_not_pass_for_a_loss)
     CHECK(!exit_status_is_failed);
     qiov_free(qiov);
 }
+
+/* An idle guest need not flush after its last write. */
+TEST(write_of_an_hour_ago_does_not_end_a_node_that_sends_nothing_again)
+{
+    BlockDriverState bs = { 0 };
+
+    open_as(&bs, false);
+    clock_pass(3600);
+    reconnect();
+    CHECK_INT(run(&bs, OP_READ, 0, 512), 0);
+    CHECK_INT(do_flush(&bs), 0);
+    gluster.close(&bs);
+}
+
+/* QEMU doesn't lock an image on Gluster, so two VMs can share it without share-rw. */
+static void open_and_let_another_host_write(BlockDriverState *bs)
+{
+    open_changed(bs);
+    clock_pass(60);
+    fake_image_fill(IMAGE, 0, 512);
+    fake_image_touch(IMAGE);
+    clock_pass(60);
+}
+
+TEST(own_later_write_does_not_hide_that_of_another_host)
+{
+    BlockDriverState bs = { 0 };
+
+    open_and_let_another_host_write(&bs);
+    write_byte(&bs, LENGTH - 512, 512, 'c', 0);
+    fake_image_touch(IMAGE);
+    clock_pass(1);
+    reconnect();
+    do_flush(&bs);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[1], fake_byte(1));
+    gluster.close(&bs);
+}
+
+TEST(write_of_another_host_a_minute_ago_does_not_pass_for_a_loss)
+{
+    BlockDriverState bs = { 0 };
+
+    open_and_let_another_host_write(&bs);
+    switch_graph();
+    CHECK_INT(do_flush(&bs), 0);
+    gluster.close(&bs);
+}
+
+/* Only an fsync makes the client drop the copies that it has acknowledged and can't write. */
+TEST(copies_that_fail_on_a_full_volume_are_followed_by_an_fsync)
+{
+    BlockDriverState bs = { 0 };
+    unsigned fsyncs;
+
+    open_changed(&bs);
+    fake_fail(FAKE_FSYNC, ENOSPC);
+    CHECK_INT(do_flush(&bs), -ENOSPC);
+    fsyncs = fake_count(FAKE_FSYNC);
+    fake_fail_some(FAKE_PWRITEV, 1, 1, ENOSPC);
+    CHECK_INT(do_flush(&bs), -ENOSPC);
+    clock_pass(10);
+    /* One before the copies, and one after them. */
+    CHECK_INT(fake_count(FAKE_FSYNC) - fsyncs, 2);
+    gluster.close(&bs);
+}
