@@ -11,6 +11,7 @@ from content import MIB, SECTOR
 from steps import OBJECT
 from storage import FAILURES
 from verdict import FACTOR, SECONDS, SPACE, excess_operations, excess_traffic
+from vm import SLOTS
 
 # The VM continues after these errors.
 ERRORS = ("retried", "failed")
@@ -345,6 +346,13 @@ def member_voters(e):
     )
 
 
+def full_pool_discards(e):
+    """For each discard of a crowd: a refused copyup, a probe, and a look at the missing object."""
+    crowds = [one.step for one in e.past if one.step.kind == "crowd" and has_fault(one, "full")]
+    has_discards = sum(step.arguments["kind"] in ("discard", "mixed") for step in crowds)
+    return e.disk.get("has_parent", False) * has_discards * 3 * SLOTS
+
+
 def member_full(e):
     """A full server still takes zeroes and discards, but not the superblock that has to precede them."""
     _, threshold, count = e.layout
@@ -393,6 +401,7 @@ OPERATIONS = {
     "dead-owner-status": (RBD, lambda e: statuses_after_kill(e) * (e.size // OBJECT)),
     # Each second: the lock's owner, the watchers, and the pool's space.
     "full-pool-checks": (RBD, lambda e: e.has_logged(FULL_POOL) * 3 * e.fault_seconds),
+    "full-pool-discards": (RBD, full_pool_discards),
     "hole-searches": (GLUSTER, lambda e: min(extra(e, "seek"), 2 * e.c.cost.operations["seek"])),
     "zerofill-descriptors": (GLUSTER, zerofill_descriptors),
     "kept-writes": (GLUSTER, kept_writes),
