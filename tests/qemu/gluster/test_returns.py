@@ -315,6 +315,7 @@ def writes_during_the_heal(t, volume, vms):
         wait_for(write_to_open_files, 120, "the start of the heal")
         for guest in guests:
             guest.result()
+    configure(t, volume, {"delay-gen.delay-percentage": "0"})
     os.remove(t.path(CUT_OFF))
     restart(t, volume, vms, brick)
     heal(t, volume, vms)
@@ -456,6 +457,8 @@ def fault_cases(who, protected, faults, kinds):
         )
         for title, row in faults.items()
         for kind in kinds
+        # With shards the C driver doesn't meet that fault.
+        if (kind, row[0]) != ("shards", write_that_one_brick_refuses)
     ]
 
 
