@@ -195,8 +195,13 @@ int test_run_self_and_listen(const char *argument, char *errors, size_t size)
 /* What every test has to leave behind. */
 static void check_clean(void)
 {
-    const char *violation = fake_violation();
+    const char *violation;
 
+    /* A thread that is in a call may close a file whose changes are durable. */
+    if (fake_open_files() && clock_is_simulated()) {
+        clock_pass(0);
+    }
+    violation = fake_violation();
     if (violation) {
         test_fail("libgfapi", 0, "%s", violation);
     }

@@ -554,6 +554,8 @@ TEST(allocated_size_of_a_silent_server_is_the_last_known_one_and_soon)
 
     open_with_hole_for(&bs, QBR_O_RDWR);
     write_a_piece(&bs);
+    /* The node also asks the bricks as long as a change is unflushed. */
+    CHECK_INT(do_flush(&bs), 0);
     fake_close_gate(FAKE_FSTAT);
     start = test_now();
     for (i = 0; i < 100; i++) {
