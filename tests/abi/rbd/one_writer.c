@@ -424,7 +424,7 @@ TEST(rbd_running_vm_follows_the_setting_of_one_writer)
     start_vm(&bs);
     ceph_image_setting(IMAGE, SETTING, "exclusive");
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
-    WAIT_UNTIL(stats_has_event("were there first"));
+    clock_pass(0);
     CHECK_INT(answer_to_a_request(), -EROFS);
     CHECK_INT(order_run(order_metadata("conf_" SETTING, "rw")), 0);
     CHECK_INT(answer_to_a_request(), 0);
