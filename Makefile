@@ -32,14 +32,14 @@ help:
 	@echo 'make bench         compare with the C drivers and the bare library, into build/bench/DRIVER/; BENCH_DRIVER=quorum: that one only'
 	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, with their source and dbgsym packages, into build/deb/'
 	@echo '                   Only the source package, without root: scripts/dsc.sh DIRECTORY'
-	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/installing.md)'
+	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/install.md)'
 	@echo 'make audit         check the licences and security advisories of the crates; needs cargo-deny, or the newest Rust'
-	@echo 'make release       VERSION=X.Y.Z: make check-all, then commit the version and the changelog (docs/releasing.md)'
+	@echo 'make release       VERSION=X.Y.Z: make check-all, then commit the version and the changelog (CONTRIBUTING.md)'
 	@echo 'make clean         stop the private servers, and remove build/ with all that is in it'
 	@echo 'make help          this table'
 	@echo
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'
-	@echo 'stays is in build/ (or the new or empty directory that QBR_BUILD names). Other variables: docs/testing.md.'
+	@echo 'stays is in build/ (or the new or empty directory that QBR_BUILD names). Other variables: CONTRIBUTING.md.'
 	@echo
 	@echo 'Rights: demo, differential, servers, bench and deb need root, or sudo, and mount file systems; a container may do so with'
 	@echo '--privileged. In an ordinary container, demo and check run all but Gluster. quick, lint, modules and qemu need root only to'

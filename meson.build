@@ -172,7 +172,6 @@ install_data('scripts/build/integrate.py', 'scripts/build/review-qemu.py', insta
              install_mode: 'rwxr-xr-x')
 install_data('scripts/build/review-qemu.json', install_dir: data / 'scripts/build')
 install_data(translator, install_dir: data / 'packaging/gluster')
-install_man('docs/qemu-block-rs.7')
 pc_template = files('packaging/qemu-block-rs.pc.in')
 pc = {'name': 'qemu-block-rs', 'description': 'Block drivers for QEMU in Rust (@0@)'.format(', '.join(drivers)),
       'version': meson.project_version(), 'prefix': get_option('prefix'), 'libs': ' '.join(libs + ['-lpthread', '-ldl', '-lm'])}

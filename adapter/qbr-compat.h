@@ -3,7 +3,7 @@
 /*
  * Every difference between the QEMU versions that the adapters support, and nothing else.
  *
- * docs/building-into-qemu.md says how each version is tested. Distributions backport changes, so a condition
+ * docs/building.md says how each version is tested. Distributions backport changes, so a condition
  * tests for a macro or a header where there is one, and only otherwise for the version.
  */
 #ifndef QBR_COMPAT_H

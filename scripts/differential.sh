@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make differential: fresh random scenarios, with QEMU's drivers as the judge (docs/testing.md).
+# make differential: fresh random scenarios, with QEMU's drivers as the judge.
 #
 # Variables: DRIVER (default: all four, side by side), QBR_MINUTES (default: 60), QBR_POOL (the kind of pool
 # for the data of rbd images: replicated, the default; erasure; or optimized, with Ceph 20).

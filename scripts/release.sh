@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make release VERSION=X.Y.Z: run make check-all, and commit the version and the changelog. docs/releasing.md
+# make release VERSION=X.Y.Z: run make check-all, and commit the version and the changelog. CONTRIBUTING.md
 # has the rest.
 #
 # It runs the steps that have not passed with the current files. So after an interruption or a fix, just run

@@ -99,10 +99,11 @@ mod tests {
         }
     }
 
-    /// The documents at the top, in docs/ and in packaging/.
+    /// The documents at the top, in docs/, in packaging/ and in tests/.
     fn documents() -> Vec<(String, String)> {
         let mut documents = files("docs");
-        documents.extend(files("packaging").into_iter().filter(|(path, _)| path.ends_with(".md")));
+        let others = ["packaging", "tests"].into_iter().flat_map(files);
+        documents.extend(others.filter(|(path, _)| path.ends_with(".md")));
         for name in ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"] {
             documents.push((name.to_owned(), read(name)));
         }
@@ -248,7 +249,7 @@ mod tests {
 
     #[test]
     fn every_cited_section_of_the_rbd_format_exists() {
-        let document = read("docs/rbd-format.md");
+        let document = read("docs/internals/rbd-format.md");
         let headings = document.lines().filter(|line| line.starts_with("##"));
         let numbers = headings.filter_map(|line| line.split(' ').nth(1));
         let sections: BTreeSet<&str> = numbers.map(|number| number.trim_end_matches('.')).collect();
@@ -259,7 +260,7 @@ mod tests {
             for section in cited {
                 assert!(
                     sections.contains(section.as_str()),
-                    "{path}: docs/rbd-format.md has no section {section}"
+                    "{path}: the RBD format has no section {section}"
                 );
             }
         }
@@ -301,9 +302,26 @@ mod tests {
     }
 
     #[test]
-    fn readme_has_at_most_1850_words() {
-        let words = read("README.md").split_whitespace().count();
-        assert!(words <= 1850, "README.md has {words} words");
+    fn documents_keep_to_their_limits_of_words() {
+        fn is_internal(path: &str) -> bool {
+            path.starts_with("docs/internals/")
+        }
+        fn is_for_users(path: &str) -> bool {
+            ["README.md", "SECURITY.md", "CHANGELOG.md"].contains(&path)
+                || (path.starts_with("docs/") && !is_internal(path))
+        }
+        let documents = documents();
+        let check = |name: &str, limit: usize, includes: fn(&str) -> bool| {
+            let pages = documents.iter().filter(|(path, _)| includes(path));
+            let words: usize = pages.map(|(_, text)| text.split_whitespace().count()).sum();
+            assert!((1..=limit).contains(&words), "{name}: {words} words, and the limit is {limit}");
+        };
+        check("README.md", 750, |path| path == "README.md");
+        check("the pages for users", 21_000, is_for_users);
+        check("the pages for contributors", 5_500, |path| {
+            ["ARCHITECTURE.md", "CONTRIBUTING.md"].contains(&path)
+        });
+        check("docs/internals", 23_000, is_internal);
     }
 
     /// Figures and tests that are still to be filled in.

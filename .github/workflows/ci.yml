@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Each job only calls make, which installs what it needs. docs/testing.md says what the commands run.
+# Each job only calls make, which installs what it needs. CONTRIBUTING.md says what the commands run.
 name: CI
 
 on:

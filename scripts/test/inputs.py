@@ -23,7 +23,7 @@ READERS = {
         for driver in ("gluster", "quorum", "rbd", "replication")
     },
     "tests/scripts/*": ("adapters-*", "local-users", "prometheus", "terminal*"),
-    **dict.fromkeys(("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/testing.md"), PACKAGES),
+    **dict.fromkeys(("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/internals/*"), PACKAGES),
 }
 # Any other variable of the project can change what a step tests.
 NEUTRAL_VARIABLES = ("QBR_BUILD", "QBR_LOCKS", "QBR_LOG", "QBR_TOP")

@@ -4,7 +4,20 @@
 
 Each scenario runs with QEMU's drivers, with ours, and with a random driver for each process. A finding is
 shrunk, and printed as shell commands. Needs root, and `scripts/test/cell.sh --prepare-only debian13`.
-See docs/testing.md.
+
+A seed determines a disk, about a dozen steps, and their faults. verdict.py compares the runs, and trades.toml
+has the only costs that are admitted. A change of the generator gives each seed another scenario, so each fix
+needs a test of its own.
+
+The test can't find:
+- faults with mirrored images, clones with their own key, a tool beside a VM on members, other settings of
+  Ceph and Gluster, unusual spellings of options, or a second name for a Gluster server;
+- the effects of bad sectors, lost caches of servers, or a network that cuts off only one client;
+- a stale brick below an overlay, unless a heal is pending;
+- wrong data after a second writer has corrupted a qcow2 image, or in a copy of one that a guest is writing;
+- faults of a VM after a failed savevm, as QEMU can then abort with any driver;
+- the cost of commands at Ceph's monitors, and of steps with a restart, a heal or a user's lock;
+- the loss of a gain: a driver that is only as good as QEMU's passes.
 """
 
 import argparse

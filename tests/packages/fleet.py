@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The roll-out of docs/installing.md, with the commands of that manual: repository, canary, live migration,
+"""The roll-out of docs/install.md, with the commands of that manual: repository, canary, live migration,
 update of QEMU, the way back.
 
 usage: fleet.py     (after scripts/deb.sh --tree trixie)

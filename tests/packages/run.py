@@ -270,7 +270,8 @@ class Life:
             },
             {version},
         )
-        self.tree.shell("test", "-s", "/usr/share/doc/qemu-block-rs/docs/rbd-troubleshooting.md")
+        self.tree.shell("test", "-s", "/usr/share/doc/qemu-block-rs/docs/troubleshooting.md")
+        self.tree.shell("test", "!", "-e", "/usr/share/doc/qemu-block-rs/docs/internals")
 
     def interrupted_apt_leaves_ours_selected(self):
         hook = self.tree.path("/etc/apt/apt.conf.d/99refuse")

@@ -38,7 +38,7 @@
 
 /* In ticks: 60 s. */
 #define DEADLINE 600
-/* Offsets in a header; see docs/quorum-format.md. */
+/* Offsets in a header; see docs/internals/quorum-format.md. */
 #define LABEL_MEMBER 36
 #define RECORD_WRITTEN 32
 #define RECORD_MEMBERS 4178

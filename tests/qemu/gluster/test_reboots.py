@@ -143,7 +143,7 @@ cases(
 
 @test(alone=True)
 def busy_guest_reads_no_old_data_from_a_returning_brick_without_the_post_op_delay(t):
-    """The advice of docs/gluster.md for Debian's client. It doesn't cover writes that overlap in time."""
+    """A remedy for Debian's client without our fix. It doesn't cover writes that overlap in time."""
     with Volume(t, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
         volume.watch(daemon)
         volume.create()

@@ -21,3 +21,8 @@ def block(name: str) -> str:
         raise LookupError(f"the manual has {len(found)} markers {marker.strip()}, instead of one")
     code = re.match(r" *```\w*\n(.*?)^ *```", found[0], re.DOTALL | re.MULTILINE)
     return textwrap.dedent(code[1] if code else found[0].partition("\n\n")[0].rstrip() + "\n")
+
+
+def example(name: str) -> str:
+    """A file in examples/, to which the manual refers instead of showing it."""
+    return (TOP / "examples" / name).read_text(encoding="utf-8")

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Every operation with every mix of failing children, every threshold and both read patterns, through our
 driver and the C driver in the same QEMU: result, data, events and the children's bytes must be the same, or
-as the list of divergences says.
+as the `DIVERGES:` comments say.
 
 QBR_QUORUM_TABLE=quick leaves out most of what has five children; QBR_QUORUM_OURS=c compares the C driver with
 itself.

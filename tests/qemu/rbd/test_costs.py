@@ -442,7 +442,7 @@ ROWS = [
     ("convert to an image", convert_to),
 ]
 
-# For each row of the manual's table: the cells that it excuses, and the operations and round trips that they
+# For each exception of the limit: the cells that it excuses, and the operations and round trips that they
 # may cost in addition.
 EXCEPTIONS = {
     # The object maps of the snapshots are updated in order, which keeps diffs correct after a crash. With

@@ -15,6 +15,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+from lib import manual
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.hosts import Namespace
 from lib.model import compare
@@ -22,7 +23,7 @@ from lib.nbd import FLUSH, WRITE, ZEROES
 from lib.qmp import QmpError
 from lib.rbd import Served, c_cell, exported, make, plain, spec
 from lib.rbd_lock import BLOCK, DEFAULT, ESHUTDOWN
-from .test_fence import FENCE, UNDO, blocklist, paste, section_of_the_manual
+from .test_fence import FENCE, UNDO, blocklist, paste
 from .test_quota import wait_for_osds
 
 OBJECT, WRITES = 64 << 10, 16
@@ -79,7 +80,7 @@ class RemoteHost:
 
 def advice_of_the_manual():
     """The seconds in the manual's setting."""
-    return int(re.search(rf"^ceph config set mon {EXPIRE} (\d+)$", section_of_the_manual(), re.MULTILINE)[1])
+    return int(re.fullmatch(rf"ceph config set mon {EXPIRE} (\d+)\n", manual.block("fence-expiry"))[1])
 
 
 def configure(stack, ceph, who, name, value):
@@ -233,7 +234,7 @@ class Outage:
                     vm.flush()
                 working.append(driver)
             except QmpError as error:
-                check(f"`{str(error).rpartition(': ')[2]}`" in section_of_the_manual(), error)
+                check(f"`{str(error).rpartition(': ')[2]}`" in manual.block("fence-error"), error)
         return working
 
     def _start_vms(self, data, prefix, **settings):

@@ -10,11 +10,11 @@ import datetime
 import ipaddress
 import itertools
 import os
-import pathlib
 import re
 import subprocess
 
-from lib.cell import BUILD, TOP, Tree
+from lib import manual
+from lib.cell import BUILD, Tree
 from lib.ceph import TIMEOUT, Ceph
 from lib.harness import cases, check, check_equal
 from lib.hosts import Namespace
@@ -24,8 +24,7 @@ from lib.rbd import POOL, Served, make
 from lib.rbd_lock import BLOCK, ESHUTDOWN
 from .test_quota import wait_for_osds
 
-# The blocks, in the order of the manual.
-FENCE, UNDO = range(2)
+FENCE, UNDO = manual.block("fence"), manual.block("fence-undo")
 BASH, DASH = ("bash", "--norc", "--noediting", "-i"), ("dash", "-i")
 NETWORKS = {"IPv4": "10.83.0.0/24", "IPv6": "fd83::/64"}
 # Seconds.
@@ -34,20 +33,11 @@ HOUR, YEAR = 3600, 365 * 24 * 3600
 Terminal = collections.namedtuple("Terminal", "status last_line text")
 
 
-def section_of_the_manual():
-    manual = pathlib.Path(TOP, "docs", "rbd-troubleshooting.md").read_text(encoding="utf-8")
-    return manual.split("## A host was cut off or frozen\n")[1].split("\n## ")[0]
-
-
-def block_of_the_manual(number):
-    return re.findall(r"```sh\n(.*?) *```", section_of_the_manual(), re.DOTALL)[number]
-
-
 def paste(ceph, block, address, before="", shell=BASH):
     """Types `before`, and pastes a block into a new interactive shell."""
     done = subprocess.run(
         Tree.get(ceph.suite).argv(BUILD, ceph.env | dict.fromkeys(("PS1", "PS2", "HISTFILE"), ""), [*shell]),
-        input=f"{before}\n{block_of_the_manual(block).replace('HOST-IP', address)}",
+        input=f"{before}\n{block.replace('HOST-IP', address)}",
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -140,7 +130,7 @@ class Site:
             self.start_vm(address).write(0, b"w" * BLOCK)
             return False
         except QmpError as error:
-            check(f"`{str(error).rpartition(': ')[2]}`" in section_of_the_manual(), error)
+            check(f"`{str(error).rpartition(': ')[2]}`" in manual.block("fence-error"), error)
             return True
 
     def add_older_entry(self):
@@ -180,7 +170,7 @@ def address_with_a_prefix_length_or_a_space_fences_nobody_and_says_so(site):
 
 def failed_command_ends_its_block(site):
     pattern = r"(osd blocklist (?:range )?\w+)"
-    commands = re.findall(f"ceph {pattern}", block_of_the_manual(FENCE))
+    commands = re.findall(f"ceph {pattern}", FENCE)
     for number, failing in enumerate(commands):
         site.add_older_entry()
         before = f"""ceph() {{

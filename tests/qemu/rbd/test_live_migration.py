@@ -580,7 +580,7 @@ def maintenance_of_a_target(t, commands, is_clone=False, rebuilt_snapshots=()):
                 for command in commands:
                     disk.rbd(*command.format(disk.spec).split())
             # The guest is idle: the tool writes a snapshot's map itself, over the updates of a deep copy
-            # (docs/rbd.md).
+            # (docs/data-safety.md).
             for name in rebuilt_snapshots:
                 disk.rbd("object-map", "rebuild", f"{disk.spec}@{name}")
             disk.check_through(client)

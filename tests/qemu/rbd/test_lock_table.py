@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Measures each cell of the tables in docs/rbd-lock.md, with our driver and with QEMU's.
+"""Measures each cell of the tables in lock_table.md, with our driver and with QEMU's.
 
-A row is what the first client has done, and a column is the command of a second client. That page has the
+A row is what the first client has done, and a column is the command of a second client. That file has the
 expected results, and defines the rows and the columns.
 """
 
@@ -10,7 +10,6 @@ import errno
 import os
 import re
 
-from lib.cell import TOP
 from lib.ceph import quick_keys
 from lib.harness import Skip, cases, check, check_equal, wait_for
 from lib.nbd import StatusClient
@@ -230,7 +229,7 @@ def measure(t, is_ours, kind, row, column, expected):
 
 def cells():
     """The heading, the row and the column of each cell, with our result and QEMU's."""
-    with open(os.path.join(TOP, "docs", "rbd-lock.md"), encoding="utf-8") as file:
+    with open(os.path.join(os.path.dirname(__file__), "lock_table.md"), encoding="utf-8") as file:
         sections = dict(re.findall(r"^### (.*)\n\n((?:\|.*\n)+)", file.read(), re.MULTILINE))
     for kind in (PLAIN, JOURNAL, NO_KEY, KEY):
         columns, _, *rows = (re.split(r" *\| *", line)[1:-1] for line in sections[kind].splitlines())

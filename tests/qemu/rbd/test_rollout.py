@@ -21,7 +21,7 @@ REFUSED, FAILS, WRITES = "does not start", "its writes fail", "writes"
 
 
 def expected(running, state, second):
-    """The table of docs/rbd.md: what happens to the second QEMU."""
+    """What happens to the second QEMU."""
     if second == PLAIN and running != LIBRBD:
         return REFUSED
     if second != EXCLUSIVE:

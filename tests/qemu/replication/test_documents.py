@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The set-up of QEMU's documents for COLO, command for command, as docs/replication.md shows it."""
+"""The set-up of QEMU's documents for COLO, command for command, as examples/colo has it."""
 
 import json
 import os
@@ -30,21 +30,22 @@ def arguments(block):
 def documented():
     """The arguments of the primary and of the secondary, and the monitor commands by name."""
     blocks = {
-        "server": manual.block("colo-server"),
-        "connect": manual.block("colo-connect"),
-        "primary alone": manual.block("colo-primary-alone"),
-        "secondary alone": manual.block("colo-secondary-alone"),
-        "copy": manual.block("colo-copy"),
-        "connect again": manual.block("colo-connect-again"),
-        "copy back": manual.block("colo-copy-back"),
-        "become primary": manual.block("colo-become-primary"),
-        "begin": manual.block("colo-begin"),
-        "take over": manual.block("colo-take-over"),
-        "go on alone": manual.block("colo-go-on-alone"),
-        "with a replication node": manual.block("colo-with-a-replication-node"),
+        "server": manual.example("colo/server.json"),
+        "connect": manual.example("colo/connect.json"),
+        "primary alone": manual.example("colo/primary-alone.json"),
+        "secondary alone": manual.example("colo/secondary-alone.json"),
+        "copy": manual.example("colo/copy.json"),
+        "connect again": manual.example("colo/connect-again.json"),
+        "copy back": manual.example("colo/copy-back.json"),
+        "become primary": manual.example("colo/become-primary.json"),
+        "begin": manual.example("colo/begin.json"),
+        "take over": manual.example("colo/take-over.json"),
+        "go on alone": manual.example("colo/go-on-alone.json"),
+        "with a replication node": manual.example("colo/replication-node.json"),
     }
     commands = {name: [json.loads(line) for line in block.splitlines()] for name, block in blocks.items()}
-    return arguments(manual.block("colo-primary")), arguments(manual.block("colo-secondary")), commands
+    primary, secondary = (arguments(manual.example(f"colo/{side}.sh")) for side in ("primary", "secondary"))
+    return primary, secondary, commands
 
 
 class Pc(Machine):

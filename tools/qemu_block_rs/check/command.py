@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""qemu-block-rs check: whether pools or VMs are ready for our rbd driver. docs/checking.md has the details.
+"""qemu-block-rs check: whether pools or VMs are ready for our rbd driver. The man page has the details.
 
 The caller's process only lists the VMs, and prints the report. Each configuration of Ceph gets a Check in a
 process of its own, without privileges.
@@ -439,7 +439,7 @@ def lines(result: Result) -> Iterator[str]:
         if len(shown) < len(subjects):
             yield f"    and {len(subjects) - len(shown)} more; --json lists all"
     yield ""
-    yield "More differences from QEMU's driver are in /usr/share/doc/qemu-block-rs/docs/divergences.md."
+    yield "More differences from QEMU's driver are in /usr/share/doc/qemu-block-rs/docs/differences.md."
 
 
 class Parser(argparse.ArgumentParser):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The kinds of findings of `check`, each with what to do; and when a row of docs/divergences.md applies to an
+"""The kinds of findings of `check`, each with what to do; and when a row of docs/differences.md applies to an
 image."""
 
 import re
@@ -68,7 +68,7 @@ GLUSTER_FIXED = Finding(
     "gluster",
     "ok",
     "the image is on Gluster, and was not opened",
-    "Read the section on gluster in divergences.md.",
+    "Read the rows on gluster in differences.md.",
 )
 GLUSTER_UNFIXED = Finding(
     "gluster-translator", "warning", machine.GLUSTER_UNFIXED, machine.GLUSTER_UNFIXED_ADVICE

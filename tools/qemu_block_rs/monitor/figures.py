@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The figures of a disk, from the bytes of its node. No I/O. docs/monitoring.md describes them as JSON; times
+"""The figures of a disk, from the bytes of its node. No I/O. The man page describes them as JSON; times
 are in seconds.
 
 The process is hostile. So every value is possible, and no value is an index or a length.

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The bytes of a member's header; see `docs/quorum-format.md`. Numbers are big-endian.
+//! The bytes of a member's header; see `docs/internals/quorum-format.md`. Numbers are big-endian.
 
 use sha2::{Digest, Sha256};
 

@@ -11,7 +11,8 @@
 //! | `assembly` | whether the children that are present may be opened, and what each of them lacks |
 //! | `membership` | the next record of an open set, and when a record counts as written |
 //!
-//! `docs/quorum-format.md` has the format and the rules. `tests/search` checks the rules against model disks.
+//! `docs/internals/quorum-format.md` has the format and the rules. `tests/search` checks the rules against
+//! model disks.
 
 mod assembly;
 mod format;

@@ -2,7 +2,7 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! The policy of the exclusive lock: when this client takes the lock, keeps it and gives it up, and who runs
-//! an operation. No I/O. `docs/rbd-lock.md` has the measured results.
+//! an operation. No I/O. `tests/qemu/rbd/lock_table.md` has the measured results.
 //!
 //! A client takes the lock only for a [`Motive`], and [`Motive::step`] says what it does about another
 //! holder. It keeps the lock until a [`Release`]. A node with a writer takes it back when it is free.

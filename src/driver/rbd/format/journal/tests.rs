@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The bytes are those of librbd 18.2.7. Source: RBD format document, section 24.9.
+//! The bytes are those of librbd 18.2.7. Source: RBD format document, section 22.4.
 
 use super::entry::{self, Entry, EntryId};
 use super::event::{Event, WRITE_OVERHEAD};
