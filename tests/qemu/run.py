@@ -172,6 +172,8 @@ def main():
         and (not args.own or function.only_in == cell.name)
         and args.part in (None, part_of(function))
     ]
+    if args.filter and not tests:
+        parser.error("no test has each word of --filter in its title")
     if args.list:
         print("\n".join(function.title for _, function in tests))
         return 0
