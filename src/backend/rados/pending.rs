@@ -233,13 +233,7 @@ impl PendingOperations {
     /// Calls `cancel` with the completion of each change in a pool that `space` may cancel. The completion is
     /// valid during the call.
     pub(super) fn cancel(&self, space: &Space, pool: i64, cancel: impl Fn(rados_completion_t)) {
-        self.0.in_flight.for_each(|record| {
-            if record.handle_in(space).is_some_and(|handle| handle.pool == pool)
-                && !record.completion.is_null()
-            {
-                cancel(record.completion);
-            }
-        });
+        self.cancel_if(|record| record.handle_in(space).is_some_and(|handle| handle.pool == pool), cancel);
     }
 
     /// As [`PendingOperations::cancel`], for each change of an object that `is_wanted` accepts.
@@ -248,8 +242,12 @@ impl PendingOperations {
         is_wanted: impl Fn(&CStr) -> bool,
         cancel: impl Fn(rados_completion_t),
     ) {
+        self.cancel_if(|record| record.effect == Effect::Change && is_wanted(record.object()), cancel);
+    }
+
+    fn cancel_if(&self, is_wanted: impl Fn(&Record) -> bool, cancel: impl Fn(rados_completion_t)) {
         self.0.in_flight.for_each(|record| {
-            if record.effect == Effect::Change && is_wanted(record.object()) && !record.completion.is_null() {
+            if is_wanted(record) && !record.completion.is_null() {
                 cancel(record.completion);
             }
         });
