@@ -132,6 +132,24 @@ TEST(rbd_returning_vm_that_had_lent_the_lock_continues_without_a_successor)
     close_two(&tool, &vm);
 }
 
+TEST(rbd_returning_vm_that_shares_its_disk_continues_during_its_backup)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    start_writer(&first, SHARED);
+    rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(attach(&second, SHARED), 0);
+    clock_pass(0);
+    /* The filter of a backup job tolerates no other writer. */
+    vm_is_running = true;
+    CHECK_INT(attach(&second, ALONE), 0);
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    clock_pass(3);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), 0);
+    close_two(&first, &second);
+}
+
 TEST(rbd_returning_vm_that_is_reopened_does_not_overwrite_its_successor)
 {
     BlockDriverState old = { 0 }, new = { 0 };

@@ -300,6 +300,55 @@ TEST(rbd_writer_that_waits_for_a_dead_owner_is_not_refused_by_a_later_one)
     rbd_close(&vm);
 }
 
+/* The source of a migration continues, and another client has the lock. @answer is as in ceph_stranger. */
+static void resume_beside_owner(BlockDriverState *bs, uint64_t shared, const void *answer, size_t length)
+{
+    mapped_image();
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK_INT(attach(bs, shared, 0), 0);
+    CHECK_INT(write_object(bs, 0), 0);
+    rbd.set_perm(bs, 0, SHARED);
+    CHECK_INT(rbd.inactivate(bs), 0);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, answer, length);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = bs });
+    CHECK_INT(attach(bs, shared, 0), 0);
+}
+
+TEST(rbd_source_that_resumes_does_not_wait_for_the_watch_of_its_target)
+{
+    BlockDriverState bs = { 0 };
+
+    resume_beside_owner(&bs, ALONE, NULL, 0);
+    clock_pass(2);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    CHECK_INT(write_object(&bs, 1), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_source_that_resumes_leaves_the_lock_to_a_silent_vm_that_shares_the_disk)
+{
+    BlockDriverState bs = { 0 };
+
+    resume_beside_owner(&bs, SHARED, NULL, 0);
+    clock_pass(60);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_source_that_resumes_leaves_the_lock_to_an_owner_that_has_answered)
+{
+    BlockDriverState bs = { 0 };
+
+    resume_beside_owner(&bs, ALONE, "", 0);
+    clock_pass(2);
+    ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
+    clock_pass(60);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    rbd_close(&bs);
+}
+
 /* A mirror job ends so, and QEMU aborts after a refusal. The guest is paused, and has not written. */
 TEST(rbd_device_that_gets_its_permission_back_is_not_refused)
 {

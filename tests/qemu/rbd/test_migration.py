@@ -423,7 +423,7 @@ def go_back(scene, source, target):
 
 @test()
 def source_continues_after_its_target_is_killed_before_its_first_write(t):
-    """The source can't know that an active target has not written."""
+    """An export shares its image, so the silent owner may as well be a frozen second writer."""
     with moving(t) as scene:
         source, target = moved(scene)
         wait_for(lambda: has_passed_on(scene), SOON, "the target taking the lock")

@@ -3,12 +3,14 @@
 
 import os
 import signal
+import time
 
 from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
+from lib.migration import Move
 from lib.model import compare
 from lib.qmp import Machine
 from lib.rbd import MIB, Served, exported, info, make, node, plain, snapshots, some_bytes, spec, url
-from lib.rbd_lock import BLOCK, DEFAULT
+from lib.rbd_lock import BLOCK, DEFAULT, WATCH
 
 from .test_accidents import SIZE, Vm, make_disk, owner, refusal
 
@@ -90,6 +92,25 @@ def tool_does_not_roll_back_the_disk_of_a_vm_with_a_journal(t):
         done = t.cell.run("qemu-img", "snapshot", "-a", "old", url(t), cwd=t.work)
         check(done.status == 1 and "is in use by client." in done.err, done)
         compare(bytes(vm.works().content), exported(t), "the image")
+
+
+@test()
+def source_of_a_migration_does_not_wait_for_its_killed_target(t):
+    make_disk(t)
+    with Vm(t, node(t)) as source, Vm(t, node(t), "-incoming", "defer") as target:
+        source.attach().drive.plug_into(target)
+        source.works()
+        before = owner(t)
+        Move(source, target).finish()
+        wait_for(lambda: plain(t).rbd_json("lock", "ls", spec(t)) not in ([], [before]), 60, "the new owner")
+        target.kill()
+        begin = time.monotonic()
+        source.command("cont")
+        source.works()
+        seconds = time.monotonic() - begin
+        t.note(f"the guest's work has taken {seconds:.1f} s")
+        check(seconds < WATCH / 2, "the source has waited for the watch of its target")
+        compare(bytes(source.content), exported(t), "the image")
 
 
 @test()

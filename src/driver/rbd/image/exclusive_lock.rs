@@ -326,8 +326,7 @@ impl ExclusiveLock {
     /// caller has no guard.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
-    /// blocklisting.
+    /// The librados error.
     pub(super) async fn resume(&self, rq: &Request) -> Result<bool, Error> {
         let (owner, mut guard) = (self.owner(), self.state.context().block_writes(rq).await?);
         owner.transition(Event::Free);
@@ -515,8 +514,7 @@ impl ExclusiveLock {
     /// the lock.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
-    /// blocklisting.
+    /// The librados error.
     pub(super) async fn load(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         self.state.advance_epoch();
         self.refresh.refresh(rq, context).await?;
@@ -530,8 +528,7 @@ impl ExclusiveLock {
     /// has no guard.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
-    /// blocklisting.
+    /// The librados error.
     pub(super) async fn acquire_optional(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
         if !owner.policy().misses() {

@@ -372,9 +372,7 @@ impl Owner {
         if self.header.lock_info(rq).await? != *seen {
             return Ok(false);
         }
-        self.header
-            .stats
-            .event(format_args!("{} has no watch: blocklisting it, to break its lock", describe(owner)));
+        self.header.stats.event(format_args!("blocklisting {}, to break its lock", describe(owner)));
         // The blocklist fences the owner's writes that are still in flight.
         let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;
         let cluster = Arc::clone(self.header.pool.cluster());
@@ -402,39 +400,27 @@ impl Owner {
             self.notice_loss(was_held);
             return Ok(false);
         };
-        let unlocked = match self.header.call(rq, &lock::unlock(&lock::auto_cookie(watch))).await {
-            // A cookie update whose reply was lost may or may not have changed the cookie.
-            Err(errno) if errno == Errno::ENOENT => self.unlock_any_cookie(rq, was_held).await,
-            done => done,
-        };
-        match unlocked {
-            // The next owner breaks the lock of a blocklisted client. A deleted pool has no lock.
-            Err(errno) if errno.code() != libc::ESHUTDOWN && errno != Errno::ENODEV => Err(errno),
-            _ => {
-                *cookie = None;
-                Ok(true)
-            }
+        let unlock = async |watch| self.header.call(rq, &lock::unlock(&lock::auto_cookie(watch))).await;
+        let mut unlocked = unlock(watch).await;
+        // A cookie update whose reply was lost may or may not have changed the cookie.
+        if unlocked == Err(Errno::ENOENT) {
+            unlocked = match self.find_own_cookie(rq).await {
+                Ok(Some(watch)) => unlock(watch).await,
+                other => other.map(|_| self.notice_loss(was_held)),
+            };
         }
-    }
-
-    /// Releases a lock that this client holds under the cookie of any other watch.
-    async fn unlock_any_cookie(&self, rq: &Request, was_held: bool) -> Result<(), Errno> {
-        let Some(cookie) = self.find_own_cookie(rq).await? else {
-            self.notice_loss(was_held);
-            return Ok(());
-        };
-        match self.header.call(rq, &lock::unlock(&lock::auto_cookie(cookie))).await {
-            Err(errno) if errno != Errno::ENOENT => Err(errno),
-            _ => Ok(()),
-        }
+        // The next owner breaks the lock of a blocklisted client. A deleted pool has no lock.
+        let is_over = |errno: Errno| [libc::ENOENT, libc::ESHUTDOWN, libc::ENODEV].contains(&errno.code());
+        unlocked.or_else(|errno| if is_over(errno) { Ok(()) } else { Err(errno) })?;
+        *cookie = None;
+        Ok(true)
     }
 
     /// Asks the cluster whether this client owns the lock. If so, returns the watch handle in the lock's
     /// cookie.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
-    /// blocklisting.
+    /// The librados error.
     pub(crate) async fn find_own_cookie(&self, rq: &Request) -> Result<Cookie, Errno> {
         Ok(self.own_cookie(&self.header.lock_info(rq).await.map_err(|error| error.errno())?))
     }
@@ -455,8 +441,7 @@ impl Owner {
     /// False if the lock is not its own.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
-    /// blocklisting.
+    /// The librados error.
     pub(crate) async fn confirm_lock(
         &self,
         rq: &Request,

@@ -93,8 +93,10 @@ impl Owner {
         }
         let silent = || reply.timeouts.iter().copied().filter(is_other);
         self.policy().await_answers(silent().chain(owner.map(|(_, id)| id)));
-        if silent().any(|who| as_owner(&who).is_some()) {
-            return Ok(Some(RETRY));
+        if let Some(owner) = silent().find_map(|who| as_owner(&who)) {
+            let is_dead = self.policy().breaks_silent_owner();
+            let is_broken = is_dead && self.break_lock(rq, owner, &info, false).await?;
+            return Ok(Some(if is_broken { Duration::ZERO } else { RETRY }));
         }
         let absent = owner.filter(|(_, id)| !reply.was_watching(*id));
         let _waiter = absent.is_none().then_some(waiter);

@@ -23,6 +23,8 @@ use crate::driver::rbd::refusal::{Access, Writing};
 
 /// The time between two attempts of block status to acquire the lock, as in librbd.
 const STATUS_RETRY: Duration = Duration::from_secs(5);
+/// For how long an OSD keeps the watch of a client that was killed.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why this client wants the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,8 +161,8 @@ enum Activity {
     Opened,
     /// Another process may run the VM. With `had_lock` the node has released the lock for that process.
     Inactive { had_lock: bool },
-    /// The node has been inactive.
-    Activated,
+    /// The node has been inactive. If it had the lock before, its VM has `resumed` here at that time.
+    Activated { resumed: Option<Instant> },
 }
 
 /// What the policy depends on, and doesn't decide. `Owner::policy` brings it up to date.
@@ -201,6 +203,8 @@ pub(crate) struct Policy {
     /// See [`Policy::begin_for_writer`].
     begun: Option<Motive>,
     admission: Admission,
+    /// A roll call has found the node sharing the image with another client.
+    has_shared: bool,
     /// See [`Policy::lapse`].
     has_lapsed: bool,
     /// The client that had last got the lock from this one at the lapse. It is no later writer.
@@ -394,11 +398,17 @@ impl Policy {
     /// the lock would have protected the disk from a rollback all along.
     pub(crate) fn activate(&mut self) -> bool {
         let Activity::Inactive { had_lock } = self.activity else { return false };
-        self.activity = Activity::Activated;
-        if had_lock {
-            self.want(Motive::Use);
-        }
+        self.activity = Activity::Activated { resumed: had_lock.then(Instant::now) };
+        self.motive = had_lock.then_some(Motive::Use).or(self.motive);
         had_lock
+    }
+
+    /// Whether a silent owner counts as dead. Beside a source that has just resumed, it is the failed target.
+    // DIVERGES: librbd waits 30 s for a killed target that has written.
+    // Test: `rbd_source_that_resumes_does_not_wait_for_the_watch_of_its_target`.
+    pub(super) fn breaks_silent_owner(&self) -> bool {
+        let Activity::Activated { resumed: Some(at) } = self.activity else { return false };
+        at.elapsed() < WATCH_TIMEOUT && self.wants_for_writer() && !self.shares()
     }
 
     /// Whether another process may run the VM now.
@@ -416,6 +426,7 @@ impl Policy {
         (self.has_written, self.activity) = (old.has_written, old.activity);
         (self.writing, self.committed, self.strongest) = (old.writing, old.committed, old.strongest);
         (self.admission, self.awaited) = (old.admission.clone(), old.awaited.clone());
+        self.has_shared = old.has_shared;
         self.lapse();
     }
 
@@ -432,6 +443,7 @@ impl Policy {
         };
         self.begun.take_if(|_| self.committed == Writing::None);
         if is_new {
+            self.has_shared = false;
             self.reset_admission();
         }
         is_new && writing == Writing::Alone && !self.facts.is_shared && !self.facts.is_exclusive
@@ -458,6 +470,11 @@ impl Policy {
 
     fn has_writer(&self) -> bool {
         self.writing != Writing::None
+    }
+
+    /// Whether the node's writer tolerates others. A backup job takes that back, although the others stay.
+    fn shares(&self) -> bool {
+        self.writing == Writing::Shared || self.has_shared || self.facts.is_shared
     }
 
     /// Whether a refusal of the permission to write would abort QEMU.
@@ -496,7 +513,7 @@ impl Policy {
 
     /// Records that the watch is lost. A later writer blocklists only the owner of the lock.
     pub(crate) fn lose_watch(&mut self) {
-        if self.facts.state != State::Locked && self.writing != Writing::Shared {
+        if self.facts.state != State::Locked && !self.shares() {
             self.lapse();
         }
     }
@@ -560,6 +577,7 @@ impl Policy {
         if matches!(self.admission, Admission::Due) {
             self.admission = Admission::Granted;
         }
+        self.has_shared |= self.writing == Writing::Shared && !earlier.is_empty();
         self.earlier = self.withholds_lock().then_some(earlier);
     }
 
@@ -591,6 +609,7 @@ impl Policy {
         } else if self.writing == Writing::Alone && !self.facts.is_shared {
             Role::Alone
         } else {
+            self.has_shared = true;
             Role::Writer
         }
     }

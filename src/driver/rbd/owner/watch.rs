@@ -66,8 +66,7 @@ impl ImageWatcher {
     /// Registers the first watch, unless that was done before. Blocks on the network.
     ///
     /// # Errors
-    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a
-    /// blocklisting.
+    /// The librados error.
     pub(crate) fn register(&self, header: &Header, events: &Arc<dyn Watcher>) -> Result<(), Errno> {
         if self.state.lock().has_first {
             return Ok(());
