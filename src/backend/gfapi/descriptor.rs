@@ -51,14 +51,27 @@ pub(super) unsafe fn close(
     state: &Arc<State>,
     descriptors: impl Iterator<Item = NonNull<glfs_fd>>,
 ) -> Result<(), Error> {
-    let (volume, mut result) = (connection.volume()?, Ok(()));
     // A close is a sync call (see `state.rs`): its error may report lost writes.
-    let id = ptr::from_ref(&result).addr();
+    let id = ptr::from_ref(&connection).addr();
     State::begin_sync(state, id);
+    // SAFETY: the caller's promise.
+    let result = unsafe { close_unrecorded(connection, descriptors) };
+    State::end_sync(id, result.as_ref().err().map(|error| error.errno));
+    result
+}
+
+/// As [`close`], for descriptors whose errors say nothing about the file's writes.
+///
+/// # Safety
+/// As for [`close`].
+pub(super) unsafe fn close_unrecorded(
+    connection: &Connection,
+    descriptors: impl Iterator<Item = NonNull<glfs_fd>>,
+) -> Result<(), Error> {
+    let (volume, mut result) = (connection.volume()?, Ok(()));
     for fd in descriptors {
         // SAFETY: the caller's promise.
         result = result.and(volume.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) }).map(drop));
     }
-    State::end_sync(id, result.as_ref().err().map(|error| error.errno));
     result
 }

@@ -17,16 +17,16 @@ use once_cell::sync::OnceCell;
 
 use super::calls::Call;
 use super::connection::Connection;
-use super::descriptor::{close, fstat, open_again};
+use super::descriptor::{close, close_unrecorded, fstat, open_again};
 use super::durability::{Change, Doubt, Standing};
 use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
 use super::missed::{self, Missed};
+use super::own_times::LastWriter;
 use super::spares::Spare;
 use super::state::{State, Unblock, DISCONNECTED};
 use super::transfer::{Operation, Transfer, Vector};
-use super::volume::Volume;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
 use crate::host::{spawn_blocking, Mutex, Request, RwLock, WriteGuard};
@@ -34,8 +34,7 @@ use crate::invariant::OrBroken;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
-    glfs_close, glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_pwritev,
-    glfs_zerofill,
+    glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_pwritev, glfs_zerofill,
 };
 
 /// The name of the seek call in errors.
@@ -154,6 +153,7 @@ impl File {
 
     /// Wraps a new descriptor of `connection`'s.
     fn new(fd: NonNull<glfs_fd>, connection: &Connection, path: &CStr, flags: i32) -> Self {
+        let state = Arc::new(State::new(connection.name(), path));
         // INVARIANT: the caller has just opened `fd`.
         Self {
             fd: Mutex::new(fd),
@@ -167,8 +167,8 @@ impl File {
             committing: RwLock::new(()),
             looks_for_outages: AtomicBool::new(false),
             // SAFETY: `fd` is valid as long as this file (type invariant).
-            missed: unsafe { Missed::new(fd) },
-            state: Arc::new(State::new(connection.name(), path)),
+            missed: unsafe { Missed::new(fd, Arc::clone(&state)) },
+            state,
             closed: Arc::default(),
             connection: connection.share(),
         }
@@ -269,11 +269,9 @@ impl File {
         self.state.durability.end_doubt(standing);
     }
 
-    /// Says whether the caller can send the changes again that it acknowledges from now on. That has no
-    /// effect on a volume where [`File::last_change`] misses writes.
+    /// Says whether the caller can send the changes again that it acknowledges from now on.
     pub fn set_resendable(&self, is_resendable: bool) {
-        let dates_writes = self.connection.volume().is_ok_and(Volume::dates_writes);
-        self.state.durability.set_resendable(is_resendable && dates_writes);
+        self.state.durability.set_resendable(is_resendable);
     }
 
     /// Records that the caller can't send the changes again that it has acknowledged so far.
@@ -288,8 +286,24 @@ impl File {
         self.state.durability.may_resend()
     }
 
-    /// When the file or its attributes were last changed, by the writer's clock; `None` if that time might
-    /// hide another writer. Waits for the writes that the client holds back. Blocks on the network.
+    /// Records that no change before `time` matters any more, neither this node's nor another writer's.
+    pub fn settle(&self, time: SystemTime) {
+        self.state.times.lock().settle(time);
+    }
+
+    /// Records that the bricks have answered a call that began at `time`, with no outage before it.
+    pub fn record_answer(&self, time: SystemTime) {
+        self.state.times.lock().answer(time);
+    }
+
+    /// Whether the bricks have answered within the last `duration`.
+    #[must_use]
+    pub fn has_answer(&self, duration: Duration) -> bool {
+        self.state.times.lock().has_answer(SystemTime::now(), duration)
+    }
+
+    /// When the file or its attributes were last changed, by the writer's clock; `None` if the volume doesn't
+    /// record that. Waits for the writes that the client holds back. Blocks on the network.
     ///
     /// # Errors
     /// The server's.
@@ -300,8 +314,27 @@ impl File {
             SystemTime::UNIX_EPOCH
                 .checked_add(Duration::new(seconds.try_into().ok()?, nanos.try_into().ok()?))
         };
-        let is_telling = self.connection.volume()?.dates_writes() && !self.state.has_other_writer();
-        Ok(time().filter(|_| is_telling))
+        let dates_writes = self.connection.volume()?.graph().dates_writes();
+        Ok(time().filter(|_| dates_writes))
+    }
+
+    /// Judges a result of [`File::last_change`].
+    #[must_use]
+    pub fn last_writer(&self, changed: Option<SystemTime>) -> LastWriter {
+        if self.state.has_other_writer() {
+            return LastWriter::Other;
+        }
+        match changed.map(|changed| self.state.times.lock().judge(changed, SystemTime::now())) {
+            Some(LastWriter::Other) => LastWriter::Other,
+            Some(writer) if self.shard_size().is_none() => writer,
+            _ => LastWriter::Unknown,
+        }
+    }
+
+    /// The bytes in a shard, if the volume has shards.
+    #[must_use]
+    pub fn shard_size(&self) -> Option<i64> {
+        self.connection.volume().ok()?.graph().shard_size()
     }
 
     /// The error because of which acknowledged writes may be lost, if any.
@@ -531,6 +564,7 @@ impl File {
         let _call = self.begin_changing_call();
         self.known_length.fetch_min(length, Ordering::Relaxed);
         self.missed.truncate(length);
+        self.state.date_change();
         // SAFETY: `fd` is valid (type invariant); the attributes are not wanted.
         self.call("glfs_ftruncate", |fd| unsafe {
             glfs_ftruncate(fd, length, ptr::null_mut(), ptr::null_mut())
@@ -543,6 +577,7 @@ impl File {
     /// The server's; `ENOTSUP` where a brick can't.
     pub fn allocate(&self, range: ByteRange) -> Result<(), Error> {
         let _call = self.begin_changing_call();
+        self.state.date_change();
         // SAFETY: `fd` is valid (type invariant).
         self.call("glfs_fallocate", |fd| unsafe { glfs_fallocate(fd, 0, range.offset(), range.len()) })
     }
@@ -553,6 +588,7 @@ impl File {
     /// The server's.
     pub fn zero(&self, range: ByteRange) -> Result<(), Error> {
         let _call = self.begin_changing_call();
+        self.state.date_change();
         // SAFETY: `fd` is valid (type invariant).
         self.call("glfs_zerofill", |fd| unsafe { glfs_zerofill(fd, range.offset(), range.bytes()) })
     }
@@ -612,6 +648,7 @@ impl File {
     ) -> Result<i64, Errno> {
         let (_call, offset) = (self.begin_changing_call(), range.offset());
         let write = async {
+            self.state.date_change();
             match source {
                 Source::Guest(iov) => self.vectored(request, iov, skip, offset, Operation::Write).await,
                 Source::Copy(bytes) => {
@@ -655,7 +692,10 @@ impl File {
         self.check_lost()?;
         let _call = begin_call(&self.state);
         let covered = self.state.durability.covered();
-        self.missed.record(request, &self.connection).await?;
+        // This fsync can't count in a doubt, and an allocation would hide the time of the last change.
+        if resent.is_some() || self.state.durability.standing().doubt.is_none() {
+            self.missed.record(request, &self.connection).await?;
+        }
         // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the
         // earlier fsync is syncing, even if they were written since it began. When the second call begins,
         // every fsync in flight began after the changes in `covered`. The C driver calls fsync once, so its
@@ -703,25 +743,20 @@ impl File {
         self.state.noticed(discarded.await).map(drop)
     }
 
-    /// Writes zeroes to a range. Calls `begin` when the waiting for a descriptor has ended.
+    /// Writes zeroes to a range.
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
     // DIVERGES: each zerofill in flight has a descriptor of its own. The C driver sends all on one, so on
     // some file systems zeroes land on top of data. Test: `concurrent_zerofills_have_a_descriptor_each`.
-    pub async fn zerofill(
-        &self,
-        request: &Request,
-        range: ByteRange,
-        begin: impl FnOnce(),
-    ) -> Result<(), Errno> {
+    pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
         let mut position = self.position.try_write();
         let spare = if position.is_none() { self.spare(request).await? } else { None };
         if position.is_none() && spare.is_none() {
             position = Some(self.lock_position(request).await?);
         }
-        begin();
+        self.state.date_change();
         let fd = spare.as_ref().map_or_else(|| self.fd(), |spare| spare.fd);
         // SAFETY: both descriptors are valid (type invariant; only idle spares are closed), and the operation
         // has no memory.
@@ -814,16 +849,16 @@ impl Drop for File {
     fn drop(&mut self) {
         let spares = self.state.spares.remove(true).into_iter().map(|spare| spare.fd);
         let mut seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
-        let retired = std::mem::take(&mut *self.retired.lock());
-        if let (false, Ok(volume)) = (retired.is_empty(), self.connection.volume()) {
-            for fd in retired.into_iter().chain(seeker.take()) {
-                // SAFETY: the descriptor is not used again. Its error is the old one.
-                drop(volume.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) }));
-            }
+        let mut retired = std::mem::take(&mut *self.retired.lock());
+        if !retired.is_empty() {
+            retired.extend(seeker.take());
         }
         // SAFETY: no descriptor is used again.
         let mut closed =
             unsafe { close(&self.connection, &self.state, spares.chain(seeker).chain([self.fd()])) };
+        // These come last, as only the first close of a file reports its lost writes.
+        // SAFETY: as above. Their error is the one that has retired them.
+        drop(unsafe { close_unrecorded(&self.connection, retired.into_iter()) });
         if self.is_at_risk() {
             State::wait_for_syncs(&self.state);
             if let Some(Doubt::Failure(errno)) = self.state.durability.standing().doubt {

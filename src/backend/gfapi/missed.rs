@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use super::connection::Connection;
 use super::error::Error;
 use super::graph::Graph;
-use super::state::DISCONNECTED;
+use super::state::{State, DISCONNECTED};
 use super::translator;
 use super::volume::Volume;
 use crate::errno::Errno;
@@ -68,6 +68,7 @@ fn count_bricks(state: &str) -> (usize, usize) {
 #[derive(Debug)]
 pub(super) struct Missed {
     fd: Descriptor,
+    state: Arc<State>,
     written: Mutex<Written>,
     /// Writes hold it shared, and an allocation exclusively.
     pause: RwLock<()>,
@@ -104,9 +105,10 @@ impl Descriptor {
 impl Missed {
     /// # Safety
     /// `fd` is valid during each call of [`Missed::write`] and [`Missed::record`].
-    pub(super) unsafe fn new(fd: NonNull<glfs_fd>) -> Self {
+    pub(super) unsafe fn new(fd: NonNull<glfs_fd>, state: Arc<State>) -> Self {
         Self {
             fd: Descriptor(fd),
+            state,
             written: Mutex::new(Written { offsets: BTreeMap::new(), last_look: Instant::now() }),
             pause: RwLock::new(()),
             recording: RwLock::new(()),
@@ -177,6 +179,7 @@ impl Missed {
                 allocated
             };
             let _pause = self.pause.write(request).await?;
+            self.state.date_change();
             if let Err(error) = spawn_blocking(request, allocate).await? {
                 self.warn(error.errno);
                 break;

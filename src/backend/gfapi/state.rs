@@ -13,10 +13,12 @@ use std::fmt::Debug;
 use std::iter;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{mpsc, Arc, MutexGuard, Weak};
+use std::time::SystemTime;
 
 use super::calls::Calls;
 use super::durability::Durability;
 use super::held_back::{HeldBack, Mark};
+use super::own_times::OwnTimes;
 use super::spares::Spares;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, Mutex, RwLock, Signal};
@@ -49,6 +51,7 @@ pub(super) struct State {
     pub(super) number: AtomicU64,
     /// Which changes are not durable yet.
     pub(super) durability: Durability,
+    pub(super) times: Mutex<OwnTimes>,
     pub(super) spares: Spares,
     /// Whether a thread is in [`Unblock::close_spares`].
     pub(super) is_closing_spares: AtomicBool,
@@ -135,6 +138,7 @@ impl State {
             path: path.to_owned(),
             number: AtomicU64::new(0),
             durability: Durability::default(),
+            times: Mutex::new(OwnTimes::new(SystemTime::now())),
             spares: Spares::default(),
             is_closing_spares: AtomicBool::new(false),
             turn: RwLock::new(()),
@@ -162,6 +166,13 @@ impl State {
     /// `held_back`.
     pub(super) fn count_change(&self) {
         self.changes.fetch_add(1, Ordering::Release);
+    }
+
+    /// Records that the client is about to date a change. It dates all changes but discards.
+    pub(super) fn date_change(&self) {
+        if self.durability.may_resend() {
+            self.times.lock().add(SystemTime::now());
+        }
     }
 
     /// Whether a call has begun that changes the file.

@@ -297,11 +297,6 @@ impl Volume {
         }
     }
 
-    /// See [`Graph::dates_writes`].
-    pub(super) fn dates_writes(&self) -> bool {
-        self.gate.graph().dates_writes()
-    }
-
     /// The graph that the client is known to use.
     pub(super) fn graph(&self) -> Arc<Graph> {
         self.gate.graph()

@@ -5,7 +5,7 @@
 //! copy: a paused VM may be about to start on another host.
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use super::unflushed::Unflushed;
 use crate::errno::Errno;
@@ -56,9 +56,7 @@ impl Keeper {
             return;
         }
         // Without an answer of the bricks, the change would pass for another writer's.
-        if unflushed.file.may_resend()
-            && !unflushed.times.lock().has_answer(SystemTime::now(), TICK.saturating_mul(2))
-        {
+        if unflushed.file.may_resend() && !unflushed.file.has_answer(TICK.saturating_mul(2)) {
             state.is_urgent = true;
             self.woken.notify_one();
         }

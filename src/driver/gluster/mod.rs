@@ -18,7 +18,6 @@ mod error;
 mod io;
 mod keeper;
 mod open;
-mod own_times;
 mod resize;
 mod sectors;
 mod state;

@@ -49,10 +49,10 @@ impl Writer {
 
     /// Says whether others may write to the image from now on.
     pub(super) fn set_shared(&self, is_shared: bool) {
-        let Unflushed { file, times, .. } = &*self.unflushed;
+        let file = &self.unflushed.file;
         if self.is_shared.swap(is_shared, Ordering::Relaxed) && !is_shared {
             // Until now others were allowed to write, such as the source of a migration.
-            times.lock().settle(SystemTime::now());
+            file.settle(SystemTime::now());
         }
         file.set_resendable(self.keeps && !is_shared);
     }
@@ -120,7 +120,7 @@ impl Writer {
 
     /// Forgets the copies beyond the new end of the file.
     pub(super) fn truncate(&self, length: i64) {
-        self.unflushed.kept.truncate(length);
+        self.unflushed.truncate(length);
     }
 
     /// Copies the data of a change, and begins the change. Waits if the memory for copies is full.

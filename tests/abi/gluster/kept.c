@@ -258,6 +258,96 @@ TEST(nothing_is_sent_again_if_mtimes_do_not_show_each_write)
     check_sends_nothing(&bs);
 }
 
+static void open_with_shards(BlockDriverState *bs)
+{
+    fake_shards();
+    open_changed(bs);
+}
+
+/* A read asks only one replica. */
+TEST(changes_to_shards_that_the_bricks_have_kept_are_written_once_more)
+{
+    BlockDriverState bs = { 0 };
+    unsigned writes;
+
+    open_with_shards(&bs);
+    clock_pass(5);
+    writes = fake_count(FAKE_PWRITEV);
+    fake_disconnect();
+    fake_fail(FAKE_FSYNC, ENOTCONN);
+    CHECK_INT(do_flush(&bs), -ENOTCONN);
+    fake_pass(FAKE_FSYNC);
+    reconnect();
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK(fake_count(FAKE_PWRITEV) > writes);
+    CHECK_INT(fake_count(FAKE_DISCARD), 1);
+    check_changed();
+    gluster.close(&bs);
+    CHECK(!exit_status_is_failed);
+}
+
+TEST(nothing_is_sent_again_to_shards_if_a_byte_of_data_differs)
+{
+    BlockDriverState bs = { 0 };
+
+    open_with_shards(&bs);
+    fake_image_fill(IMAGE, 3 * ZEROES - 2, 2);
+    reconnect();
+    check_sends_nothing(&bs);
+}
+
+TEST(nothing_is_sent_again_to_shards_if_a_byte_of_zeroes_differs)
+{
+    BlockDriverState bs = { 0 };
+
+    open_with_shards(&bs);
+    fake_image_fill(IMAGE, 2 * ZEROES - 2, 2);
+    reconnect();
+    check_sends_nothing(&bs);
+}
+
+TEST(nothing_is_sent_again_to_shards_after_another_host_has_written_to_the_first)
+{
+    BlockDriverState bs = { 0 };
+
+    open_with_shards(&bs);
+    reconnect();
+    fake_image_touch(IMAGE);
+    check_sends_nothing(&bs);
+}
+
+TEST(nothing_is_sent_again_to_shards_that_have_grown_since_the_last_flush)
+{
+    BlockDriverState bs = { 0 };
+
+    open_with_shards(&bs);
+    write_byte(&bs, LENGTH, 512, 'c', 0);
+    CHECK_INT(do_flush(&bs), 0);
+    write_byte(&bs, LENGTH, 512, 'd', 0);
+    reconnect();
+    CHECK_INT(do_flush(&bs), 0);
+    write_byte(&bs, LENGTH + 512, 512, 'e', 0);
+    reconnect();
+    check_sends_nothing(&bs);
+}
+
+/* The node sees the first write of the other host. Its own write hides the second one. */
+TEST(copies_do_not_overwrite_a_host_that_has_written_a_moment_ago)
+{
+    BlockDriverState bs = { 0 };
+
+    open_changed(&bs);
+    clock_pass(1);
+    fake_image_touch(IMAGE);
+    clock_pass(1);
+    write_byte(&bs, 0, 512, 'c', 0);
+    fake_image_fill(IMAGE, 0, 512);
+    write_byte(&bs, 512, 512, 'd', 0);
+    fake_image_touch(IMAGE);
+    reconnect();
+    check_sends_nothing(&bs);
+}
+
 /* The client acknowledges the writes of a host that is cut off. */
 TEST(own_write_without_an_answer_does_not_hide_that_of_another_host)
 {
@@ -286,6 +376,21 @@ TEST(own_write_after_a_pause_is_sent_again)
     CHECK_INT(do_flush(&bs), 0);
     check_changed();
     gluster.close(&bs);
+}
+
+TEST(allocation_for_a_missing_replica_does_not_pass_for_another_writer)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_missing_replica();
+    open_changed(&bs);
+    clock_pass(5);
+    fake_next_error(FAKE_FSYNC, ENOTCONN);
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK(fake_count(FAKE_FALLOCATE) > 0);
+    CHECK(strstr(warning_take(), "only partly protected"));
+    gluster.close(&bs);
+    CHECK(!exit_status_is_failed);
 }
 
 TEST(outage_without_unflushed_changes_leaves_any_node_usable)
@@ -343,11 +448,13 @@ static void switch_graph(void)
 TEST(change_of_the_volume_sends_nothing_again)
 {
     BlockDriverState bs = { 0 };
+    unsigned writes;
 
     open_changed(&bs);
+    writes = fake_count(FAKE_PWRITEV);
     switch_graph();
     CHECK_INT(do_flush(&bs), 0);
-    CHECK_INT(fake_count(FAKE_PWRITEV), 2);
+    CHECK_INT(fake_count(FAKE_PWRITEV), writes);
     gluster.close(&bs);
     CHECK(!exit_status_is_failed);
 }

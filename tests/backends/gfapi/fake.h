@@ -125,7 +125,7 @@ void fake_image_move(const char *path, unsigned calls);
 /* An image's bytes; NULL if there is no such image. */
 const unsigned char *fake_image_bytes(const char *path, int64_t *length);
 bool fake_image_exists(const char *path);
-/* Another host has written to an image just now. The writes of the clients leave the mtime at 0. */
+/* Another host has written to an image just now. Of the clients' calls only fallocate sets the mtime. */
 void fake_image_touch(const char *path);
 /*
  * From now on the fake knows what of an image, which is all hole and gets no longer than @size, is on disk.
@@ -183,6 +183,10 @@ void fake_change_volume(bool has_new_graph);
 void fake_connect_graph(void);
 /* The volume's mtimes show each write. Call it before the first client starts. */
 void fake_date_writes(void);
+/* The volume has shards of 4 MiB. Call it before the first client starts. */
+void fake_shards(void);
+/* Gluster's own replicate translator misses a replica. Call it before the first client starts. */
+void fake_missing_replica(void);
 /* All clients say that they have lost their brick. Their calls still succeed. */
 void fake_disconnect(void);
 /* All clients have lost their brick, and have it back. */

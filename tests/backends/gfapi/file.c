@@ -354,7 +354,11 @@ int glfs_ftruncate(struct glfs_fd *fd, off_t length, struct glfs_stat *prestat, 
 int glfs_fallocate(struct glfs_fd *fd, int keep_size, off_t offset, size_t len)
 {
     (void)keep_size;
-    return begin(FAKE_FALLOCATE, fd) ? (int)end(fake_zero(fd, offset, len)) : -1;
+    if (!begin(FAKE_FALLOCATE, fd)) {
+        return -1;
+    }
+    fake_touch(fd->image);
+    return end(fake_zero(fd, offset, len));
 }
 
 int glfs_zerofill(struct glfs_fd *fd, off_t offset, off_t len)

@@ -8,9 +8,13 @@
 
 #include "internal.h"
 
+#define REPLICATE "volume vol-replicate\n    type cluster/replicate\n    subvolumes vol-client-3\nend-volume\n"
+#define SHARD "volume vol-shard\n    type features/shard\n    option shard-block-size 4MB\nend-volume\n"
+#define UTIME "volume vol-utime\n    type features/utime\nend-volume\n"
+
 static unsigned changes, newest_graph, connected_graph;
 static unsigned session;
-static bool dates_writes, is_disconnected;
+static bool dates_writes, has_shards, misses_replica, is_disconnected;
 
 void fake_enter(struct glfs *fs)
 {
@@ -22,14 +26,16 @@ void fake_enter(struct glfs *fs)
 
 ssize_t glfs_get_volfile(struct glfs *fs, void *buf, size_t len)
 {
-    char text[256];
+    char text[512];
     size_t length;
 
     (void)fs;
     fake_acquire();
     length = snprintf(text, sizeof(text),
-                      "volume vol-client-3\n    type protocol/client\n    option change %u\nend-volume\n%s",
-                      changes, dates_writes ? "volume vol-utime\n    type features/utime\nend-volume\n" : "");
+                      "volume vol-client-3\n    type protocol/client\n    option change %u\nend-volume\n"
+                      "%s%s%s",
+                      changes, misses_replica ? REPLICATE : "", has_shards ? SHARD : "",
+                      dates_writes ? UTIME : "");
     if (len > length) {
         fake_violate("the buffer is longer than the volfile: the library reads beyond its memory");
     }
@@ -57,6 +63,7 @@ struct glfs_fd *fake_graph_file(struct glfs *fs, const char *path)
     static struct glfs_fd in_use = { .text = "[vol-client-3.priv]\nfd.0.remote_fd = 0\nconnected = 1\n" };
     static struct glfs_fd unused = { .text = "[vol-client-3.priv]\nconnected = 1\n" };
     static struct glfs_fd down = { .text = "[vol-client-3.priv]\nconnected = 0\n" };
+    static struct glfs_fd replicas = { .text = "child_up[0] = 1\nchild_up[1] = 1\nchild_up[2] = 0\n" };
     static struct glfs_fd sessions[] = { { .text = "0" }, { .text = "1" }, { .text = "2" }, { .text = "3" } };
     struct glfs_fd *fd;
 
@@ -65,6 +72,8 @@ struct glfs_fd *fake_graph_file(struct glfs *fs, const char *path)
     fd = strtoul(path + strlen(FAKE_GRAPHS), NULL, 10) == fs->graph ? &in_use : &unused;
     if (strstr(path, "process-uuid")) {
         fd = &sessions[(session + fs->graph) % 4];
+    } else if (strstr(path, "vol-replicate")) {
+        fd = &replicas;
     } else if (is_disconnected) {
         fd = &down;
     }
@@ -93,6 +102,20 @@ void fake_date_writes(void)
 {
     fake_acquire();
     dates_writes = true;
+    fake_release_lock();
+}
+
+void fake_shards(void)
+{
+    fake_acquire();
+    has_shards = true;
+    fake_release_lock();
+}
+
+void fake_missing_replica(void)
+{
+    fake_acquire();
+    misses_replica = true;
     fake_release_lock();
 }
 

@@ -323,6 +323,11 @@ struct timespec fake_mtime(struct fake_image *image)
     return image->mtime;
 }
 
+void fake_touch(struct fake_image *image)
+{
+    clock_gettime(CLOCK_REALTIME, &image->mtime);
+}
+
 void fake_follow(struct fake_image *image)
 {
     if (image->moved) {
@@ -392,7 +397,7 @@ bool fake_image_exists(const char *path)
 void fake_image_touch(const char *path)
 {
     fake_acquire();
-    clock_gettime(CLOCK_REALTIME, &fake_find(path)->mtime);
+    fake_touch(fake_find(path));
     fake_release_lock();
 }
 

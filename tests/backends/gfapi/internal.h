@@ -87,6 +87,7 @@ void fake_show(struct fake_image *image);
 void fake_follow(struct fake_image *image);
 off_t fake_allocated(struct fake_image *image);
 struct timespec fake_mtime(struct fake_image *image);
+void fake_touch(struct fake_image *image);
 
 /* Work on images; with the lock, -errno on failure. */
 /* A client writes back what it holds back of an image, or has lost it and says so. */

@@ -6,6 +6,9 @@
 //! Each client dates its changes by its own clock. A node that is cut off still makes changes, which the
 //! client acknowledges. These changes must not explain another host's. So a change counts only if the bricks
 //! have answered at about that time, or later.
+//!
+//! A file has only the time of its last change, so each change of this node hides the earlier ones of another
+//! writer. After a sign of another client, the time therefore proves nothing for a while.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,6 +17,20 @@ const DELAY: Duration = Duration::from_millis(250);
 
 /// No other host takes an image over within this time after the node's last contact with the bricks.
 const TAKEOVER: Duration = Duration::from_secs(2);
+
+/// For this long after its last sign, another client counts as present.
+const PRESENCE: Duration = Duration::from_secs(60);
+
+/// Who has changed a file since the first of this node's changes that are at risk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LastWriter {
+    /// Only this node.
+    Own,
+    /// Another writer could have gone unnoticed.
+    Unknown,
+    /// Another writer.
+    Other,
+}
 
 /// The times at which a node has changed its file.
 #[derive(Debug)]
@@ -24,11 +41,13 @@ pub(super) struct OwnTimes {
     answered: SystemTime,
     /// The periods since `since` in which the client may have dated a change.
     periods: Vec<(SystemTime, SystemTime)>,
+    /// When another client has last written to the file, or had it open.
+    last_sign: Option<SystemTime>,
 }
 
 impl OwnTimes {
     pub(super) fn new(since: SystemTime) -> Self {
-        Self { since, answered: since, periods: Vec::new() }
+        Self { since, answered: since, periods: Vec::new(), last_sign: None }
     }
 
     /// Records a change that begins at `now`.
@@ -57,8 +76,25 @@ impl OwnTimes {
         self.periods.retain(|(_, last)| *last > time);
     }
 
+    /// Records that another client has the file open at `now`.
+    pub(super) fn add_sign(&mut self, now: SystemTime) {
+        self.last_sign = Some(now);
+    }
+
+    /// Judges the time of the file's last change.
+    pub(super) fn judge(&mut self, changed: SystemTime, now: SystemTime) -> LastWriter {
+        if !self.explain(changed) {
+            self.add_sign(now);
+            return LastWriter::Other;
+        }
+        if self.last_sign.and_then(|sign| sign.checked_add(PRESENCE)).is_some_and(|end| end > self.since) {
+            return LastWriter::Unknown;
+        }
+        LastWriter::Own
+    }
+
     /// Whether a change at `time` needs no other writer as its explanation.
-    pub(super) fn explain(&self, time: SystemTime) -> bool {
+    fn explain(&self, time: SystemTime) -> bool {
         let had_contact = self.answered.checked_add(TAKEOVER).is_some_and(|end| time <= end);
         time <= self.since
             || had_contact && self.periods.iter().any(|(first, last)| (*first..=*last).contains(&time))
@@ -81,6 +117,16 @@ mod tests {
         times.answer(at(9000));
         let explained = [700, 1500, 2400, 5000, 9001, 9500].map(|millis| times.explain(at(millis)));
         assert_eq!(explained, [true, false, true, false, true, false]);
+    }
+
+    #[test]
+    fn other_client_counts_until_a_sync_begins_a_minute_after_its_last_sign() {
+        let mut times = OwnTimes::new(at(0));
+        assert_eq!(times.judge(at(500), at(1000)), LastWriter::Other);
+        times.settle(at(60_000));
+        assert_eq!(times.judge(at(500), at(900_000)), LastWriter::Unknown);
+        times.settle(at(61_000));
+        assert_eq!(times.judge(at(500), at(900_000)), LastWriter::Own);
     }
 
     #[test]
