@@ -330,7 +330,8 @@ if glusterfs.found()
   custom_target('qbr-replicate', build_by_default: true,
                 output: run_command(qbr_make_translator, '--name', check: true).stdout().strip(),
                 command: [qbr_make_translator, {quote(source)}, '@OUTDIR@'],
-                depend_files: [{quote(FIX + "/make-patch")}, {quote(FIX + "/missed-writes.c")}],
+                depend_files: [{quote(FIX + "/make-patch")}, {quote(FIX + "/missed-writes.c")},
+                               {quote(FIX + "/client-hooks.c")}],
                 install: true, install_dir: enable_modules ? qemu_moddir : get_option('bindir'))
 endif
 """

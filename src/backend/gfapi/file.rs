@@ -24,9 +24,11 @@ use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
 use super::missed::{self, Missed};
 use super::own_times::LastWriter;
+use super::position::Position;
 use super::spares::Spare;
 use super::state::{State, Unblock, DISCONNECTED};
 use super::transfer::{Operation, Transfer, Vector};
+use super::translator;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
 use crate::host::{spawn_blocking, Mutex, Request, RwLock, WriteGuard};
@@ -76,8 +78,7 @@ pub struct File {
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
     /// The flags of `open(2)` for another descriptor.
     flags: i32,
-    /// Held by the call that may move the position of the bricks' descriptor (see `spares.rs`).
-    position: RwLock<()>,
+    position: Position,
     /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates
     /// since then.
     known_length: AtomicI64,
@@ -160,7 +161,7 @@ impl File {
             retired: Mutex::default(),
             seeker: None,
             flags: flags & (libc::O_ACCMODE | libc::O_DIRECT),
-            position: RwLock::new(()),
+            position: Position::new(),
             known_length: AtomicI64::new(0),
             allocated: Mutex::new(None),
             last_hole: Mutex::new(None),
@@ -353,7 +354,7 @@ impl File {
     /// # Errors
     /// `ENOMEM`.
     pub async fn lock_position(&self, request: &Request) -> Result<WriteGuard<'_, ()>, Errno> {
-        self.position.write(request).await
+        self.position.lock(request).await
     }
 
     /// Searches for data or a hole from `offset` on, and returns its offset in bytes. Searches of one file
@@ -747,26 +748,41 @@ impl File {
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
-    // DIVERGES: each zerofill in flight has a descriptor of its own. The C driver sends all on one, so on
-    // some file systems zeroes land on top of data. Test: `concurrent_zerofills_have_a_descriptor_each`.
+    // DIVERGES: the bricks perform one zerofill at a time, or each has a descriptor of its own. With the C
+    // driver, zeroes land on top of data on some file systems.
+    // Test: `concurrent_zeroes_leave_the_right_bytes_on_tmpfs`.
     pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        let mut position = self.position.try_write();
+        if translator::has_hooks() {
+            let _position = self.position.share_with_zerofills(request).await?;
+            return self.zerofill_on(request, None, range).await;
+        }
+        let mut position = self.position.try_lock();
         let spare = if position.is_none() { self.spare(request).await? } else { None };
         if position.is_none() && spare.is_none() {
             position = Some(self.lock_position(request).await?);
         }
-        self.state.date_change();
-        let fd = spare.as_ref().map_or_else(|| self.fd(), |spare| spare.fd);
-        // SAFETY: both descriptors are valid (type invariant; only idle spares are closed), and the operation
-        // has no memory.
-        let transfer = unsafe { Transfer::new(fd, Operation::Zero(range)) };
-        let zeroed = transfer.run(request, &self.connection, &self.state).await;
+        let zeroed = self.zerofill_on(request, spare.as_ref(), range).await;
         drop(position);
         if spare.is_some() {
             self.state.spares.put(spare);
         }
-        self.state.noticed(zeroed).map(drop)
+        zeroed
+    }
+
+    /// Sends a zerofill on `spare`, or else on the file's descriptor.
+    async fn zerofill_on(
+        &self,
+        request: &Request,
+        spare: Option<&Spare>,
+        range: ByteRange,
+    ) -> Result<(), Errno> {
+        self.state.date_change();
+        let fd = spare.map_or_else(|| self.fd(), |spare| spare.fd);
+        // SAFETY: both descriptors are valid (type invariant; only idle spares are closed), and the operation
+        // has no memory.
+        let transfer = unsafe { Transfer::new(fd, Operation::Zero(range)) };
+        self.state.noticed(transfer.run(request, &self.connection, &self.state).await).map(drop)
     }
 
     /// Takes or opens a spare descriptor; `None` if there are too many, or the path no longer leads to the

@@ -18,6 +18,7 @@ mod last_hole;
 mod meta;
 mod missed;
 mod own_times;
+mod position;
 mod reaper;
 mod registry;
 mod server;

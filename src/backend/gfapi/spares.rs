@@ -1,11 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Further descriptors of an open file, for concurrent zerofills.
-//!
-//! If a brick's file system can't zero a range, the brick seeks on its descriptor and then writes. A
-//! concurrent zerofill or search on that descriptor would move the position in between. Each open of a file
-//! has a position of its own.
+//! Further descriptors of an open file, for the concurrent zerofills of a client without our hooks (see
+//! `translator.rs`). Each open of a file has a position of its own on the bricks (see `position.rs`).
 
 use std::ptr::NonNull;
 use std::time::{Duration, Instant};

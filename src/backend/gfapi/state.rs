@@ -120,6 +120,14 @@ pub(super) fn open_files() -> Vec<Open> {
     files().open.clone()
 }
 
+/// Records that another client has the file with that inode number open. Runs on the library's threads.
+pub(super) extern "C" fn report_other_client(number: u64) {
+    let files = files();
+    for (state, _) in files.open.iter().filter(|(state, _)| state.number.load(Ordering::Relaxed) == number) {
+        state.times.lock().add_sign(SystemTime::now());
+    }
+}
+
 impl Files {
     /// Whether a sync call of the same image as `state`, with a sequence number below `number`, is in flight.
     fn has_sync_before(&self, state: &State, number: u64) -> bool {

@@ -6,12 +6,17 @@
 //! The file's SONAME is the path of the distribution's translator. libglusterfs opens that path with
 //! `dlopen`, which first looks for a loaded object of that name. The translator depends on the library's
 //! internal structures, so the file's name has the library's build ID.
+//!
+//! The file also has hooks for volumes of any type (`client-hooks.c`). They let concurrent zerofills share a
+//! descriptor, and report the other clients of a file that is written.
 
 use std::ffi::{c_int, c_void, CStr, CString, OsStr};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::ptr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::state::report_other_client;
 use crate::host::Mutex;
 
 /// Where `qemu-block-rs-auto` puts translators, below the directory of libglusterfs.
@@ -19,6 +24,8 @@ const REBUILT: &str = "qemu-block-rs/gluster";
 
 /// The result of the last attempt; the error is a clause for a message.
 static LOADED: Mutex<Option<Result<(), String>>> = Mutex::new(None);
+
+static HAS_HOOKS: AtomicBool = AtomicBool::new(false);
 
 /// Loads the translator for the rest of the process, unless that was done. Call it before `glfs_new`.
 // DIVERGES: the client records that a brick has missed a write before the write returns. With the C driver a
@@ -28,6 +35,11 @@ pub(super) fn load() {
     if *loaded != Some(Ok(())) {
         *loaded = Some(find().and_then(open));
     }
+}
+
+/// Whether all clients of the process have the hooks.
+pub(super) fn has_hooks() -> bool {
+    HAS_HOOKS.load(Ordering::Acquire)
 }
 
 /// Why a client has the distribution's translator, as a clause.
@@ -56,13 +68,30 @@ fn find() -> Result<PathBuf, String> {
 fn open(path: PathBuf) -> Result<(), String> {
     let path = CString::new(path.into_os_string().into_vec()).map_err(|error| error.to_string())?;
     // SAFETY: the path is a C string. The file is trusted like the module beside it, and has no constructors.
-    if !unsafe { libc::dlopen(path.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) }.is_null() {
+    let translator = unsafe { libc::dlopen(path.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
+    if !translator.is_null() {
+        // SAFETY: the handle is new, and is never closed.
+        HAS_HOOKS.store(unsafe { hook_clients(translator) }, Ordering::Release);
         return Ok(());
     }
     // SAFETY: the call has no preconditions.
     let error = unsafe { libc::dlerror() };
     // SAFETY: after a failed `dlopen` it is a C string, valid until this thread's next such call.
     Err(unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned())
+}
+
+/// Returns whether the hooks are in place.
+///
+/// # Safety
+/// `translator` is a handle of `dlopen`, which stays open, and is passed only once.
+unsafe fn hook_clients(translator: *mut c_void) -> bool {
+    type Hook = unsafe extern "C" fn(extern "C" fn(u64)) -> c_int;
+    // SAFETY: the caller's promise; the name is a C string.
+    let symbol = unsafe { libc::dlsym(translator, c"qbr_hook_clients".as_ptr()) };
+    // SAFETY: `client-hooks.c` defines the function with that type, and null becomes `None`.
+    let hook = unsafe { std::mem::transmute::<*mut c_void, Option<Hook>>(symbol) };
+    // SAFETY: it is called once. The callback stays valid, as QEMU never unloads a module.
+    hook.is_some_and(|hook| unsafe { hook(report_other_client) } != 0)
 }
 
 /// The program, or one of its shared objects.

@@ -24,6 +24,7 @@ mod state;
 mod status;
 mod unflushed;
 mod writer;
+mod zeroes;
 
 pub use create::{create, parse_create_options, parse_create_opts, Create};
 pub use error::Error;

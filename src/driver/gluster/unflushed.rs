@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use super::zeroes::Zerofills;
 use crate::backend::gfapi::{Change, Doubt, File, LastWriter, Source, Standing};
 use crate::errno::Errno;
 use crate::host::stats::Stats;
@@ -46,6 +47,7 @@ pub(super) enum Kind {
 pub(super) struct Unflushed {
     pub(super) file: Arc<File>,
     pub(super) kept: Kept<Kind>,
+    zerofills: Zerofills,
     /// A lower bound of the file's length, with the changes that have been sent.
     length: AtomicI64,
     /// A lower bound of the length that an fsync has covered.
@@ -58,7 +60,15 @@ pub(super) struct Unflushed {
 impl Unflushed {
     pub(super) fn new(file: Arc<File>, path: String, stats: Stats) -> Self {
         let [length, durable_length] = [file.known_length(); 2].map(AtomicI64::new);
-        Self { file, kept: Kept::default(), length, durable_length, path, stats }
+        Self {
+            file,
+            kept: Kept::default(),
+            zerofills: Zerofills::default(),
+            length,
+            durable_length,
+            path,
+            stats,
+        }
     }
 
     /// Sends a change once.
@@ -71,7 +81,7 @@ impl Unflushed {
     ) -> Result<(), Errno> {
         match kind {
             Kind::Data => self.write(rq, range, source).await?,
-            Kind::Zeroes => self.file.zerofill(rq, range).await?,
+            Kind::Zeroes => self.zerofills.write(rq, &self.file, range).await?,
             Kind::Discard => return self.file.discard(rq, range).await,
         }
         self.length.fetch_max(range.end(), Ordering::Relaxed);

@@ -89,6 +89,24 @@ TEST(zerofills_take_turns_if_the_path_leads_to_another_file)
     gluster.close(&bs);
 }
 
+/* The bricks' changelog records a write, and no zerofill. */
+TEST(last_concurrent_zerofill_of_each_shard_is_followed_by_a_write)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_shards();
+    node_with_image(&bs, 12 << 20);
+    zero_concurrently(&bs);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 1);
+    fake_image_fill(IMAGE, 0, 12 << 20);
+    CHECK_INT(request_run((struct request){
+                  .op = OP_ZERO, .bs = &bs, .offset = (4 << 20) - 512, .bytes = (4 << 20) + 1024 }),
+              0);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 4);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[(8 << 20) + 513], fake_byte((8 << 20) + 513));
+    gluster.close(&bs);
+}
+
 TEST(few_zeroes_are_written_as_data)
 {
     BlockDriverState bs = { 0 };

@@ -8,6 +8,7 @@ from lib.harness import check, check_equal, test
 from lib.nbd import NO_HOLE, ZEROES, Client
 from lib.qmp import Daemon
 from .test_reboots import Volume
+from .test_returns import without_translator
 
 MIB = 1 << 20
 
@@ -60,12 +61,16 @@ def operations_of_backup(t, cell, volume):
 
 
 @test(alone=True)
-def backup_of_an_empty_disk_reuses_its_descriptors(t):
+def backup_of_an_empty_disk_takes_about_the_operations_of_the_c_driver(t):
     with Volume(t, "replica3") as volume:
         t.gluster.cli("volume", "profile", volume.name, "start")
-        ours, theirs = (operations_of_backup(t, cell, volume.name) for cell in (t.cell, t.stock))
-    t.note(f"{ours.total()} operations; with the C driver {theirs.total()}")
-    check(ours.total() <= 1.3 * theirs.total(), f"{ours}; with the C driver {theirs}")
+        theirs = operations_of_backup(t, t.stock, volume.name)
+        # Without the translator the driver opens further descriptors.
+        fallback = [] if t.cell.suite is None else [(without_translator(t), 1.3)]
+        for cell, limit in [(t.cell, 1.03), *fallback]:
+            ours = operations_of_backup(t, cell, volume.name)
+            t.note(f"{ours.total()} operations; with the C driver {theirs.total()}")
+            check(ours.total() <= limit * theirs.total(), f"{ours}; with the C driver {theirs}")
 
 
 @test()

@@ -5,6 +5,7 @@ import functools
 import os
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
@@ -158,6 +159,56 @@ cases(
     [
         ("no flush succeeds after a power cut with shards", no_flush_succeeds, "shard", {}),
         ("no flush succeeds after a power cut with sharing", no_flush_succeeds, "plain", {"share-rw": True}),
+    ],
+    alone=True,
+)
+
+
+@test(alone=True)
+def disk_with_shards_continues_if_the_bricks_have_kept_its_changes(t):
+    with Volume(t, "shard") as volume, Vm(t, volume) as vm:
+        quiet, flushing = (Image(vm, name) for name in ("quiet", "flushing"))
+        for image in vm.disks:
+            image.change()
+            image.write(SIZE - MIB, 65536)
+            check(image.succeeds(READ, SIZE - MIB, 65536), "the read fails")
+        vm.kill_bricks()
+        check(not flushing.flush(), "a flush succeeds without bricks")
+        t.gluster.restart_bricks(volume.name)
+        vm.wait_for_bricks()
+        for image in quiet, flushing:
+            wait_for(functools.partial(image.succeeds, READ, 0, 512), 30, f"a read of {image.name}")
+            image.check()
+            check(image.flush(), vm.guest.output())
+
+
+def hidden_writer(t, kind):
+    """Another host has the image open, and the VM's next write hides the time of that host's write."""
+    with Volume(t, kind) as volume, Vm(t, volume) as vm, Daemon(t.stock, t.work) as other:
+        image = Image(vm, "disk")
+        other.add(volume.node("disk"))
+        with Client(t.work, other.export()) as client, ThreadPoolExecutor(1) as pool:
+            image.write(0, 4096)
+            check(image.succeeds(READ, 0, 4096), "the read fails")
+            written = pool.submit(lambda: (client.write(0, b"o" * 4096), client.flush()))
+            while not written.done():
+                image.write(MIB, 4096)
+            written.result()
+        image.write(MIB, 4096)
+        check(image.succeeds(READ, MIB, 4096), "the read fails")
+        old = [path.read_bytes() for path in image.files()]
+        vm.kill_bricks()
+        t.gluster.restart_bricks(volume.name)
+        vm.wait_for_bricks()
+        wait_for(lambda: image.flush() or "are not sent again" in vm.guest.output(), 30, "the recovery")
+        check(old == [path.read_bytes() for path in image.files()], "the other host's write is gone")
+
+
+cases(
+    "gluster/kept",
+    [
+        (f"busy VM does not overwrite another host on a {kind} volume", hidden_writer, kind)
+        for kind in ("plain", "replica3", "disperse")
     ],
     alone=True,
 )

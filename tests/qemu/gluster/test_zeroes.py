@@ -1,0 +1,60 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""Writes of zeroes: the bricks' changelog, and a driver without its translator."""
+
+import copy
+import os
+import uuid
+from pathlib import Path
+
+from lib.harness import cases, check, check_equal
+from lib.nbd import NO_HOLE, ZEROES, Client
+from lib.qmp import Daemon
+
+from . import test_threads
+from .test_reboots import MIB, SIZE, Volume
+from .test_returns import without_translator
+
+
+def changelog_records_zeroes(t, kind, files):
+    """Geo-replication copies the files and shards that have a record of data."""
+    with Volume(t, kind) as volume, Daemon(t.cell, t.work) as daemon:
+        volume.create()
+        t.io(t.url("a.img", volume.name), f"write -P 1 0 {SIZE}")
+        t.gluster.volume_set(volume.name, "changelog.changelog", "on")
+        daemon.add(volume.node())
+        with Client(t.work, daemon.export()) as client:
+            # The second request crosses into the next shard.
+            for offset in (MIB, 3 * MIB):
+                client.submit(ZEROES, offset, 2 * MIB, flags=NO_HOLE)
+            check_equal([client.receive()[1] for _ in range(2)], [0, 0])
+            client.flush()
+        brick = Path(t.gluster.bricks(volume.name)[0])
+        changed = [Path(t.brick("a.img", volume.name, 0)), *brick.glob(".shard/*.1")]
+        check_equal(len(changed), files)
+        logs = (path for path in brick.glob(".glusterfs/changelogs/**/CHANGELOG*") if path.is_file())
+        records = b"".join(path.read_bytes() for path in logs)
+        for path in changed:
+            gfid = uuid.UUID(bytes=os.getxattr(path, "trusted.gfid"))
+            check(f"D{gfid}".encode() in records, f"no record of {path.name}")
+
+
+def tmpfs_without_translator(t):
+    own = copy.copy(t)
+    own.cell = without_translator(t)
+    test_threads.concurrent_zeroes_leave_the_right_bytes_on_tmpfs(own)
+
+
+cases(
+    "gluster/zeroes",
+    [
+        ("changelog records zeroes", changelog_records_zeroes, "replica3", 1),
+        ("changelog records zeroes in each shard", changelog_records_zeroes, "shard", 2),
+    ],
+    alone=True,
+)
+cases(
+    "gluster/zeroes",
+    [("without the translator, concurrent zeroes leave the right bytes on tmpfs", tmpfs_without_translator)],
+    alone=True,
+    only_in="debian13",
+)
