@@ -8,7 +8,8 @@
 
 #include "internal.h"
 
-#define REPLICATE "volume vol-replicate\n    type cluster/replicate\n    subvolumes vol-client-3\nend-volume\n"
+#define REPLICATE \
+    "volume vol-replicate\n    type cluster/replicate\n    subvolumes vol-client-3\nend-volume\n"
 #define SHARD "volume vol-shard\n    type features/shard\n    option shard-block-size 4MB\nend-volume\n"
 #define UTIME "volume vol-utime\n    type features/utime\nend-volume\n"
 
