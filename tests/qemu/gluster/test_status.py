@@ -15,11 +15,12 @@ REPLICATE_OF = (
 
 
 @test()
-def replicated_volume_is_told_from_one_with_one_copy(t):
+def our_translator_is_told_from_that_of_gluster_and_from_none(t):
     t.needs_native_qemu("the process has the emulator's mappings")
-    with Daemon(t.cell, t.work) as daemon:
-        for volume, expected in (("plain", None), ("replica3", "installed")):
-            t.img("create", "-q", "-f", "raw", t.url(volume=volume), "1M")
-            daemon.add(t.node(volume=volume, node=volume))
+    rows = (t.stock, "plain", None), (t.stock, "replica3", "installed"), (t.cell, "replica3", "fixed")
+    for cell, volume, expected in rows:
+        t.img("create", "-q", "-f", "raw", t.url(volume=volume), "1M")
+        with Daemon(cell, t.work) as daemon:
+            daemon.add(t.node(volume=volume))
             done = t.stock.run("python3", "-Bc", REPLICATE_OF, os.path.join(TOP, "tools"), str(daemon.pid))
             check_equal(json.loads(done.out), expected)
