@@ -547,15 +547,48 @@ TEST(rbd_part_of_a_sector_is_written_however_often_another_client_comes_first)
     BlockDriverState bs = { 0 };
 
     encrypted_node(&bs, 2, 0);
-    write_at(&bs, 0, 2 * BLOCK, 1);
+    write_at(&bs, 0, 10 * BLOCK, 1);
     ceph_log_clear();
     ceph_forge(lose_the_sector_to_another_client);
-    write_at(&bs, 0, BLOCK + 512, 2);
+    write_at(&bs, 0, 9 * BLOCK + 512, 2);
     CHECK(stats_has_event("a request starts again, as an encrypted sector has changed"));
-    /* The whole sector was not repeated. */
-    CHECK_INT(ceph_log_count(" 0+4096"), 1);
-    check_image(&bs, 0, BLOCK + 512, 2);
-    check_image(&bs, BLOCK + 512, 512, 1 + BLOCK + 512);
+    /* The whole sectors were not repeated. */
+    CHECK_INT(ceph_log_count(" 0+36864"), 1);
+    check_image(&bs, 0, 9 * BLOCK + 512, 2);
+    check_image(&bs, 9 * BLOCK + 512, 512, 1 + 9 * BLOCK + 512);
+    close_encrypted(&bs);
+}
+
+TEST(rbd_write_with_two_partial_sectors_takes_two_round_trips)
+{
+    /* A short write, a long one, and one across two objects. */
+    static const struct {
+        int64_t offset, bytes;
+        unsigned reads, writes;
+    } cases[] = { { 512, 3 * BLOCK, 1, 1 }, { 512, 12 * BLOCK, 2, 3 }, { OBJECT - 512, 1024, 2, 2 } };
+    BlockDriverState bs = { 0 };
+
+    encrypted_node(&bs, 2, 0);
+    for (unsigned i = 0; i < sizeof(cases) / sizeof(*cases); i++) {
+        int64_t offset = cases[i].offset, end = offset + cases[i].bytes;
+        QEMUIOVector *qiov = qiov_bytes(cases[i].bytes, 7);
+        struct rbd_request *write;
+
+        write_at(&bs, 0, 2 * OBJECT, 0);
+        ceph_log_clear();
+        ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+        write = rbd_start_write(&bs, offset, qiov);
+        CHECK_INT(ceph_wait_for_held(cases[i].reads), cases[i].reads);
+        ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+        ceph_release_all();
+        CHECK_INT(rbd_finish(write), 0);
+        CHECK_INT(ceph_log_count("read rbd_data."), cases[i].reads);
+        CHECK_INT(ceph_log_count("write rbd_data."), cases[i].writes);
+        check_image(&bs, 0, offset, 0);
+        check_image(&bs, offset, cases[i].bytes, 7);
+        check_image(&bs, end, 2 * OBJECT - end, end);
+        qiov_free(qiov);
+    }
     close_encrypted(&bs);
 }
 

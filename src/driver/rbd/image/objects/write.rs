@@ -26,6 +26,8 @@ use crate::range::{as_len, ByteRange, Exact};
 
 /// A write of this many bytes is not merged with others: the copy would cost more than it saves.
 const MAX_MERGED: usize = 128 << 10;
+/// Up to this length, a write with partial sectors reads all its sectors. That saves three operations.
+const MAX_REWRITTEN: usize = 32 << 10;
 
 /// Writes through to the cluster.
 #[derive(Debug)]
@@ -154,31 +156,48 @@ impl Writer {
         range: ByteRange,
     ) -> Result<(), Error> {
         let data = self.objects.state().data();
-        let mut rest = range;
-        while !rest.is_empty() {
-            let (at, whole) = (range.len().minus(rest.len()), data.inner_sectors(rest));
-            if whole.offset() == rest.offset() && !whole.is_empty() {
-                self.write_bounced(rq, context, iov, whole, at).await?;
-                rest = rest.advance(whole.bytes());
+        let (sectors, inner) = (data.whole_sectors(range), data.inner_sectors(range));
+        let is_one_piece = |first: ObjectRange| first.is_all_of(sectors) && first.is_one_piece();
+        if sectors.len() <= MAX_REWRITTEN && data.layout().objects(sectors).next().is_some_and(is_one_piece) {
+            return self.rewrite(rq, context, iov, range, 0).await;
+        }
+        let head = range.truncate(inner.offset().minus(range.offset()));
+        let tail = range.advance(inner.end().minus(range.offset()));
+        let parts = [(head, 0), (inner, head.len()), (tail, range.len().minus(tail.len()))];
+        let write = async |rq: &Request, (part, at): (ByteRange, usize)| {
+            if data.is_aligned(part) {
+                self.write_bounced(rq, context, iov, part, at).await
             } else {
-                let sector = data.whole_sectors(rest.truncate(1));
-                let part = rest.truncate(sector.end().minus(rest.offset()));
-                let mut buffer = self.buffers.borrow(rq, sector.len()).await?;
-                let before = usize::try_from(part.offset().minus(sector.offset())).unwrap_or(0);
-                let modify = |buffer: &mut Buffer| iov.copy_to(at, buffer.bytes_mut(before, part.len())?);
-                match rmw::write_sector(rq, &self.objects, context, sector, &mut buffer, modify).await {
-                    // Each lost attempt is another client's progress, so there is no limit.
-                    Err(Error::Restart(restart @ Restart::Again(Changed::Sector)))
-                        if self.may_keep_guard() =>
-                    {
-                        self.objects.state().record_restart(restart);
-                        continue;
-                    }
-                    result => result?,
+                self.rewrite(rq, context, iov, part, at).await
+            }
+        };
+        let results = rq.join_all(parts.into_iter().filter(|(part, _)| !part.is_empty()), write).await;
+        // A failure comes before a restart, which it may have caused.
+        results.into_iter().filter_map(Result::err).min_by_key(Error::is_restart).map_or(Ok(()), Err)
+    }
+
+    /// Reads the sectors of `part`, which are in one object, and writes them with the bytes that begin at
+    /// `at` in the guest's memory.
+    async fn rewrite(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        iov: &GuestIov<'_>,
+        part: ByteRange,
+        at: usize,
+    ) -> Result<(), Error> {
+        let sectors = self.objects.state().data().whole_sectors(part);
+        let before = ByteRange::between(sectors.offset(), part.offset()).len();
+        let mut buffer = self.buffers.borrow(rq, sectors.len()).await?;
+        loop {
+            let modify = |buffer: &mut Buffer| iov.copy_to(at, buffer.bytes_mut(before, part.len())?);
+            match rmw::write_sectors(rq, &self.objects, context, sectors, &mut buffer, modify).await {
+                // Each lost attempt is another client's progress, so there is no limit.
+                Err(Error::Restart(restart @ Restart::Again(Changed::Sector))) if self.may_keep_guard() => {
+                    self.objects.state().record_restart(restart);
                 }
-                rest = rest.advance(part.bytes());
+                result => return result,
             }
         }
-        Ok(())
     }
 }
