@@ -158,6 +158,22 @@ bool GRAPH_RDLOCK qbr_host_bs_is_draining(BlockDriverState *bs)
     return qatomic_read(&bs->quiesce_counter) > 0;
 }
 
+/* QEMU updates the permissions of all parents before those of a node. */
+uint64_t GRAPH_RDLOCK qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t shared)
+{
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        bool is_filter = edge->klass->parent_is_bds && (edge->role & BDRV_CHILD_FILTERED);
+        uint64_t above = is_filter ? qbr_host_bs_shared_by_users(edge->opaque, 0) : edge->shared_perm;
+
+        if (!(above & BLK_PERM_WRITE)) {
+            return shared & ~BLK_PERM_WRITE;
+        }
+    }
+    return shared | BLK_PERM_WRITE;
+}
+
 void qbr_host_bs_drained_begin(BlockDriverState *bs)
 {
     /* The event loop may take the node's last parent away. */

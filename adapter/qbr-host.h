@@ -129,6 +129,12 @@ QBR_HOST_API bool qbr_host_bs_is_writable(BlockDriverState *bs);
 QBR_HOST_API bool qbr_host_bs_is_draining(BlockDriverState *bs);
 
 /*
+ * The permissions @shared, but with QBR_PERM_WRITE as the devices, exports and formats above the node share
+ * it, whatever the filters in between do. Only in `.bdrv_check_perm` and `.bdrv_set_perm`.
+ */
+QBR_HOST_API uint64_t qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t shared);
+
+/*
  * Begin and end a drained section: the node has no request in flight, even from parents that the caller's
  * command does not name. Main loop, outside of coroutines; runs the event loop until the requests have ended.
  */

@@ -620,7 +620,7 @@ pub unsafe extern "C" fn qbr_rbd_check_perm(
     errp: *mut *mut Error,
 ) -> c_int {
     let body = || {
-        let check = |_, state: &Rbd| state.check_perm(writing(perm, shared));
+        let check = |node, state: &Rbd| state.check_perm(writing(node, perm, shared));
         // QEMU relies on it that permissions can be given up, also after a panic.
         // SAFETY: the block layer passes a valid node.
         unsafe { guard::query(c"qbr_rbd_check_perm", bs, |_| Ok(()), check) }.map(|()| 0)
@@ -635,7 +635,7 @@ pub unsafe extern "C" fn qbr_rbd_check_perm(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_rbd_set_perm(bs: *mut BlockDriverState, perm: u64, shared: u64) {
-    let body = |_, state: &Rbd| state.set_perm(writing(perm, shared));
+    let body = |node, state: &Rbd| state.set_perm(writing(node, perm, shared));
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_rbd_set_perm", bs, drop, body) }
 }
@@ -653,8 +653,10 @@ pub unsafe extern "C" fn qbr_rbd_abort_perm_update(bs: *mut BlockDriverState) {
     }
 }
 
-fn writing(perm: u64, shared: u64) -> Writing {
-    match (perm & QBR_PERM_WRITE, shared & QBR_PERM_WRITE) {
+/// The filter of a backup shares less than its guest, and that of a mirror more. Other clients stay or come
+/// during such a job, so only the guest counts.
+fn writing(node: Bs, perm: u64, shared: u64) -> Writing {
+    match (perm & QBR_PERM_WRITE, node.shared_by_users(shared) & QBR_PERM_WRITE) {
         (0, _) => Writing::None,
         (_, 0) => Writing::Alone,
         _ => Writing::Shared,

@@ -122,6 +122,14 @@ impl Bs {
         unsafe { raw::qbr_host_bs_is_draining(self.0.as_ptr()) }
     }
 
+    /// The permissions `shared`, but with that to write as the node's users share it, without any filters.
+    /// Only while QEMU checks or sets the node's permissions.
+    #[must_use]
+    pub fn shared_by_users(self, shared: u64) -> u64 {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_bs_shared_by_users(self.0.as_ptr(), shared) }
+    }
+
     /// Drains the node: waits for the requests of all its parents, and blocks new requests until the result
     /// is dropped. Main loop, outside of coroutines.
     pub fn drain(self) -> DrainedSection {

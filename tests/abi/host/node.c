@@ -40,6 +40,13 @@ bool qbr_host_bs_is_inactive(BlockDriverState *bs)
     return bs->inactive;
 }
 
+/* These tests have no filters. */
+uint64_t qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t shared)
+{
+    (void)bs;
+    return shared;
+}
+
 bool vm_is_running, vm_is_in_prelaunch, migration_is_ending, is_qemu_img;
 
 bool qbr_host_is_qemu_img(void)

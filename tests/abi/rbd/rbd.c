@@ -8,6 +8,7 @@
 
 /* Version 7, compatible with 1, 4 bytes, kind 3. */
 const unsigned char header_update[HEADER_UPDATE_SIZE] = { 7, 1, 4, 0, 0, 0, 3, 0, 0, 0 };
+const unsigned char roll_call[10] = { 7, 1, 4, 0, 0, 0, 0x01, 0x52, 0x42, 0x51 };
 
 static int64_t call(struct rbd_request *rq)
 {

@@ -126,5 +126,7 @@ void outage_ends_after(unsigned seconds);
 /* A notification that the header has changed. */
 extern const unsigned char header_update[];
 #define HEADER_UPDATE_SIZE 10
+/* The notification of a new writer. */
+extern const unsigned char roll_call[10];
 
 #endif

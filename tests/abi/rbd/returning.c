@@ -132,22 +132,60 @@ TEST(rbd_returning_vm_that_had_lent_the_lock_continues_without_a_successor)
     close_two(&tool, &vm);
 }
 
-TEST(rbd_returning_vm_that_shares_its_disk_continues_during_its_backup)
+TEST(rbd_returning_export_without_the_lock_does_not_overwrite_a_vm)
 {
-    BlockDriverState first = { 0 }, second = { 0 };
+    BlockDriverState old = { 0 }, tool = { 0 }, new = { 0 };
 
     mapped_image();
-    start_writer(&first, SHARED);
-    rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(attach(&second, SHARED), 0);
-    clock_pass(0);
-    /* The filter of a backup job tolerates no other writer. */
-    vm_is_running = true;
-    CHECK_INT(attach(&second, ALONE), 0);
+    start_writer(&old, SHARED);
+    rbd_open_ok(&tool, IMAGE_OPTIONS, QBR_O_RDWR);
+    rbd_become_writer(&tool);
+    ceph_fail(CEPH_WATCH, ETIMEDOUT);
     ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
-    clock_pass(3);
-    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), 0);
-    close_two(&first, &second);
+    rbd.close(&tool);
+    clock_pass(40.5);
+    ceph_fail(CEPH_WATCH, 0);
+    start_writer(&new, ALONE);
+    ceph_wait_for_watches(ceph_header(IMAGE), 2);
+    CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -EROFS);
+    close_two(&old, &new);
+}
+
+/* The VM is frozen while a tool has its lock, so its answer to the roll call of a second VM is too late. */
+TEST(rbd_returning_vm_that_has_answered_too_late_does_not_overwrite_its_successor)
+{
+    /* ETXTBSY. */
+    static const unsigned char alone[] = { 1, 1, 4, 0, 0, 0, 0xe6, 0xff, 0xff, 0xff };
+    BlockDriverState old = { 0 };
+
+    mapped_image();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    rbd_open_ok(&old, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(attach(&old, ALONE), 0);
+    ceph_stranger(ceph_header(IMAGE), 77, alone, sizeof(alone));
+    CHECK_INT(ceph_tell(ceph_header(IMAGE), roll_call, sizeof(roll_call)), 1);
+    CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -EROFS);
+    CHECK_CONTAINS(last_error_reported(), "two writers would corrupt it");
+    rbd_close(&old);
+}
+
+TEST(rbd_returning_disk_that_is_plugged_back_and_forth_has_one_writer)
+{
+    BlockDriverState vms[2] = { 0 };
+
+    mapped_image();
+    for (unsigned turn = 0; turn < 4; turn++) {
+        if (turn < 2) {
+            rbd_open_ok(&vms[turn], IMAGE_OPTIONS, WRITE_THROUGH);
+        }
+        rbd.set_perm(&vms[turn ? !(turn % 2) : 0], 0, SHARED);
+        CHECK_INT(attach(&vms[turn % 2], ALONE), 0);
+        CHECK_INT(rbd_write_at(&vms[turn % 2], 0, BLOCK, turn), 0);
+    }
+    CHECK_INT(attach(&vms[0], ALONE), 0);
+    CHECK_INT(rbd_write_at(&vms[0], 0, BLOCK, 5), -EROFS);
+    close_two(&vms[0], &vms[1]);
 }
 
 TEST(rbd_returning_vm_that_is_reopened_does_not_overwrite_its_successor)

@@ -300,53 +300,124 @@ TEST(rbd_writer_that_waits_for_a_dead_owner_is_not_refused_by_a_later_one)
     rbd_close(&vm);
 }
 
-/* The source of a migration continues, and another client has the lock. @answer is as in ceph_stranger. */
-static void resume_beside_owner(BlockDriverState *bs, uint64_t shared, const void *answer, size_t length)
+/* drive_add, and then device_add. */
+TEST(rbd_drive_that_is_plugged_into_a_running_vm_is_refused_beside_an_export)
+{
+    BlockDriverState daemon = { 0 }, vm = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = open_two(&daemon, SHARED, &vm);
+    vm_is_running = true;
+    CHECK_INT(attach(&vm, SHARED, 0), 0);
+    clock_pass(0);
+    CHECK_INT(attach(&vm, ALONE, client), -EROFS);
+    close_two(&daemon, &vm);
+}
+
+TEST(rbd_new_export_writes_when_the_vm_that_refused_the_old_one_has_gone)
+{
+    BlockDriverState vm = { 0 }, daemon = { 0 };
+
+    mapped_image();
+    open_two(&vm, ALONE, &daemon);
+    CHECK_INT(attach(&daemon, SHARED, 0), 0);
+    CHECK_INT(write_object(&daemon, 0), -EROFS);
+    rbd.set_perm(&daemon, 0, SHARED);
+    rbd.close(&vm);
+    CHECK_INT(attach(&daemon, SHARED, 0), 0);
+    CHECK_INT(write_object(&daemon, 0), 0);
+    rbd_close(&daemon);
+}
+
+TEST(rbd_idle_vm_gets_the_lock_of_a_tool_that_was_killed)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(attach(&bs, ALONE, 0), 0);
+    clock_pass(200);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    ceph_stranger(NULL, 0, NULL, 0);
+    clock_pass(70);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    rbd_close(&bs);
+}
+
+/* The node is inactive. Another client takes the lock, after a roll call if it @is_target. */
+static void leave_lock_to_stranger(BlockDriverState *bs, bool is_target)
 {
     mapped_image();
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
-    CHECK_INT(attach(bs, shared, 0), 0);
+    CHECK_INT(attach(bs, ALONE, 0), 0);
     CHECK_INT(write_object(bs, 0), 0);
     rbd.set_perm(bs, 0, SHARED);
     CHECK_INT(rbd.inactivate(bs), 0);
+    if (is_target) {
+        CHECK_INT(ceph_tell(ceph_header(IMAGE), roll_call, sizeof(roll_call)), 1);
+    }
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
-    ceph_stranger(ceph_header(IMAGE), 77, answer, length);
+}
+
+/* The other client's @answer is as in ceph_stranger. */
+static void resume(BlockDriverState *bs, const char *answer)
+{
+    ceph_stranger(ceph_header(IMAGE), 77, answer, 0);
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = bs });
-    CHECK_INT(attach(bs, shared, 0), 0);
+    CHECK_INT(attach(bs, ALONE, 0), 0);
+    clock_pass(2);
 }
 
 TEST(rbd_source_that_resumes_does_not_wait_for_the_watch_of_its_target)
 {
     BlockDriverState bs = { 0 };
 
-    resume_beside_owner(&bs, ALONE, NULL, 0);
-    clock_pass(2);
+    leave_lock_to_stranger(&bs, true);
+    resume(&bs, NULL);
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
     CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
     CHECK_INT(write_object(&bs, 1), 0);
     rbd_close(&bs);
 }
 
-TEST(rbd_source_that_resumes_leaves_the_lock_to_a_silent_vm_that_shares_the_disk)
+TEST(rbd_source_that_resumes_leaves_the_lock_to_a_silent_backup)
 {
     BlockDriverState bs = { 0 };
 
-    resume_beside_owner(&bs, SHARED, NULL, 0);
-    clock_pass(60);
+    leave_lock_to_stranger(&bs, false);
+    resume(&bs, NULL);
+    clock_pass(100);
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
     rbd_close(&bs);
 }
 
-TEST(rbd_source_that_resumes_leaves_the_lock_to_an_owner_that_has_answered)
+TEST(rbd_source_that_resumes_leaves_the_lock_to_a_target_that_has_answered)
 {
     BlockDriverState bs = { 0 };
 
-    resume_beside_owner(&bs, ALONE, "", 0);
-    clock_pass(2);
+    leave_lock_to_stranger(&bs, true);
+    resume(&bs, "");
     ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
-    clock_pass(60);
+    clock_pass(100);
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
     rbd_close(&bs);
+}
+
+/* The overlay was empty. QEMU aborts after a refusal. */
+TEST(rbd_base_is_not_refused_at_the_end_of_an_active_commit)
+{
+    BlockDriverState other = { 0 }, base = { 0 };
+
+    mapped_image();
+    open_two(&other, SHARED, &base);
+    CHECK_INT(attach(&base, SHARED, 0), 0);
+    clock_pass(0);
+    rbd.set_perm(&base, 0, SHARED);
+    CHECK_INT(attach(&base, ALONE, 0), 0);
+    close_two(&other, &base);
 }
 
 /* A mirror job ends so, and QEMU aborts after a refusal. The guest is paused, and has not written. */

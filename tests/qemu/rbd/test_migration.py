@@ -21,8 +21,6 @@ from lib.rbd import LAZY_CACHE, MIB, Served, exported, make, node, plain, snapsh
 from lib.rbd_lock import DEFAULT, EPERM, WATCH, Party, Scene, free_place
 from lib.virtio import Mix, QueueGuest, storm
 
-# The most that a takeover may take beyond the time that the cluster keeps a watch.
-MORE = 25
 # How soon somebody goes on who has nobody to wait for. It is tens of milliseconds; the rest is for a machine
 # that is busy.
 SOON = 5
@@ -423,25 +421,24 @@ def go_back(scene, source, target):
 
 @test()
 def source_continues_after_its_target_is_killed_before_its_first_write(t):
-    """An export shares its image, so the silent owner may as well be a frozen second writer."""
     with moving(t) as scene:
         source, target = moved(scene)
         wait_for(lambda: has_passed_on(scene), SOON, "the target taking the lock")
         begin = time.monotonic()
         go_back(scene, source, target)
-        source.wait_writes(1, WATCH + MORE)
+        source.wait_writes(1, WATCH / 2)
         t.note(f"the source writes again after {time.monotonic() - begin:.1f} s")
         source.wait_writes()
 
 
 @test()
-def target_killed_after_the_switch_over_keeps_the_lock_for_half_a_minute(t):
+def source_continues_after_its_target_has_written_and_is_killed(t):
     with moving(t) as scene:
         source, target = moved(scene)
         target.write().wait_writes()
         begin = time.monotonic()
         go_back(scene, source, target)
-        source.wait_writes(1, WATCH + MORE)
+        source.wait_writes(1, WATCH / 2)
         t.note(f"the source writes again after {time.monotonic() - begin:.1f} s")
         source.wait_writes()
 

@@ -94,6 +94,50 @@ def tool_does_not_roll_back_the_disk_of_a_vm_with_a_journal(t):
         compare(bytes(vm.works().content), exported(t), "the image")
 
 
+def start_job(daemon, kind):
+    daemon.add({"driver": "null-co", "node-name": "copy", "size": SIZE})
+    daemon.raw(f"blockdev-{kind}", {"job-id": "j", "device": "r", "target": "copy", "sync": "none"})
+
+
+@test(core=True)
+def exports_start_and_write_during_a_backup(t):
+    make_disk(t)
+    with Served(t) as first, Served(t) as idle:
+        first.write(0, b"a" * BLOCK)
+        start_job(idle.daemon, "backup")
+        with Served(t) as later:
+            for client in (later, first, idle):
+                client.write(0, b"b" * BLOCK)
+
+
+@test()
+def tool_does_not_overwrite_the_disk_of_a_vm_during_a_mirror_job(t):
+    make_disk(t)
+    with Vm(t, node(t)) as vm:
+        vm.attach().works()
+        start_job(vm, "mirror")
+        done = t.cell.run("qemu-io", "-f", "raw", "-c", "write 0 4k", url(t), cwd=t.work)
+        check(done.status == 1 and "is in use by client." in done.err, done)
+        compare(bytes(vm.works().content), exported(t), "the image")
+
+
+@test()
+def active_commit_ends_in_a_base_that_an_export_has(t):
+    make_disk(t)
+    t.img("create", "-q", "-f", "qcow2", t.path("top"), str(SIZE))
+    base = {"driver": "raw", "node-name": "base", "read-only": True}
+    file = node(t, **{"auto-read-only": True, "read-only": False})
+    with Served(t), Vm(t, {**base, "file": file}) as vm:
+        vm.command("stop")
+        top = {"driver": "file", "filename": t.path("top")}
+        vm.add({"driver": "qcow2", "node-name": "top", "backing": "base", "file": top})
+        vm.raw("device_add", {"driver": "virtio-blk-pci", "drive": "top"})
+        vm.raw("block-commit", {"job-id": "j", "device": "top"})
+        vm.wait_event("BLOCK_JOB_READY")
+        vm.raw("job-complete", {"id": "j"})
+        check_equal(vm.wait_event("BLOCK_JOB_COMPLETED").get("error"), None)
+
+
 @test()
 def source_of_a_migration_does_not_wait_for_its_killed_target(t):
     make_disk(t)

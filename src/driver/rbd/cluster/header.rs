@@ -128,8 +128,11 @@ impl Header {
         self.call_object(rq, &self.object, call).await
     }
 
-    /// As [`Self::call`], but fails in a full pool instead of waiting for space.
-    pub(crate) async fn call_if_space(&self, rq: &Request, call: &Call) -> Result<(), Errno> {
+    /// As [`Self::call`], but fails in a full pool unless it `may_wait` for space.
+    pub(crate) async fn try_call(&self, rq: &Request, call: &Call, may_wait: bool) -> Result<(), Errno> {
+        if may_wait {
+            return self.call(rq, call).await;
+        }
         self.send(rq, &self.pool, &self.object, |op| op.exec(call.class, call.method, &call.input)).await
     }
 

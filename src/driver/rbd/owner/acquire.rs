@@ -19,7 +19,6 @@ use crate::backend::rados::{Canceller, ReadOp};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::share;
 use crate::driver::rbd::error::{is_full, Error, Rival};
-use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
 use crate::driver::rbd::jobs::{Job, RETRY};
@@ -329,16 +328,7 @@ impl Owner {
         ));
     }
 
-    /// Changes the lock. In a full pool that may fail, unless it `may_wait`.
-    async fn call(&self, rq: &Request, call: &Call, may_wait: bool) -> Result<(), Errno> {
-        if may_wait {
-            self.header.call(rq, call).await
-        } else {
-            self.header.call_if_space(rq, call).await
-        }
-    }
-
-    /// Acquires the lock if it is free. `may_wait` is as in [`Owner::call`].
+    /// Acquires the lock if it is free. `may_wait` lets it wait in a full pool.
     async fn acquire_if_free(
         &self,
         rq: &Request,
@@ -348,7 +338,7 @@ impl Owner {
     ) -> Result<Next, Error> {
         self.transition(Event::Acquire);
         let call = lock::lock(&lock::auto_cookie(watch), lock::AUTO_TAG);
-        let result = match self.call(rq, &call, may_wait).await {
+        let result = match self.header.try_call(rq, &call, may_wait).await {
             Err(errno) if errno.is_denied() || is_full(errno) && !may_wait => return Err(errno.into()),
             Err(errno) if errno == Errno::EBUSY => return Ok(AGAIN),
             // An existing lock is held by exactly this client and watch.
@@ -384,7 +374,7 @@ impl Owner {
             holder: describe(owner),
             errno,
         })?;
-        match self.call(rq, &lock::break_lock(owner.entity, &owner.cookie), may_wait).await {
+        match self.header.try_call(rq, &lock::break_lock(owner.entity, &owner.cookie), may_wait).await {
             Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
             _ => Ok(true),
         }

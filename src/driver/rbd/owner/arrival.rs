@@ -62,7 +62,7 @@ impl Owner {
             if is_judged || !is_exclusive { self.header.lock_info(rq).await? } else { Info::default() };
         let is_other = |id: &ClientId| !self.header.is_own(id.instance);
         let owner = info.auto_owner().map(|owner| (owner.0, client_of(owner))).filter(|(_, id)| is_other(id));
-        if !is_judged && !is_exclusive && owner.is_none() {
+        if !is_judged && !is_exclusive && owner.is_none() && !self.policy().is_activating() {
             return Ok(None);
         }
         *self.other_owner.lock() = owner.map(|(owner, _)| describe(owner));
@@ -93,8 +93,8 @@ impl Owner {
         }
         let silent = || reply.timeouts.iter().copied().filter(is_other);
         self.policy().await_answers(silent().chain(owner.map(|(_, id)| id)));
-        if let Some(owner) = silent().find_map(|who| as_owner(&who)) {
-            let is_dead = self.policy().breaks_silent_owner();
+        if let Some((owner, id)) = owner.filter(|_| silent().any(|who| as_owner(&who).is_some())) {
+            let is_dead = self.policy().is_failed_target(id);
             let is_broken = is_dead && self.break_lock(rq, owner, &info, false).await?;
             return Ok(Some(if is_broken { Duration::ZERO } else { RETRY }));
         }

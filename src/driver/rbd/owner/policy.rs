@@ -23,8 +23,6 @@ use crate::driver::rbd::refusal::{Access, Writing};
 
 /// The time between two attempts of block status to acquire the lock, as in librbd.
 const STATUS_RETRY: Duration = Duration::from_secs(5);
-/// For how long an OSD keeps the watch of a client that was killed.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why this client wants the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,8 +159,10 @@ enum Activity {
     Opened,
     /// Another process may run the VM. With `had_lock` the node has released the lock for that process.
     Inactive { had_lock: bool },
-    /// The node has been inactive. If it had the lock before, its VM has `resumed` here at that time.
-    Activated { resumed: Option<Instant> },
+    /// The node is active again, and has yet to complete a roll call.
+    Activating,
+    /// The node has been inactive.
+    Activated,
 }
 
 /// What the policy depends on, and doesn't decide. `Owner::policy` brings it up to date.
@@ -203,12 +203,10 @@ pub(crate) struct Policy {
     /// See [`Policy::begin_for_writer`].
     begun: Option<Motive>,
     admission: Admission,
-    /// A roll call has found the node sharing the image with another client.
-    has_shared: bool,
     /// See [`Policy::lapse`].
     has_lapsed: bool,
-    /// The client that had last got the lock from this one at the lapse. It is no later writer.
-    peer: Option<u64>,
+    /// The client that has made a roll call while this node was the inactive source of a migration.
+    target: Option<u64>,
     /// See [`Policy::await_answers`].
     awaited: Option<Vec<ClientId>>,
     /// A present owner of the lock has taken it after a newcomer's first roll call.
@@ -398,17 +396,21 @@ impl Policy {
     /// the lock would have protected the disk from a rollback all along.
     pub(crate) fn activate(&mut self) -> bool {
         let Activity::Inactive { had_lock } = self.activity else { return false };
-        self.activity = Activity::Activated { resumed: had_lock.then(Instant::now) };
+        self.activity = Activity::Activating;
         self.motive = had_lock.then_some(Motive::Use).or(self.motive);
         had_lock
     }
 
-    /// Whether a silent owner counts as dead. Beside a source that has just resumed, it is the failed target.
+    /// Whether the node makes a roll call although nobody can refuse it: that names it to its source.
+    pub(super) fn is_activating(&self) -> bool {
+        self.activity == Activity::Activating
+    }
+
+    /// Whether a silent owner counts as dead: it is the target of a migration, and the VM continues here.
     // DIVERGES: librbd waits 30 s for a killed target that has written.
     // Test: `rbd_source_that_resumes_does_not_wait_for_the_watch_of_its_target`.
-    pub(super) fn breaks_silent_owner(&self) -> bool {
-        let Activity::Activated { resumed: Some(at) } = self.activity else { return false };
-        at.elapsed() < WATCH_TIMEOUT && self.wants_for_writer() && !self.shares()
+    pub(super) fn is_failed_target(&self, client: ClientId) -> bool {
+        self.target == Some(client.instance) && self.wants_for_writer()
     }
 
     /// Whether another process may run the VM now.
@@ -426,24 +428,26 @@ impl Policy {
         (self.has_written, self.activity) = (old.has_written, old.activity);
         (self.writing, self.committed, self.strongest) = (old.writing, old.committed, old.strongest);
         (self.admission, self.awaited) = (old.admission.clone(), old.awaited.clone());
-        self.has_shared = old.has_shared;
-        self.lapse();
+        self.lapse(None);
     }
 
     /// Prepares the permission to write. True if a roll call has to precede the answer to QEMU; with
     /// `exclusive` the claim makes it. A writer that shares is refused only when it changes data: a tool may
     /// leave its work to the owner.
     ///
-    /// With `-drive` a node shares until it gets its device. A migrated or running guest is never refused.
-    pub(crate) fn prepare_writer(&mut self, writing: Writing, is_vm_running: bool) -> bool {
+    /// With `-drive` a node shares until it gets its device. A migrated guest is never refused, nor is one
+    /// that a block job moves to this node: QEMU would abort.
+    pub(crate) fn prepare_writer(&mut self, writing: Writing) -> bool {
         let before = mem::replace(&mut self.writing, writing).max(self.strongest);
-        let is_new = match before {
-            Writing::None => !self.has_been_inactive(),
-            _ => writing > before && !self.facts.is_exclusive && self.is_tool(is_vm_running),
+        let is_new = match (before, self.committed, writing) {
+            _ if self.has_been_inactive() => false,
+            (Writing::None, ..) => true,
+            _ if self.facts.is_exclusive => false,
+            (_, Writing::None, Writing::Shared) => matches!(self.admission, Admission::Refused(_)),
+            _ => writing > before && self.committed == self.strongest && !self.has_written,
         };
         self.begun.take_if(|_| self.committed == Writing::None);
         if is_new {
-            self.has_shared = false;
             self.reset_admission();
         }
         is_new && writing == Writing::Alone && !self.facts.is_shared && !self.facts.is_exclusive
@@ -470,11 +474,6 @@ impl Policy {
 
     fn has_writer(&self) -> bool {
         self.writing != Writing::None
-    }
-
-    /// Whether the node's writer tolerates others. A backup job takes that back, although the others stay.
-    fn shares(&self) -> bool {
-        self.writing == Writing::Shared || self.has_shared || self.facts.is_shared
     }
 
     /// Whether a refusal of the permission to write would abort QEMU.
@@ -504,17 +503,16 @@ impl Policy {
 
     /// Asks for a new decision, as a later writer may have started without seeing this one. With `exclusive`
     /// that writer keeps the lock.
-    fn lapse(&mut self) {
+    fn lapse(&mut self, awaited: Option<Vec<ClientId>>) {
         if self.is_admitted() && self.has_had_writer() && !self.is_inactive() && !self.facts.is_exclusive {
-            self.reset_admission();
-            (self.has_lapsed, self.peer) = (true, self.promised_to);
+            (self.admission, self.awaited, self.has_lapsed) = (Admission::Due, awaited, true);
         }
     }
 
     /// Records that the watch is lost. A later writer blocklists only the owner of the lock.
     pub(crate) fn lose_watch(&mut self) {
-        if self.facts.state != State::Locked && !self.shares() {
-            self.lapse();
+        if self.facts.state != State::Locked {
+            self.lapse(None);
         }
     }
 
@@ -552,7 +550,6 @@ impl Policy {
         let has_client = |awaited: &Vec<ClientId>| awaited.iter().any(|id| id.instance == client.instance);
         let counts = is_owner || self.facts.is_exclusive || self.awaited.as_ref().is_none_or(has_client);
         match role {
-            _ if self.peer == Some(client.instance) => false,
             Role::Reader => false,
             Role::Writer => counts && (self.facts.is_exclusive || self.writing == Writing::Alone),
             Role::Alone | Role::Keeper => counts,
@@ -577,7 +574,9 @@ impl Policy {
         if matches!(self.admission, Admission::Due) {
             self.admission = Admission::Granted;
         }
-        self.has_shared |= self.writing == Writing::Shared && !earlier.is_empty();
+        if self.is_activating() {
+            (self.activity, self.target) = (Activity::Activated, None);
+        }
         self.earlier = self.withholds_lock().then_some(earlier);
     }
 
@@ -589,15 +588,26 @@ impl Policy {
         rival.into()
     }
 
+    /// Whether the node looks for a dead owner now and then. A writer that shares may miss the lock for good.
+    pub(crate) fn watches_owner(&self) -> bool {
+        self.takes_back() && self.misses() && self.writing == Writing::Alone && !self.facts.is_shared
+    }
+
     /// Whether the node takes the lock back when it is free.
     pub(crate) fn takes_back(&self) -> bool {
         self.writes() && !matches!(self.admission, Admission::Refused(_))
     }
 
-    /// The node's answer to a roll call.
-    pub(crate) fn answer_roll_call(&mut self) -> Role {
-        if !self.has_writer() {
-            self.lapse();
+    /// The node's answer to the roll call of another client.
+    pub(crate) fn answer_roll_call(&mut self, client: u64) -> Role {
+        if self.activity == (Activity::Inactive { had_lock: true }) {
+            self.target = Some(client);
+        } else if !self.has_writer() {
+            self.lapse(None);
+        } else if self.writing == Writing::Alone && self.facts.state != State::Locked && !self.is_activating()
+        {
+            // The caller waits only for the owner's answer. If this one comes too late, it takes the lock.
+            self.lapse(Some(Vec::new()));
         }
         if self.is_inactive() && !self.facts.is_exclusive {
             // Its VM may continue at any time, and must not notice another client's setting.
@@ -609,7 +619,6 @@ impl Policy {
         } else if self.writing == Writing::Alone && !self.facts.is_shared {
             Role::Alone
         } else {
-            self.has_shared = true;
             Role::Writer
         }
     }

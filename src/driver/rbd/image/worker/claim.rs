@@ -25,6 +25,8 @@ use crate::host::{qemu, Request};
 const HOT_PLUG_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before another attempt that no request waits for.
 const RETRY: Duration = Duration::from_secs(5);
+/// The time between two looks at another owner. Nobody notifies the death of a client.
+const OWNER_CHECK: Duration = Duration::from_secs(60);
 
 /// Prepares QEMU's permission to write. Main loop; for the node's first writer this blocks as [`wait`].
 ///
@@ -32,7 +34,7 @@ const RETRY: Duration = Duration::from_secs(5);
 /// As [`wait`]; then nothing is changed.
 pub(super) fn prepare(image: &Image, writing: Writing) -> Result<(), Error> {
     let (owner, is_vm_running) = (image.state.owner(), qemu::is_vm_running());
-    let is_judged = owner.policy().prepare_writer(writing, is_vm_running);
+    let is_judged = owner.policy().prepare_writer(writing);
     let begun = owner.policy().begin_for_writer();
     warn_if_unprotected(image);
     if is_judged {
@@ -92,6 +94,19 @@ pub(super) async fn arrive(rq: &Request, image: &Image) -> Result<(), Error> {
     let mut policy = owner.policy();
     if policy.takes_back() && policy.wants_for_writer() && policy.want_if_free() {
         owner.jobs.add(Job::AcquireOptional);
+    }
+    Ok(())
+}
+
+/// Runs [`Job::AcquireOptional`].
+///
+/// # Errors
+/// The librados error.
+pub(super) async fn acquire_optional(rq: &Request, image: &Image) -> Result<(), Error> {
+    let owner = image.state.owner();
+    image.lock.acquire_optional(rq).await.inspect_err(|error| retry(image, Job::AcquireOptional, error))?;
+    if owner.policy().watches_owner() {
+        owner.jobs.add_after(Job::Arrive, OWNER_CHECK);
     }
     Ok(())
 }

@@ -161,9 +161,7 @@ impl Worker {
                     claim::poll(image);
                     continue;
                 }
-                Job::AcquireOptional => {
-                    image.lock.acquire_optional(rq).await.inspect_err(|error| claim::retry(image, job, error))
-                }
+                Job::AcquireOptional => claim::acquire_optional(rq, image).await,
                 Job::Poll => {
                     self.poll();
                     continue;

@@ -112,8 +112,9 @@ impl Watcher for Notifications {
                 }
             }
             Message::Unquiesce(request) => owner.jobs.unquiesce(request),
+            Message::RollCall if owner.header.is_own(client) => {}
             Message::RollCall => {
-                let role = owner.policy().answer_roll_call();
+                let role = owner.policy().answer_roll_call(client);
                 if let Some(result) = role.answer() {
                     ack.send(encode_response(result));
                 }
