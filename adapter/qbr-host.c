@@ -158,6 +158,25 @@ bool GRAPH_RDLOCK qbr_host_bs_is_draining(BlockDriverState *bs)
     return qatomic_read(&bs->quiesce_counter) > 0;
 }
 
+bool GRAPH_RDLOCK qbr_host_bs_is_in_backup(BlockDriverState *bs)
+{
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        BlockDriverState *parent = edge->klass->parent_is_bds ? edge->opaque : NULL;
+
+        if (!parent || !parent->drv) {
+            continue;
+        }
+        /* The filter's other child is the target. */
+        if (!strcmp(parent->drv->format_name, "copy-before-write") ? edge->role & BDRV_CHILD_FILTERED
+                                                                   : qbr_host_bs_is_in_backup(parent)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* QEMU updates the permissions of all parents before those of a node. */
 uint64_t GRAPH_RDLOCK qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t shared)
 {

@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 35u
+#define QBR_HOST_VERSION 36u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -127,6 +127,11 @@ QBR_HOST_API bool qbr_host_bs_is_writable(BlockDriverState *bs);
  * Whether a drain of the node, or of a node above it, has begun and not ended. Only in a request of the node.
  */
 QBR_HOST_API bool qbr_host_bs_is_draining(BlockDriverState *bs);
+/*
+ * Whether the node, or a node above it, is the source of a backup. QEMU then allows no write that bypasses
+ * the backup's filter. Only in a request of the node.
+ */
+QBR_HOST_API bool qbr_host_bs_is_in_backup(BlockDriverState *bs);
 
 /*
  * The permissions @shared, but with QBR_PERM_WRITE as the devices, exports and formats above the node share

@@ -419,7 +419,9 @@ pub unsafe extern "C" fn qbr_gluster_co_block_status(
 ) -> c_int {
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
         let range = ByteRange::new(offset, bytes)?;
-        let status = state.block_status(rq, mode & QBR_WANT_ZERO != 0, range).await?;
+        // SAFETY: the block layer passes a valid node.
+        let is_in_backup = unsafe { arg::bs(bs) }?.is_in_backup();
+        let status = state.block_status(rq, mode & QBR_WANT_ZERO != 0, range, is_in_backup).await?;
         // SAFETY: the block layer passes valid out-parameters.
         Ok(unsafe { out::BlockStatus { pnum, map, file }.set(bs, offset, status.bytes, status.zero) })
     };

@@ -122,6 +122,13 @@ impl Bs {
         unsafe { raw::qbr_host_bs_is_draining(self.0.as_ptr()) }
     }
 
+    /// Whether the node, or a node above it, is the source of a backup. Only in a request.
+    #[must_use]
+    pub fn is_in_backup(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_bs_is_in_backup(self.0.as_ptr()) }
+    }
+
     /// The permissions `shared`, but with that to write as the node's users share it, without any filters.
     /// Only while QEMU checks or sets the node's permissions.
     #[must_use]

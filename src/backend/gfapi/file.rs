@@ -25,18 +25,19 @@ use super::last_hole::{LastHole, Moment};
 use super::missed::{self, Missed};
 use super::own_times::LastWriter;
 use super::position::Position;
+use super::seekers::Seekers;
 use super::spares::Spare;
 use super::state::{State, Unblock, DISCONNECTED};
 use super::transfer::{Operation, Transfer, Vector};
 use super::translator;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{spawn_blocking, Mutex, Request, RwLock, WriteGuard};
+use crate::host::{spawn_blocking, Mutex, ReadGuard, Request, RwLock, WriteGuard};
 use crate::invariant::OrBroken;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
-    glfs_dup, glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_pwritev, glfs_zerofill,
+    glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_pwritev, glfs_zerofill,
 };
 
 /// The name of the seek call in errors.
@@ -66,16 +67,15 @@ pub enum Source<'a> {
 /// An open file.
 ///
 /// # Invariants
-/// `fd`, `retired` and `seeker` are valid until `close` or drop. Operations in flight hold their own
+/// `fd` and `retired` are valid until `close` or drop. Operations in flight hold their own
 /// reference to `fd` inside the library.
 #[derive(Debug)]
 pub struct File {
     fd: Mutex<NonNull<glfs_fd>>,
     /// The earlier values of `fd`, which calls in flight may still use.
     retired: Mutex<Vec<NonNull<glfs_fd>>>,
-    /// A duplicate of the first `fd`, used only for seeks: `glfs_lseek` returns the descriptor's position,
-    /// which every read and write moves when it completes. On the bricks, both are the same descriptor.
-    seeker: Option<Mutex<NonNull<glfs_fd>>>,
+    /// Duplicates of the first `fd`.
+    seekers: Option<Seekers>,
     /// The flags of `open(2)` for another descriptor.
     flags: i32,
     position: Position,
@@ -119,10 +119,7 @@ impl File {
         }
         let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path, flags);
         // SAFETY: `fd` is valid (type invariant).
-        let seeker =
-            connection.volume()?.descriptor("glfs_dup", || unsafe { glfs_dup(file.fd().as_ptr()) })?;
-        // INVARIANT: the descriptor is new, and only this file has it.
-        file.seeker = Some(Mutex::new(seeker));
+        file.seekers = Some(unsafe { Seekers::new(connection.volume()?, file.fd()) }?);
         if connection.was_idle() {
             file.check_unchanged()?;
         }
@@ -159,7 +156,7 @@ impl File {
         Self {
             fd: Mutex::new(fd),
             retired: Mutex::default(),
-            seeker: None,
+            seekers: None,
             flags: flags & (libc::O_ACCMODE | libc::O_DIRECT),
             position: Position::new(),
             known_length: AtomicI64::new(0),
@@ -349,7 +346,7 @@ impl File {
         self.state.durability.lose(errno);
     }
 
-    /// Takes the lock that [`File::seek`] and [`File::zero`] need on a file with concurrent requests.
+    /// Takes the lock that [`File::zero`] and [`File::truncate`] need on a file with concurrent requests.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -357,8 +354,21 @@ impl File {
         self.position.lock(request).await
     }
 
-    /// Searches for data or a hole from `offset` on, and returns its offset in bytes. Searches of one file
-    /// are serialised.
+    /// Takes that lock for [`File::seek`]. Searches don't disturb each other.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub async fn share_position(&self, request: &Request) -> Result<ReadGuard<'_, ()>, Errno> {
+        self.position.share_with_searches(request).await
+    }
+
+    /// A counter that grows when this process begins to change the file, and when it has written.
+    #[must_use]
+    pub fn changes(&self) -> u64 {
+        self.state.changes_by_all()
+    }
+
+    /// Searches for data or a hole from `offset` on, and returns its offset in bytes.
     ///
     /// # Errors
     /// `ENXIO` if there is no data from `offset` on; `ESTALE` if the client searches the old copy of a file
@@ -428,20 +438,16 @@ impl File {
         self.search(offset, Target::Data)
     }
 
-    /// Calls `glfs_lseek` on the descriptor for seeks.
+    /// Calls `glfs_lseek` on a descriptor for seeks.
     fn search(&self, offset: i64, target: Target) -> Result<i64, Error> {
         let whence = match target {
             Target::Data => libc::SEEK_DATA,
             Target::Hole => libc::SEEK_HOLE,
         };
-        let seeker = self.seeker.as_ref().ok_or(Error { op: LSEEK, errno: Errno::ENOTSUP })?;
-        let fd = seeker.lock();
-        // SAFETY: the descriptor is valid (type invariant). No other thread moves its position while the
-        // mutex is held.
-        let result =
-            self.connection.volume()?.call(LSEEK, || unsafe { glfs_lseek(fd.as_ptr(), offset, whence) });
-        drop(fd);
-        result
+        let seekers = self.seekers.as_ref().ok_or(Error { op: LSEEK, errno: Errno::ENOTSUP })?;
+        let volume = self.connection.volume()?;
+        // SAFETY: `Seekers::with` lends a valid descriptor.
+        seekers.with(volume, |fd| volume.call(LSEEK, || unsafe { glfs_lseek(fd.as_ptr(), offset, whence) }))
     }
 
     /// The current time and count of changes.
@@ -864,14 +870,14 @@ impl Unblock for File {
 impl Drop for File {
     fn drop(&mut self) {
         let spares = self.state.spares.remove(true).into_iter().map(|spare| spare.fd);
-        let mut seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
+        let mut seekers = self.seekers.take().map(Seekers::into_descriptors).unwrap_or_default();
         let mut retired = std::mem::take(&mut *self.retired.lock());
         if !retired.is_empty() {
-            retired.extend(seeker.take());
+            retired.append(&mut seekers);
         }
         // SAFETY: no descriptor is used again.
         let mut closed =
-            unsafe { close(&self.connection, &self.state, spares.chain(seeker).chain([self.fd()])) };
+            unsafe { close(&self.connection, &self.state, spares.chain(seekers).chain([self.fd()])) };
         // These come last, as only the first close of a file reports its lost writes.
         // SAFETY: as above. Their error is the one that has retired them.
         drop(unsafe { close_unrecorded(&self.connection, retired.into_iter()) });

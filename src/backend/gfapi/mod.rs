@@ -21,6 +21,7 @@ mod own_times;
 mod position;
 mod reaper;
 mod registry;
+mod seekers;
 mod server;
 mod sessions;
 mod spares;

@@ -33,6 +33,12 @@ impl Position {
         self.gate.try_write().filter(|_| self.zerofills.try_write().is_some())
     }
 
+    /// Takes the lock for a search.
+    pub(super) async fn share_with_searches(&self, request: &Request) -> Result<ReadGuard<'_, ()>, Errno> {
+        let guard = self.gate.read(request).await?;
+        self.wait_for_zerofills(request).await.map(|()| guard)
+    }
+
     /// Takes the lock for a zerofill, if the bricks perform them one at a time.
     pub(super) async fn share_with_zerofills(&self, request: &Request) -> Result<ReadGuard<'_, ()>, Errno> {
         let _gate = match self.gate.try_write() {

@@ -19,10 +19,12 @@ mod io;
 mod keeper;
 mod open;
 mod resize;
+mod search;
 mod sectors;
 mod state;
 mod status;
 mod unflushed;
+mod walk;
 mod writer;
 mod zeroes;
 

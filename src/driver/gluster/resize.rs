@@ -66,11 +66,9 @@ impl Gluster {
 
     async fn truncate_once(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
-        // Full preallocation uses zerofills, which move the descriptor's position.
-        let _guard = match truncate.preallocation {
-            Preallocation::Full => Some(self.file.lock_position(rq).await?),
-            Preallocation::Off | Preallocation::Falloc => None,
-        };
+        // Full preallocation uses zerofills, which move the descriptor's position. And no search may find the
+        // file shorter than it was.
+        let _guard = self.file.lock_position(rq).await?;
         let length = spawn_blocking(rq, move || {
             let old = file.length()?;
             let length = fitting(old, truncate.length, alignment, truncate.exact)?;

@@ -3,11 +3,12 @@
 
 //! The state of an open gluster node.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 
 use super::error::Error;
 use super::options::Options;
+use super::search::Searches;
 use super::writer::Writer;
 use crate::backend::gfapi::File;
 use crate::errno::{Errno, ToErrno};
@@ -48,9 +49,7 @@ pub struct Gluster {
     /// Whether the last write had FUA. Discards have no FUA flag, and a guest without a write cache never
     /// flushes them. So the node syncs each discard while this is set.
     pub(super) is_write_through: AtomicBool,
-    /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of
-    /// date.
-    pub(super) data_after_hole: AtomicI64,
+    pub(super) searches: Searches,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,
     pub(super) stats: Stats,
@@ -87,7 +86,7 @@ impl Gluster {
             alignment,
             access,
             is_write_through: AtomicBool::new(false),
-            data_after_hole: AtomicI64::new(-1),
+            searches: Searches::new(),
             is_loss_reported: AtomicBool::new(false),
             stats,
         }
@@ -141,6 +140,8 @@ impl Gluster {
     /// Says whether QEMU's permissions allow other writers from now on.
     pub fn set_shared(&self, is_shared: bool) {
         self.writer.set_shared(is_shared);
+        // A backup may begin, for which no earlier hole counts.
+        self.searches.forget();
     }
 
     /// The request alignment, in bytes.

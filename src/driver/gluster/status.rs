@@ -3,12 +3,11 @@
 
 //! Length, size on disk, block status and activation. No query of the monitor waits long for a server.
 
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use super::error::Error;
 use super::state::Gluster;
-use crate::backend::gfapi::{File, Target};
+use super::walk::Extent;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{spawn_blocking, Request};
 use crate::range::ByteRange;
@@ -42,6 +41,9 @@ impl Gluster {
     /// # Errors
     /// The server's.
     pub async fn activate(&self, rq: &Request) -> Result<(), Error> {
+        self.searches.forget();
+        // No search from before the activation may end after it.
+        let _position = self.file.lock_position(rq).await?;
         let file = Arc::clone(&self.file);
         Ok(spawn_blocking(rq, move || file.invalidate()).await??)
     }
@@ -56,7 +58,8 @@ impl Gluster {
 
     /// Whether a range is data or zeroes.
     ///
-    /// Reports data without `want_zero`, and where the library can't tell.
+    /// Reports data without `want_zero`, and where the library can't tell. `is_in_backup` says that a backup
+    /// of the node runs.
     ///
     /// # Errors
     /// `ENOMEDIUM` once acknowledged writes may be lost; `ENOMEM`. A failed search is no error: the range
@@ -66,72 +69,24 @@ impl Gluster {
         rq: &Request,
         want_zero: bool,
         range: ByteRange,
+        is_in_backup: bool,
     ) -> Result<BlockStatus, Error> {
         self.check_usable()?;
         let data = BlockStatus { bytes: range.bytes(), zero: false };
         if !want_zero || range.is_empty() {
             return Ok(data);
         }
-        let extent = match self.writer.read(rq, async || self.search(rq, range.offset()).await).await {
+        let find = async || Ok(self.searches.find(rq, &self.file, range, is_in_backup).await?);
+        let extent = match self.writer.read(rq, find).await {
             Err(error) if error.errno() == Errno::ENOMEM => return Err(error),
-            extent => extent.unwrap_or(Extent::Unknown),
+            extent => extent.unwrap_or(None),
         };
         Ok(match extent {
-            Extent::Unknown => data,
-            Extent::Data(end) => aligned(end, range, self.alignment, false),
-            Extent::Hole(Some(end)) => aligned(end, range, self.alignment, true),
-            Extent::Hole(None) => BlockStatus { bytes: range.bytes(), zero: true },
+            None => data,
+            Some(Extent::Data(end)) => aligned(end, range, self.alignment, false),
+            Some(Extent::Hole(i64::MAX)) => BlockStatus { bytes: range.bytes(), zero: true },
+            Some(Extent::Hole(end)) => aligned(end, range, self.alignment, true),
         })
-    }
-
-    /// Asks the server what begins at `offset`.
-    async fn search(&self, rq: &Request, offset: i64) -> Result<Extent, Error> {
-        let file = Arc::clone(&self.file);
-        // Take the lock before the thread: a server that doesn't answer then ties up only one thread for a
-        // node's queries.
-        let _position = self.file.lock_position(rq).await?;
-        // A caller that walks through the image asks next about the end of the last hole, where data is known
-        // to begin.
-        let known_data = self.data_after_hole.load(Ordering::Relaxed) == offset;
-        let extent = spawn_blocking(rq, move || find_extent(&file, offset, known_data)).await?;
-        if let Extent::Hole(Some(end)) = extent {
-            self.data_after_hole.store(end, Ordering::Relaxed);
-        }
-        Ok(extent)
-    }
-}
-
-/// The data or the hole that begins at an offset, with its end offset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Extent {
-    Data(i64),
-    /// `None` if the hole reaches to the end of the file, or the offset is beyond the end.
-    Hole(Option<i64>),
-    Unknown,
-}
-
-/// Asks the server what begins at `offset`. Blocks.
-///
-/// `known_data` says that there was data at `offset` a moment ago, which saves one seek. If the data is gone,
-/// the seek for a hole shows it.
-fn find_extent(file: &File, offset: i64, known_data: bool) -> Extent {
-    if known_data {
-        if let Ok(hole) = file.seek(offset, Target::Hole) {
-            if hole > offset {
-                return Extent::Data(hole);
-            }
-        }
-    }
-    match file.seek(offset, Target::Data) {
-        Err(error) if error.errno() == Errno::ENXIO => Extent::Hole(None),
-        Ok(data) if data > offset => Extent::Hole(Some(data)),
-        Ok(data) if data == offset => match file.seek(offset, Target::Hole) {
-            Ok(hole) if hole > offset => Extent::Data(hole),
-            // The server reports both data and a hole at `offset`, or the seek has failed.
-            Ok(_) | Err(_) => Extent::Unknown,
-        },
-        // Old servers can answer with an offset before the one asked for.
-        Ok(_) | Err(_) => Extent::Unknown,
     }
 }
 

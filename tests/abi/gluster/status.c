@@ -6,6 +6,7 @@
 
 #include <pthread.h>
 
+#include "../host/clock.h"
 #include "../host/thread.h"
 
 #define DATA (QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID)
@@ -452,6 +453,202 @@ TEST(block_status_with_direct_access_is_in_whole_sectors)
     check_status(&bs, QBR_WANT_ZERO, 8192, 2048, DATA, 2048);
     gluster.close(&bs);
 }
+
+/* --- Walks ---------------------------------------------------------------------------------------------- */
+
+/* Each extent of this image is a hole, and one piece of data. */
+#define EXTENTS 200
+#define HOLE (7 * FAKE_PIECE)
+#define EXTENT (HOLE + FAKE_PIECE)
+
+static void open_aged(BlockDriverState *bs)
+{
+    fake_image(IMAGE, EXTENTS * EXTENT);
+    for (int64_t at = 0; at < EXTENTS * EXTENT; at += EXTENT) {
+        fake_image_fill(IMAGE, at + HOLE, FAKE_PIECE);
+    }
+    node_open_ok(bs, IMAGE_URI, QBR_O_RDWR);
+}
+
+/* Asks for the status of these extents. After each the searches ahead end. */
+static void walk(BlockDriverState *bs, int64_t first, int64_t end)
+{
+    for (int64_t at = first * EXTENT; at < end * EXTENT; at += EXTENT) {
+        check_status(bs, QBR_WANT_ZERO, at, EXTENT, ZERO, HOLE);
+        check_status(bs, QBR_WANT_ZERO, at + HOLE, FAKE_PIECE, DATA, FAKE_PIECE);
+        clock_pass(0);
+    }
+}
+
+TEST(block_status_of_a_walk_finds_the_data_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    open_aged(&bs);
+    walk(&bs, 0, 2);
+    for (int64_t at = 2 * EXTENT; at < EXTENTS * EXTENT; at += EXTENT) {
+        check_status(&bs, QBR_WANT_ZERO, at, EXTENT, ZERO, HOLE);
+        clock_pass(0);
+        fake_close_gate(FAKE_LSEEK);
+        check_status(&bs, QBR_WANT_ZERO, at + HOLE, FAKE_PIECE, DATA, FAKE_PIECE);
+        fake_open_gate(FAKE_LSEEK);
+    }
+    CHECK(fake_count(FAKE_LSEEK) < 3.3 * EXTENTS);
+    gluster.close(&bs);
+    CHECK_INT(fake_open_files(), 0);
+}
+
+TEST(block_status_of_a_walk_sees_what_another_client_writes_ahead_of_it)
+{
+    BlockDriverState bs = { .in_backup = true };
+
+    open_aged(&bs);
+    walk(&bs, 0, 4);
+    fake_image_fill(IMAGE, 4 * EXTENT + FAKE_PIECE, FAKE_PIECE);
+    check_status(&bs, QBR_WANT_ZERO, 4 * EXTENT, EXTENT, ZERO, FAKE_PIECE);
+    check_status(&bs, QBR_WANT_ZERO, 4 * EXTENT + FAKE_PIECE, EXTENT, DATA, FAKE_PIECE);
+    gluster.close(&bs);
+}
+
+TEST(block_status_of_a_walk_sees_a_discard_ahead_of_it)
+{
+    BlockDriverState bs = { 0 };
+    struct request discard = { .op = OP_DISCARD, .bs = &bs, .offset = 4 * EXTENT, .bytes = EXTENT };
+
+    open_aged(&bs);
+    walk(&bs, 0, 4);
+    CHECK_INT(request_run(discard), 0);
+    check_status(&bs, QBR_WANT_ZERO, 4 * EXTENT + HOLE, EXTENT, ZERO, EXTENT);
+    gluster.close(&bs);
+}
+
+/* Leaves a walk whose searches ahead wait for the server. */
+static void walk_until_silence(BlockDriverState *bs)
+{
+    open_aged(bs);
+    walk(bs, 0, 2);
+    check_status(bs, QBR_WANT_ZERO, 2 * EXTENT, EXTENT, ZERO, HOLE);
+    clock_pass(0);
+    fake_close_gate(FAKE_LSEEK);
+    for (unsigned asked = fake_count(FAKE_LSEEK), next = 2; fake_count(FAKE_LSEEK) == asked; next++) {
+        check_status(bs, QBR_WANT_ZERO, next * EXTENT + HOLE, FAKE_PIECE, DATA, FAKE_PIECE);
+        clock_pass(0);
+    }
+}
+
+/* The fake library takes a search behind the end for a violation. */
+TEST(shrink_waits_for_the_searches_ahead)
+{
+    BlockDriverState bs = { 0 };
+    struct request *shrink;
+
+    walk_until_silence(&bs);
+    shrink =
+        request_start(loop_default(), (struct request) { .op = OP_TRUNCATE, .bs = &bs, .offset = EXTENT });
+    clock_pass(0);
+    fake_open_gate(FAKE_LSEEK);
+    CHECK_INT(request_finish(shrink), 0);
+    clock_pass(0);
+    gluster.close(&bs);
+}
+
+TEST(close_does_not_wait_for_searches_ahead_that_get_no_answer)
+{
+    BlockDriverState bs = { 0 };
+    unsigned asked;
+
+    walk_until_silence(&bs);
+    asked = fake_count(FAKE_LSEEK);
+    gluster.close(&bs);
+    fake_open_gate(FAKE_LSEEK);
+    fake_wait_for_no_file();
+    CHECK_INT(fake_count(FAKE_LSEEK), asked);
+}
+
+TEST(block_status_of_a_walk_is_right_without_searches_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    open_aged(&bs);
+    walk(&bs, 0, 1);
+    threads_run_out(true);
+    walk(&bs, 1, 10);
+    threads_run_out(false);
+    gluster.close(&bs);
+}
+
+/* Another client writes to the second piece of a hole after a query for the first. */
+static void write_behind_a_query(BlockDriverState *bs)
+{
+    open_aged(bs);
+    check_status(bs, QBR_WANT_ZERO, 0, FAKE_PIECE, ZERO, HOLE);
+    fake_image_fill(IMAGE, FAKE_PIECE, FAKE_PIECE);
+}
+
+static void check_second_piece_is_data(BlockDriverState *bs)
+{
+    check_status(bs, QBR_WANT_ZERO, FAKE_PIECE, FAKE_PIECE, DATA, FAKE_PIECE);
+    gluster.close(bs);
+}
+
+TEST(block_status_of_the_rest_of_a_hole_sees_another_clients_write)
+{
+    BlockDriverState bs = { 0 };
+
+    write_behind_a_query(&bs);
+    check_second_piece_is_data(&bs);
+}
+
+TEST(block_status_in_a_backup_searches_a_hole_once)
+{
+    BlockDriverState bs = { .in_backup = true };
+
+    open_aged(&bs);
+    for (int64_t at = 0; at < HOLE; at += FAKE_PIECE) {
+        check_status(&bs, QBR_WANT_ZERO, at, FAKE_PIECE, ZERO, HOLE - at);
+    }
+    CHECK_INT(fake_count(FAKE_LSEEK), 1);
+    gluster.close(&bs);
+}
+
+TEST(block_status_in_a_second_backup_sees_a_write_from_before_its_start)
+{
+    BlockDriverState bs = { .in_backup = true };
+
+    write_behind_a_query(&bs);
+    qbr_gluster_set_perm(&bs, 0, 0);
+    check_second_piece_is_data(&bs);
+}
+
+TEST(block_status_in_a_backup_sees_a_write_from_before_an_activation)
+{
+    BlockDriverState bs = { .in_backup = true };
+
+    write_behind_a_query(&bs);
+    request_run((struct request) { .op = OP_INVALIDATE, .bs = &bs });
+    check_second_piece_is_data(&bs);
+}
+
+TEST(block_status_in_a_backup_sees_a_write_that_was_in_flight_during_the_search)
+{
+    BlockDriverState bs = { .in_backup = true };
+    QEMUIOVector *qiov = qiov_flat(FAKE_PIECE);
+    struct request *write;
+
+    open_aged(&bs);
+    fake_mode(FAKE_WHEN_RELEASED);
+    write = request_start(loop_default(), (struct request) {
+        .op = OP_WRITE, .bs = &bs, .offset = FAKE_PIECE, .bytes = FAKE_PIECE, .qiov = qiov });
+    fake_wait_for_held(1);
+    check_status(&bs, QBR_WANT_ZERO, 0, FAKE_PIECE, ZERO, HOLE);
+    fake_mode(FAKE_ON_THREAD);
+    CHECK(fake_release(0));
+    CHECK_INT(request_finish(write), 0);
+    check_second_piece_is_data(&bs);
+    qiov_free(qiov);
+}
+
+/* --- Length and size on disk ---------------------------------------------------------------------------- */
 
 TEST(getlength_works_in_a_coroutine_and_in_the_main_loop)
 {

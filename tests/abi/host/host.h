@@ -79,6 +79,8 @@ struct BlockDriverState {
     bool inactive;
     /* A drain waits for its requests. */
     _Atomic bool draining;
+    /* It is the source of a backup. */
+    bool in_backup;
     /* Its length, if it isn't that of its first child. */
     int64_t length;
     /*

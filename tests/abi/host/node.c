@@ -86,6 +86,11 @@ bool qbr_host_bs_is_draining(BlockDriverState *bs)
     return bs->draining;
 }
 
+bool qbr_host_bs_is_in_backup(BlockDriverState *bs)
+{
+    return bs->in_backup;
+}
+
 /* Requests of other loops go on, unlike in QEMU: the driver has to keep them away itself, too. */
 void qbr_host_bs_drained_begin(BlockDriverState *bs)
 {

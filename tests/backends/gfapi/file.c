@@ -47,11 +47,16 @@ bool fake_has_operations(const struct glfs *fs)
  * Where the bricks' file system can't fill a range with zeroes, a brick sets the position of its descriptor
  * and writes there. A search sets it, too.
  */
-void fake_begin_move(struct glfs_fd *fd)
+static void check_position(bool is_disturbed)
 {
-    if (fd->first->moving) {
+    if (is_disturbed) {
         fake_violate("zeroes were written beside zeroes or a search: bricks may put them in a wrong place");
     }
+}
+
+void fake_begin_move(struct glfs_fd *fd)
+{
+    check_position(fd->first->moving || fd->first->searches);
     fd->first->moving++;
 }
 
@@ -254,7 +259,8 @@ off_t glfs_lseek(struct glfs_fd *fd, off_t offset, int whence)
     if (whence != SEEK_END && offset >= fake_seek_in(fd->image, 0, SEEK_END)) {
         fake_violate("a search began at the end of a file: a dispersed volume may lose writes then");
     }
-    fake_begin_move(fd);
+    check_position(fd->first->moving);
+    fd->first->searches++;
     found = fake_seek_in(fd->image, offset, whence);
     if (found >= 0) {
         fd->offset = found;
@@ -262,7 +268,7 @@ off_t glfs_lseek(struct glfs_fd *fd, off_t offset, int whence)
     fake_release_lock();
     fake_begin(FAKE_LSEEK_ANSWER);
     fake_acquire();
-    fake_end_move(fd);
+    fd->first->searches--;
     /* The library answers with the position, whoever has moved it meanwhile. */
     return end(found < 0 ? found : fd->offset);
 }

@@ -43,7 +43,7 @@ struct glfs_fd {
     struct glfs_fd *first;
     unsigned descriptors;
     /* Calls under way that may move the position of the bricks' descriptor, which all of them share. */
-    unsigned moving;
+    unsigned moving, searches;
     bool closed;
     unsigned in_flight;
 };
