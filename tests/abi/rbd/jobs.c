@@ -2,6 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* What makes imports and exports quick. */
 
+#include "../host/clock.h"
 #include "map.h"
 #include "template.h"
 
@@ -131,4 +132,81 @@ TEST(rbd_reader_with_a_mib_in_flight_gets_nothing_read_ahead)
     rbd_close(&bs);
     qiov_free(all);
     qiov_free(small);
+}
+
+/* --- Scans ---------------------------------------------------------------------------------------------- */
+
+/* An object of the scanned image, and a read that is too long for a usual block. */
+#define MIB ((int64_t)1 << 20)
+#define PIECE (MIB / 2)
+
+/* The node has a lease. */
+static void open_scanned(BlockDriverState *bs)
+{
+    ceph_configure("rbd_readahead_max_bytes", "524288");
+    ceph_image(IMAGE, 4 * MIB, 20, MAPPED | CEPH_FAST_DIFF);
+    mapped_open(bs);
+    CHECK_INT(rbd_write_at(bs, MIB, MIB, MIB), 0);
+    CHECK_INT(rbd_write_at(bs, 2 * MIB, MIB, 2 * MIB), 0);
+    CHECK_INT(rbd_flush(bs), 0);
+    for (unsigned i = 0; i < 10; i++) {
+        check_image(bs, 0, 512, 0);
+        clock_pass(0);
+    }
+    ceph_log_clear();
+}
+
+static void ask_status(BlockDriverState *bs, int64_t offset, int64_t bytes)
+{
+    int64_t pnum;
+    struct rbd_request status = { .op = R_STATUS, .bs = bs, .mode = QBR_WANT_ZERO, .pnum = &pnum };
+
+    status.offset = offset, status.bytes = bytes;
+    CHECK_INT(rbd_run(status), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
+}
+
+static void read_pieces(BlockDriverState *bs, int64_t start, int64_t end)
+{
+    for (int64_t at = start; at < end; at += PIECE) {
+        check_image(bs, at, PIECE, at);
+    }
+}
+
+TEST(rbd_scan_of_data_reads_each_object_once)
+{
+    BlockDriverState bs = { 0 };
+
+    open_scanned(&bs);
+    ask_status(&bs, MIB, 3 * MIB);
+    read_pieces(&bs, MIB, 3 * MIB);
+    CHECK_INT(ceph_log_count("read rbd_data."), 2);
+    rbd_close(&bs);
+}
+
+/* An NBD server asks before each read. */
+TEST(rbd_status_of_less_than_an_object_begins_no_scan)
+{
+    BlockDriverState bs = { 0 };
+
+    open_scanned(&bs);
+    ask_status(&bs, MIB, PIECE);
+    read_pieces(&bs, MIB, MIB + PIECE);
+    CHECK_INT(ceph_log_count("+1048576"), 0);
+    CHECK_INT(ceph_log_count("+524288"), 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_scan_reads_what_was_written_since_its_fetch)
+{
+    BlockDriverState bs = { 0 };
+
+    open_scanned(&bs);
+    ask_status(&bs, MIB, 3 * MIB);
+    read_pieces(&bs, MIB, MIB + PIECE);
+    CHECK_INT(ceph_log_count("+1048576"), 1);
+    CHECK_INT(rbd_write_at(&bs, 2 * MIB - BLOCK, BLOCK, 7), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
+    check_image(&bs, MIB + PIECE, PIECE - BLOCK, MIB + PIECE);
+    check_image(&bs, 2 * MIB - BLOCK, BLOCK, 7);
+    rbd_close(&bs);
 }

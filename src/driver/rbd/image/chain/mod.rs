@@ -53,7 +53,7 @@ use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
 use crate::invariant::OrBroken;
 use crate::iov::{ReadMemory, Span};
 use crate::range::{ByteRange, Exact};
-use caches::{ReadCaches, Source, View};
+use caches::{ReadCaches, Scan, Source, View};
 use existence::ExistenceCache;
 use read::{Context, Existence, Outcome, OwnObjects, Reader};
 use refused::Refused;
@@ -76,6 +76,7 @@ pub(super) struct Chain {
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
     caches: ReadCaches,
+    scan: Scan,
     /// Bounce buffers of reads. A request takes them last: while it has one it only waits for the cluster.
     buffers: Pool<Buffer>,
 }
@@ -133,6 +134,7 @@ impl Chain {
             refused: Arc::default(),
             existence: ExistenceCache::default(),
             unlocked_map: UnlockedMap::default(),
+            scan: Scan::default(),
             buffers: Pool::default(),
         }
     }
@@ -262,7 +264,7 @@ impl Chain {
             Own { chain: self, snapshot_map: map.as_deref(), may_predict: true, has_unconfirmed_hole: false };
         let (data, part) = (self.state.data(), Part { depth: 0, range, at: 0 });
         let tenure = if config.reads_own_data_ahead { self.state.tenure() } else { None };
-        let view = View { state: &self.state, config, tenure };
+        let view = View { state: &self.state, config, tenure, is_scan: self.scan.read(range) };
         // Nearly every read is one operation that brings all bytes. So a reader is only set up after that
         // first round.
         let is_plain = |first: &ObjectRange| {
@@ -323,7 +325,7 @@ impl Chain {
         is_raw: bool,
     ) -> Result<Vec<Range<usize>>, Error> {
         let config = self.state.config();
-        let view = View { state: &self.state, config: &config, tenure: None };
+        let view = View { state: &self.state, config: &config, tenure: None, is_scan: false };
         let context = Context { view, caches: &self.caches, is_guests: false };
         let walk = ancestry.walk(self.state.data());
         let mut reader = Reader::new(
@@ -472,6 +474,9 @@ impl Chain {
             if needs_stats { status::by_pieces(layout, range, find).await? } else { find(range).await? };
         if let Some(parents) = ancestry.parents.as_ref().filter(|_| found.zero && parent_lacks_object) {
             parents.revalidate_briefly(rq).await?;
+        }
+        if !found.zero {
+            self.scan.begin(range.truncate(found.bytes), layout.object_size());
         }
         Ok((found, sources))
     }

@@ -16,10 +16,12 @@ mod memory;
 mod pace;
 mod parent_cache;
 mod read_ahead;
+mod scan;
 mod source;
 mod table;
 
 pub(crate) use read_ahead::ReadAhead;
+pub(super) use scan::Scan;
 pub(super) use source::{Source, View};
 
 use std::sync::Arc;

@@ -76,7 +76,7 @@ impl ReadAhead {
             if !self.has_own_data.load(Ordering::Relaxed) {
                 self.has_own_data.store(true, Ordering::SeqCst);
             }
-            table.enter(tenure, grid(source));
+            table.enter(tenure, Grid { block_size: source.config.read_ahead_block, ..grid(source) });
         }
         table
     }
@@ -113,7 +113,7 @@ impl ReadAhead {
         range: &ObjectRange,
         to: Span<'_>,
     ) -> Option<i64> {
-        if range.length > source.config.read_ahead_block {
+        if !source.is_short(range.length) {
             return None;
         }
         let (pieces, ahead) = self.start(source, range)?;
@@ -233,9 +233,9 @@ impl ReadAhead {
     }
 }
 
-/// How objects are cut into blocks.
+/// How objects are cut into blocks for a read.
 fn grid(source: Source<'_>) -> Grid {
-    Grid { block_size: source.config.read_ahead_block, object_size: source.data.layout().object_size() }
+    Grid { block_size: source.block_size(), object_size: source.data.layout().object_size() }
 }
 
 /// The block that a stream reads before `key`. With striping each object of a set has a stream of its own.

@@ -3,6 +3,7 @@
 
 //! What the caches read from, and the rule for which of its objects they may keep.
 
+use super::scan;
 use crate::backend::rados::ReadMode;
 use crate::driver::rbd::config::{Config, Origin};
 use crate::driver::rbd::data::DataObjects;
@@ -19,6 +20,8 @@ pub(crate) struct View<'a> {
     /// The [tenure](ImageState::tenure) in which the read has begun, if it may use blocks of the image's own
     /// data.
     pub(crate) tenure: Option<u64>,
+    /// Whether the read continues a [`Scan`](super::Scan).
+    pub(crate) is_scan: bool,
 }
 
 /// An image in the chain that is read.
@@ -30,6 +33,7 @@ pub(crate) struct Source<'a> {
     pub(super) config: &'a Config,
     /// See [`View::tenure`]; `None` for all but the open image.
     pub(super) tenure: Option<u64>,
+    is_scan: bool,
     origin: Origin,
     /// Set while the image needs the source of a migration.
     target: Option<&'a MigrationTarget>,
@@ -63,7 +67,11 @@ impl Object {
 
 impl<'a> Source<'a> {
     /// The image at a depth of a walk.
-    pub(crate) fn new(walk: &Walk<'a>, depth: usize, View { state, config, tenure }: View<'a>) -> Self {
+    pub(crate) fn new(
+        walk: &Walk<'a>,
+        depth: usize,
+        View { state, config, tenure, is_scan }: View<'a>,
+    ) -> Self {
         let origin = walk.origin(depth);
         let tenure = tenure.filter(|_| origin == Origin::Head);
         Self {
@@ -72,14 +80,30 @@ impl<'a> Source<'a> {
             state,
             config,
             tenure,
+            is_scan,
             origin,
             target: walk.migration(depth),
         }
     }
 
+    /// The size of the blocks for this read.
+    pub(super) fn block_size(&self) -> u64 {
+        let usual = self.config.read_ahead_block;
+        if self.is_scan {
+            scan::block_size(usual, self.data.layout().object_size())
+        } else {
+            usual
+        }
+    }
+
+    /// Whether the read-ahead may serve a read of `length` bytes. A whole block of a scan gains nothing.
+    pub(super) fn is_short(&self, length: u64) -> bool {
+        length <= self.config.read_ahead_block || length < self.block_size()
+    }
+
     /// Whether a cache may serve a read of `length` bytes.
     pub(crate) fn is_cached(&self, length: u64) -> bool {
-        let is_short = length <= self.config.read_ahead_block;
+        let is_short = self.is_short(length);
         match self.data.snapshot {
             Some(_) => is_short || self.parent.is_some() && self.config.parent_cache.is_some(),
             None => is_short && self.tenure.is_some(),

@@ -22,6 +22,7 @@ use std::{iter, mem};
 
 use super::block::Block;
 use super::memory::{Memory, Reservation};
+use super::scan;
 use super::source::Object;
 use crate::host::Buffer;
 use crate::range::Exact;
@@ -158,7 +159,7 @@ pub(super) struct Table {
     memory: &'static Memory,
     /// The memory of the block that was freed last. A new mapping costs a page fault for each page.
     spare: Option<(Buffer, Reservation)>,
-    /// The tenure and the grid of all blocks of the image's own data that are not wholly stale.
+    /// The tenure and the usual grid of all blocks of the image's own data that are not wholly stale.
     own: Option<(u64, Grid)>,
 }
 
@@ -194,7 +195,9 @@ impl Table {
     /// Marks a range of the image's own object as stale.
     pub(super) fn invalidate(&mut self, object: u64, range: &Range<u64>) {
         let Some((_, grid)) = self.own else { return };
-        for (key, range) in grid.parts(Object::Own(object), range.clone()) {
+        let of_scans = Grid { block_size: scan::block_size(grid.block_size, grid.object_size), ..grid };
+        let parts = |grid: Grid| grid.parts(Object::Own(object), range.clone());
+        for (key, range) in parts(grid).chain(parts(of_scans)) {
             if let Some(entry) = self.entries.get_mut(&key) {
                 entry.stale |= key.pages(&range);
             }
