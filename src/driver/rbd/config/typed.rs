@@ -84,8 +84,6 @@ pub(crate) struct CacheConfig {
     pub(crate) max_dirty: usize,
     /// How long dirty bytes wait without a flush.
     pub(crate) max_age: Duration,
-    /// Whether dirty bytes leave as soon as the writes pause. Whoever has raised the age wants them to wait.
-    pub(crate) writes_back_when_idle: bool,
     /// Whether writes are written through until the first flush. A guest that never flushes would lose data
     /// without an error.
     pub(crate) writethrough_until_flush: bool,
@@ -254,6 +252,11 @@ impl ReadPolicy {
 }
 
 impl CacheConfig {
+    /// Whether dirty bytes leave as soon as the writes pause. Whoever has raised the age wants them to wait.
+    pub(crate) fn writes_back_when_idle(&self) -> bool {
+        self.max_age <= DIRTY_AGE
+    }
+
     fn new(resolver: &mut Resolver<'_>, policy: CachePolicy, is_allowed: bool) -> Self {
         let max_dirty = resolver.get_at_most(c"rbd_cache_max_dirty", size, 24 << 20, 1 << 30);
         let max_dirty = max_dirty.min(resolver.get(c"rbd_cache_size", size, 32 << 20));
@@ -261,7 +264,6 @@ impl CacheConfig {
         Self {
             max_dirty: if is_allowed && policy != CachePolicy::Through { as_len(max_dirty) } else { 0 },
             max_age,
-            writes_back_when_idle: max_age <= DIRTY_AGE,
             writethrough_until_flush: resolver.get(c"rbd_cache_writethrough_until_flush", boolean, true),
         }
     }

@@ -9,8 +9,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::driver::rbd::image::objects::Objects;
+use crate::driver::rbd::image::state::ImageState;
 use crate::host::Mutex;
 use crate::range::ByteRange;
+
+/// How many objects one search for the end of a hole looks at.
+const HOLE_OBJECTS: u64 = 1024;
 
 /// The hole of one image.
 #[derive(Debug, Default)]
@@ -22,9 +27,38 @@ pub(super) struct KnownHole {
 }
 
 impl KnownHole {
+    /// The rest of a range that is to be zeroed, behind its beginning that is known to read as zeroes.
+    /// `first_cached` gives the first object set of a range that the cache has bytes of.
+    // DIVERGES: zeroes in a known hole take no operation, also in an object that exists.
+    // Test: `rbd_zeroes_between_the_writes_of_a_copy_take_no_operation`.
+    pub(super) fn skip(
+        &self,
+        state: &ImageState,
+        objects: &Objects,
+        range: ByteRange,
+        first_cached: impl Fn(ByteRange) -> Option<ByteRange>,
+    ) -> ByteRange {
+        let Some(guard) = state.try_shared() else { return range };
+        // A parent shows in missing objects, and a journal has an entry for each change.
+        if objects.chain().overlap() > 0 || objects.object_needs(&guard, 0).journal {
+            return range;
+        }
+        let layout = state.layout();
+        let reach = i64::try_from(layout.object_size().saturating_mul(HOLE_OBJECTS)).unwrap_or(i64::MAX);
+        let end = range.offset().saturating_add(reach).min(state.size());
+        self.advance(state.epoch(), range, |from| {
+            let searched = ByteRange::between(from, end);
+            // The cache comes first: it may write its bytes back meanwhile.
+            let cached = first_cached(searched);
+            let stored = layout.objects_of_sets(searched).find(|object| !guard.is_absent(*object));
+            let starts = cached.into_iter().chain(stored.map(|object| layout.set_of(object)));
+            starts.fold(end, |end, set| end.min(set.offset())).max(from)
+        })
+    }
+
     /// The rest of `range` behind its beginning that reads as zeroes. `find_end` gives the end of the zeroes
     /// from an offset on, by all writes that have ended.
-    pub(super) fn skip(&self, epoch: u64, range: ByteRange, find_end: impl Fn(i64) -> i64) -> ByteRange {
+    fn advance(&self, epoch: u64, range: ByteRange, find_end: impl Fn(i64) -> i64) -> ByteRange {
         let mut hole = self.hole.lock();
         // First, so that a write which `find_end` doesn't see waits for the mutex.
         self.is_used.store(true, Ordering::SeqCst);

@@ -26,6 +26,7 @@
 mod dirty;
 mod hole;
 mod overlay;
+mod pause;
 mod store;
 mod write_around;
 mod write_back;

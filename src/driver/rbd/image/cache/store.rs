@@ -3,13 +3,14 @@
 
 //! What the cache holds, and which writes it admits.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::dirty::{DirtyObjects, Piece, Taken, IDLE};
 use super::hole::KnownHole;
 use super::overlay::Overlay;
+use super::pause::Pauses;
 use super::write_around::WriteArounds;
 use crate::backend::rados::Payload;
 use crate::driver::rbd::config::CacheConfig;
@@ -20,7 +21,7 @@ use crate::driver::rbd::image::state::{ImageState, SharedGuard};
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::errno::Errno;
 use crate::host::stats::Wait;
-use crate::host::{clock, Mutex, Request};
+use crate::host::{Mutex, Request};
 use crate::iov::{GuestIov, Span};
 use crate::range::{as_len, ByteRange};
 
@@ -30,14 +31,6 @@ const LARGE: usize = 1 << 20;
 /// The pause before the worker tries a full pool again. With a journal each attempt leaves a tag. A flush
 /// tries at once.
 const FULL_RETRY: Duration = Duration::from_secs(30);
-/// After this long without a write, no further one is likely to be merged. A flush that follows its write
-/// comes earlier, and needs no other thread.
-const PAUSE: Duration = Duration::from_millis(1);
-/// For how many nanoseconds a pause starts no write-back after one has held up a flush. Such a guest flushes
-/// soon anyway.
-const PAUSES_IGNORED: u64 = 5_000_000_000;
-/// How many objects one search for the end of a hole looks at.
-const HOLE_OBJECTS: u64 = 1024;
 
 /// What the cache has done with a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,10 +56,6 @@ pub(crate) struct Cache {
     has_seen_flush: AtomicBool,
     /// The timer of [`Job::WriteBack`] is set.
     is_timer_set: AtomicBool,
-    /// The number of the last write when the timer of [`Job::WriteBackIfIdle`] was set; 0 without a timer.
-    watched_write: AtomicU64,
-    /// From when on a pause starts a write-back, by [`clock::coarse`].
-    watches_from: AtomicU64,
     /// The worker's last round has failed, so only the timer of [`Job::WriteBack`] begins another one.
     is_backing_off: AtomicBool,
     /// [`Job::MakeRoom`] is queued.
@@ -77,6 +66,7 @@ pub(crate) struct Cache {
     room: Mutex<()>,
     dirty: Arc<DirtyObjects>,
     arounds: Arc<WriteArounds>,
+    pauses: Pauses,
     hole: KnownHole,
 }
 
@@ -92,14 +82,13 @@ impl Cache {
             needs_no_flush: AtomicBool::new(false),
             has_seen_flush: AtomicBool::new(!settings.writethrough_until_flush),
             is_timer_set: AtomicBool::new(false),
-            watched_write: AtomicU64::new(0),
-            watches_from: AtomicU64::new(0),
             is_backing_off: AtomicBool::new(false),
             is_room_requested: AtomicBool::new(false),
             is_reported: AtomicBool::new(false),
             room: Mutex::new(()),
             dirty: Arc::default(),
             arounds: Arc::default(),
+            pauses: Pauses::default(),
             hole: KnownHole::default(),
         }
     }
@@ -126,9 +115,7 @@ impl Cache {
     /// Records that the node's user flushes.
     pub(crate) fn saw_flush(&self) {
         self.has_seen_flush.store(true, Ordering::Relaxed);
-        if self.dirty.has_blocked() {
-            self.watches_from.store(clock::coarse().saturating_add(PAUSES_IGNORED), Ordering::Relaxed);
-        }
+        self.pauses.saw_flush(&self.dirty);
     }
 
     /// Whether writes may be acknowledged before they are durable.
@@ -302,20 +289,14 @@ impl Cache {
     }
 
     fn watch_for_pause(&self) {
-        if self.settings.writes_back_when_idle
-            && self.watched_write.load(Ordering::Relaxed) == 0
-            && clock::coarse() >= self.watches_from.load(Ordering::Relaxed)
-        {
-            self.watched_write.store(self.dirty.last(), Ordering::Relaxed);
-            self.state.owner().jobs.add_after(Job::WriteBackIfIdle, PAUSE);
+        if self.settings.writes_back_when_idle() {
+            self.pauses.watch(&self.dirty, &self.state.owner().jobs);
         }
     }
 
-    /// For [`Job::WriteBackIfIdle`]: whether there are dirty bytes, and no write has come for [`PAUSE`].
+    /// For [`Job::WriteBackIfIdle`]: whether there are dirty bytes, and the writes have paused.
     pub(crate) fn have_writes_paused(&self) -> bool {
-        let watched = self.watched_write.swap(0, Ordering::Relaxed);
-        // This takes a mutex that every write takes. So a write that is not seen here sets the timer itself.
-        let has_paused = self.dirty.last() == watched;
+        let has_paused = self.pauses.expire(&self.dirty);
         if !self.is_dirty() || self.is_backing_off.load(Ordering::Relaxed) {
             return false;
         }
@@ -408,26 +389,9 @@ impl Cache {
         Some(ByteRange::between(set.offset().max(range.offset()), set.end().min(range.end())))
     }
 
-    /// The rest of a range that is to be zeroed, behind its beginning that is known to read as zeroes.
-    // DIVERGES: zeroes in a known hole take no operation, also in an object that exists.
-    // Test: `rbd_zeroes_between_the_writes_of_a_copy_take_no_operation`.
+    /// See [`KnownHole::skip`].
     pub(crate) fn skip_hole(&self, range: ByteRange) -> ByteRange {
-        let (state, layout) = (&self.state, self.state.layout());
-        let Some(guard) = state.try_shared() else { return range };
-        // A parent shows in missing objects, and a journal has an entry for each change.
-        if self.objects.chain().overlap() > 0 || self.objects.object_needs(&guard, 0).journal {
-            return range;
-        }
-        let reach = i64::try_from(layout.object_size().saturating_mul(HOLE_OBJECTS)).unwrap_or(i64::MAX);
-        let end = range.offset().saturating_add(reach).min(state.size());
-        self.hole.skip(state.epoch(), range, |from| {
-            let searched = ByteRange::between(from, end);
-            // The cache comes first: it may write its bytes back meanwhile.
-            let cached = self.first_cached_set(searched);
-            let stored = layout.objects_of_sets(searched).find(|object| !guard.is_absent(*object));
-            let starts = cached.into_iter().chain(stored.map(|object| layout.set_of(object)));
-            starts.fold(end, |end, set| end.min(set.offset())).max(from)
-        })
+        self.hole.skip(&self.state, &self.objects, range, |range| self.first_cached_set(range))
     }
 
     /// Records that a write has ended, with any result, and whether or not it was cached.
