@@ -14,8 +14,10 @@ use crate::driver::rbd::image::state::ImageState;
 use crate::host::Mutex;
 use crate::range::ByteRange;
 
-/// How many objects one search for the end of a hole looks at.
-const HOLE_OBJECTS: u64 = 1024;
+/// The most objects that one write of zeroes looks at. Writes wait meanwhile.
+const MAX_OBJECTS: u64 = 1024;
+/// How many of them lie behind its range. A copy with a longer run of data waits for one needless operation.
+const OBJECTS_AHEAD: u64 = 16;
 
 /// The hole of one image.
 #[derive(Debug, Default)]
@@ -44,8 +46,10 @@ impl KnownHole {
             return range;
         }
         let layout = state.layout();
-        let reach = i64::try_from(layout.object_size().saturating_mul(HOLE_OBJECTS)).unwrap_or(i64::MAX);
-        let end = range.offset().saturating_add(reach).min(state.size());
+        let behind =
+            |offset: i64, count| offset.saturating_add_unsigned(layout.object_size().saturating_mul(count));
+        let end =
+            behind(range.offset(), MAX_OBJECTS).min(behind(range.end(), OBJECTS_AHEAD)).min(state.size());
         self.advance(state.epoch(), range, |from| {
             let searched = ByteRange::between(from, end);
             // The cache comes first: it may write its bytes back meanwhile.
