@@ -26,7 +26,7 @@ import plot
 from client import Client, ClientError
 from report import COLOURS
 from run import say, turned
-from stats import middle, ratio_text, ratios, span, summary
+from stats import middle, publish, ratio_text, ratios, span, summary
 from workload import shared
 
 # Ceph's modules, of which one has the name of a file in this folder.
@@ -206,10 +206,7 @@ def write(results, folder):
     picture = plot.bars(
         "Seconds for the I/O of a clone's first boot, round trip 1 ms (less is better)", points, series
     )
-    for name, content in (("json", json.dumps(results, indent=1)), ("txt", text), ("svg", picture)):
-        with open(os.path.join(folder, f"boot.{name}"), "w", encoding="utf-8") as out:
-            out.write(content)
-    print(text, end="")
+    publish(folder, "boot", results, text, svg=picture)
 
 
 def main():

@@ -17,7 +17,6 @@ chain.
 import argparse
 import contextlib
 import itertools
-import json
 import os
 import random
 import re
@@ -33,7 +32,7 @@ from lib import jobs
 from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all
 from lib.ceph import Ceph
 from lib.gluster import Gluster
-from stats import summary
+from stats import publish, summary
 
 NEAR, FAR = 0.001, 0.02
 # The jobs whose peer is also `rbd import`.
@@ -109,10 +108,7 @@ def main() -> None:
             print("    " + "  ".join(row(name, results[name])), file=sys.stderr, flush=True)
     head = [f"seed {args.seed}; c/rust[/rbd import]", "round trips", "ratio", "seconds", "ratio", "MiB moved"]
     text = summary([*head, "MiB allocated"], itertools.starmap(row, results.items()), results)
-    for suffix, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
-        with open(os.path.join(args.out, f"jobs.{suffix}"), "w", encoding="utf-8") as out:
-            out.write(content)
-    print(text, end="")
+    publish(args.out, "jobs", results, text)
 
 
 if __name__ == "__main__":

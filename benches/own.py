@@ -12,7 +12,6 @@ reads.
 
 import argparse
 import itertools
-import json
 import os
 import random
 import re
@@ -22,7 +21,7 @@ import boot
 from boot import qemu_io, rados, rbd, read_counters
 from client import ClientError, Reading
 from run import say, turned
-from stats import middle, ratio_text, ratios, summary
+from stats import middle, publish, ratio_text, ratios, summary
 from workload import LARGE_SIZE, shared
 
 # Name: description, whether it is our driver, settings.
@@ -152,10 +151,7 @@ def main():
     text = summary(
         ["own data", "seconds", "CPU seconds", "reads", "MiB", "speed/c", ""], rows(results), results
     )
-    for name, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
-        with open(os.path.join(args.out, f"own.{name}"), "w", encoding="utf-8") as out:
-            out.write(content)
-    print(text, end="")
+    publish(args.out, "own", results, text)
 
 
 if __name__ == "__main__":

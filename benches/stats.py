@@ -7,7 +7,9 @@ and the highest. A difference counts when it has the same sign in so many rounds
 that in less than 1 of 20 cases.
 """
 
+import json
 import math
+import os
 from statistics import median
 
 
@@ -70,3 +72,11 @@ def summary(head, rows, results):
     """A table, and its worst cell. `results` has samples with `seconds`, by name and subject."""
     speeds = {name: ratios(samples, "c", "rust", "seconds") for name, samples in results.items()}
     return "\n".join([*table(head, rows), worst(speeds), ""])
+
+
+def publish(folder, name, results, text, **others):
+    """Prints a summary, and writes NAME.json, NAME.txt, and a file for each suffix in `others`."""
+    for suffix, content in {"json": json.dumps(results, indent=1), "txt": text, **others}.items():
+        with open(os.path.join(folder, f"{name}.{suffix}"), "w", encoding="utf-8") as out:
+            out.write(content)
+    print(text, end="")

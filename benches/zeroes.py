@@ -14,7 +14,6 @@ import argparse
 import contextlib
 import functools
 import itertools
-import json
 import os
 import re
 import signal
@@ -23,7 +22,7 @@ import tempfile
 import time
 
 from run import say, turned
-from stats import middle, ratio_text, ratios, summary
+from stats import middle, publish, ratio_text, ratios, summary
 from workload import LARGE_SIZE
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tests", "qemu"))
@@ -175,10 +174,7 @@ def main():
         gluster.destroy()
     head = ["zeroes", "seconds: c", "rust", "rust/c", "operations: c", "rust", "rust/c"]
     text = summary(head, rows(results), results)
-    for name, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
-        with open(os.path.join(args.out, f"zeroes.{name}"), "w", encoding="utf-8") as out:
-            out.write(content)
-    print(text, end="")
+    publish(args.out, "zeroes", results, text)
 
 
 if __name__ == "__main__":
