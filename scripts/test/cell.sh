@@ -98,5 +98,5 @@ qemu-*)
 esac
 [[ -z $only ]] || exit 0
 
-need_packages python3 e2fsprogs iproute2 strace
+need_packages python3 e2fsprogs iproute2 libnbd-bin strace
 exec python3 "$QBR_TOP/tests/qemu/run.py" --cell "$cell" "$@"

@@ -30,7 +30,7 @@ packages() {
     (rust_packages) 2> /dev/null || true # need_rust reports a Rust that is too old.
     echo git libxxhash-dev make python3
     ! has_linters || echo ca-certificates flake8 mypy python3-venv shellcheck
-    ! has_servers || echo debootstrap e2fsprogs iproute2 strace
+    ! has_servers || echo debootstrap e2fsprogs iproute2 libnbd-bin strace
     [[ $tier != lint && ($tier != check || -n ${QEMU:-}) ]] || return 0
     echo tmux valgrind
     has_servers || return 0

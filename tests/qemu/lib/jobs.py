@@ -118,7 +118,13 @@ class Volume:
 
 
 class JobFailed(Exception):
-    pass
+    """The job has reported an error, or its program has exited with status 1."""
+
+
+def check_status(status, output):
+    if status == 1:
+        raise JobFailed(output)
+    check(status == 0, f"exit status {status}: {output}")
 
 
 class Run:
@@ -156,6 +162,13 @@ class Run:
                 if name.startswith(self.name):
                     os.remove(os.path.join(self.work, name))
 
+    def check_fails(self, job):
+        try:
+            self.cost(job)
+        except JobFailed:
+            return
+        check(False, "the job has succeeded")
+
     def prepare(self, *args):
         """Runs the judge's qemu-img."""
         done = self._judge.run("qemu-img", *args, cwd=self.work, timeout=TIMEOUT)
@@ -189,8 +202,7 @@ class Run:
     def img(self, *args):
         with self.timed():
             done = self._cell.run("qemu-img", *args, cwd=self.work, timeout=TIMEOUT)
-        if done.status:
-            raise JobFailed(done)
+        check_status(done.status, done)
         return done.out
 
     @contextlib.contextmanager
@@ -202,8 +214,7 @@ class Run:
             yield daemon
             for node in reversed(nodes):
                 daemon.remove(node["node-name"])
-            if daemon.quit():
-                raise JobFailed(daemon.output())
+            check_status(daemon.quit(), daemon.output())
 
     def stored(self, name, form="raw", **more):
         file = self.store.node(self.name) | {"discard": "unmap"}
@@ -326,8 +337,7 @@ def nbdcopy(run, is_import):
         export = f"nbd+unix:///r?socket={daemon.export('r', writable=is_import)}"
         words = ["--flush", run.disk, export] if is_import else [export, run.local]
         done = subprocess.run(["nbdcopy", *words], cwd=run.work, capture_output=True, check=False)
-        if done.returncode:
-            raise JobFailed(done.stderr)
+        check_status(done.returncode, done.stderr)
         daemon.unexport("r")
 
 

@@ -19,24 +19,21 @@ TIB = 1 << 40
 ROUND_TRIP = 0.05
 # The round trips of QEMU's driver, divided by ours.
 GAINS = {"convert-in": 2.5, "convert-in-existing": 2.5, "dd-in": 3}
-# nbdcopy is not among the packages of the tests.
-JOBS = [name for name in jobs.JOBS if not name.startswith("nbdcopy")]
+GAINS |= {"compare": 2, "convert-out-compressed": 1, "dd-out": 1}
 
 
-def run(t, cell, job, round_trip=0):
-    return jobs.Run(jobs.Pool(plain(t), POOL), cell, c_cell(t), t.path("disk"), round_trip).cost(
-        jobs.JOBS[job]
-    )
+def new_run(t, cell, round_trip=0):
+    return jobs.Run(jobs.Pool(plain(t), POOL), cell, c_cell(t), t.path("disk"), round_trip)
 
 
 def is_right(t, job):
     jobs.draw(t.path("disk"), "aged-small", job)
-    run(t, t.cell, job)
+    new_run(t, t.cell).cost(jobs.JOBS[job])
 
 
 def is_quick(t, job):
     jobs.draw(t.path("disk"), "aged-small", job)
-    theirs, ours = (run(t, cell, job, ROUND_TRIP).rounds for cell in (c_cell(t), t.cell))
+    theirs, ours = (new_run(t, cell, ROUND_TRIP).cost(jobs.JOBS[job]).rounds for cell in (c_cell(t), t.cell))
     check(theirs >= GAINS[job] * ours, f"{ours} round trips, and {theirs} with the C driver")
 
 
@@ -49,20 +46,12 @@ def fails(t, job):
         configure(stack, ceph, "osd", "osd_max_object_size", 3 * MIB)
         limit = {"osd_max_object_size": str(3 * MIB)}
         wait_for(lambda: ceph.command("config get", 0, var=next(iter(limit))) == limit, 60, "the OSD's limit")
-        try:
-            run(t, t.cell, job)
-        except jobs.JobFailed:
-            return
-    check(False, "the job has succeeded")
+        new_run(t, t.cell).check_fails(jobs.JOBS[job])
 
 
-cases("rbd/jobs", [(f"{job} copies each byte", is_right, job) for job in JOBS])
+cases("rbd/jobs", [(f"{job} copies each byte", is_right, job) for job in jobs.JOBS])
 cases("rbd/jobs", [(f"{job} takes a fraction of the round trips of librbd", is_quick, job) for job in GAINS])
-cases(
-    "rbd/jobs",
-    [(f"{job} fails if its last write does", fails, job) for job in JOBS if job in jobs.IMPORTS],
-    alone=True,
-)
+cases("rbd/jobs", [(f"{job} fails if its last write does", fails, job) for job in jobs.IMPORTS], alone=True)
 
 
 @test(alone=True)
