@@ -177,14 +177,23 @@ bool GRAPH_RDLOCK qbr_host_bs_is_in_backup(BlockDriverState *bs)
     return false;
 }
 
+/* The formats raw and luks have no tables, so they pass the sharing of writes on, as a filter does. */
+static bool is_transparent(BdrvChild *edge)
+{
+    BlockDriverState *parent = edge->klass->parent_is_bds ? edge->opaque : NULL;
+
+    return parent && ((edge->role & BDRV_CHILD_FILTERED) || !g_strcmp0(bdrv_get_format_name(parent), "raw") ||
+                      !g_strcmp0(bdrv_get_format_name(parent), "luks"));
+}
+
 /* QEMU updates the permissions of all parents before those of a node. */
 uint64_t GRAPH_RDLOCK qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t shared)
 {
     BdrvChild *edge;
 
     QLIST_FOREACH(edge, &bs->parents, next_parent) {
-        bool is_filter = edge->klass->parent_is_bds && (edge->role & BDRV_CHILD_FILTERED);
-        uint64_t above = is_filter ? qbr_host_bs_shared_by_users(edge->opaque, 0) : edge->shared_perm;
+        uint64_t above =
+            is_transparent(edge) ? qbr_host_bs_shared_by_users(edge->opaque, 0) : edge->shared_perm;
 
         if (!(above & BLK_PERM_WRITE)) {
             return shared & ~BLK_PERM_WRITE;

@@ -123,6 +123,21 @@ int64_t rbd_discard(BlockDriverState *bs, int64_t offset, int64_t bytes)
     return rbd_run((struct rbd_request) { .op = R_DISCARD, .bs = bs, .offset = offset, .bytes = bytes });
 }
 
+int rbd_attach(BlockDriverState *bs, uint64_t shared)
+{
+    uint64_t perm = QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE;
+    Error *error = NULL;
+    int ret = rbd.check_perm(bs, perm, shared, &error);
+
+    if (ret) {
+        error_free(error);
+        rbd.abort_perm_update(bs);
+    } else {
+        rbd.set_perm(bs, perm, shared);
+    }
+    return ret;
+}
+
 void rbd_become_writer(BlockDriverState *bs)
 {
     /* Less than the granularity of discards. */

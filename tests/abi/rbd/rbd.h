@@ -62,6 +62,8 @@ int64_t rbd_flush(BlockDriverState *bs);
 int64_t rbd_zero(BlockDriverState *bs, int64_t offset, int64_t bytes, unsigned flags);
 int64_t rbd_discard(BlockDriverState *bs, int64_t offset, int64_t bytes);
 int64_t rbd_truncate(BlockDriverState *bs, int64_t length);
+/* Asks for the permission to write as QEMU does, and commits or aborts that. */
+int rbd_attach(BlockDriverState *bs, uint64_t shared);
 /* The node owns the lock afterwards, and counts as a writer. No data changes. */
 void rbd_become_writer(BlockDriverState *bs);
 /* Starts a write of one byte again and again, in the default loop. */

@@ -16,26 +16,12 @@
 
 enum { ALONE = QBR_PERM_CONSISTENT_READ, SHARED = WRITER };
 
-static int attach(BlockDriverState *bs, uint64_t shared)
-{
-    Error *error = NULL;
-    int ret = rbd.check_perm(bs, WRITER, shared, &error);
-
-    if (ret) {
-        error_free(error);
-        rbd.abort_perm_update(bs);
-    } else {
-        rbd.set_perm(bs, WRITER, shared);
-    }
-    return ret;
-}
-
 /* Returns the number of its client, which owns the lock and has written object 0. */
 static uint64_t start_writer(BlockDriverState *bs, uint64_t shared)
 {
     ceph_configure("rbd_blocklist_expire_seconds", ENTRY);
     rbd_open_ok(bs, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(attach(bs, shared), 0);
+    CHECK_INT(rbd_attach(bs, shared), 0);
     CHECK_INT(rbd_write_at(bs, 0, BLOCK, 1), 0);
     clock_pass(0);
     return ceph_last_client();
@@ -162,12 +148,71 @@ TEST(rbd_returning_vm_that_has_answered_too_late_does_not_overwrite_its_successo
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
     ceph_stranger(ceph_header(IMAGE), 77, "", 0);
     rbd_open_ok(&old, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(attach(&old, ALONE), 0);
+    CHECK_INT(rbd_attach(&old, ALONE), 0);
     ceph_stranger(ceph_header(IMAGE), 77, alone, sizeof(alone));
     CHECK_INT(ceph_tell(ceph_header(IMAGE), roll_call, sizeof(roll_call)), 1);
     CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -EROFS);
     CHECK_CONTAINS(last_error_reported(), "two writers would corrupt it");
     rbd_close(&old);
+}
+
+/* 'qemu-img resize' without -f. A third watcher, such as rbd-mirror, is slow to answer. */
+TEST(rbd_returning_vm_is_not_refused_by_a_tool_that_has_yet_to_see_its_own_refusal)
+{
+    BlockDriverState vm = { 0 }, tool = { 0 };
+
+    mapped_image();
+    ceph_journal(IMAGE, 16, 2);
+    start_writer(&vm, ALONE);
+    rbd_open_ok(&tool, IMAGE_OPTIONS, WRITE_THROUGH);
+    check_image(&tool, 0, BLOCK, 1);
+    clock_pass(0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    CHECK_INT(rbd_attach(&tool, SHARED), 0);
+    clock_pass(0);
+    /* The VM has heard the roll call, whose result the tool doesn't have yet. */
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_NOTIFY, CEPH_ON_THREAD);
+    ceph_tell(ceph_header(IMAGE), roll_call, sizeof(roll_call));
+    outage_ends_after(1);
+    CHECK_INT(rbd_write_at(&vm, 0, BLOCK, 2), 0);
+    clock_pass(2);
+    rbd.close(&tool);
+    clock_pass(100);
+    CHECK_INT(rbd_write_at(&vm, 0, BLOCK, 3), 0);
+    rbd_close(&vm);
+    warnings_keep(0);
+}
+
+/* A backup with librbd has the lock all the time. */
+TEST(rbd_returning_vm_is_refused_by_a_successor_without_the_lock_after_an_earlier_roll_call)
+{
+    BlockDriverState old = { 0 }, tool = { 0 }, new = { 0 };
+
+    mapped_image();
+    start_writer(&old, ALONE);
+    rbd_open_ok(&tool, IMAGE_OPTIONS, QBR_O_RDWR);
+    rbd_become_writer(&tool);
+    clock_pass(10);
+    ceph_tell(ceph_header(IMAGE), roll_call, sizeof(roll_call));
+    ceph_fail(CEPH_WATCH, ETIMEDOUT);
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    rbd.close(&tool);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    clock_pass(40.5);
+    ceph_fail(CEPH_WATCH, 0);
+    rbd_open_ok(&new, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&new, ALONE), 0);
+    CHECK_INT(ceph_watches(ceph_header(IMAGE)), 1);
+    ceph_wait_for_watches(ceph_header(IMAGE), 2);
+    clock_pass(10);
+    ceph_stranger(NULL, 0, NULL, 0);
+    ceph_lock_as(IMAGE, 0, "", "");
+    CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -EROFS);
+    CHECK_INT(rbd_write_at(&new, 0, BLOCK, 2), 0);
+    close_two(&old, &new);
 }
 
 TEST(rbd_returning_disk_that_is_plugged_back_and_forth_has_one_writer)
@@ -180,10 +225,10 @@ TEST(rbd_returning_disk_that_is_plugged_back_and_forth_has_one_writer)
             rbd_open_ok(&vms[turn], IMAGE_OPTIONS, WRITE_THROUGH);
         }
         rbd.set_perm(&vms[turn ? !(turn % 2) : 0], 0, SHARED);
-        CHECK_INT(attach(&vms[turn % 2], ALONE), 0);
+        CHECK_INT(rbd_attach(&vms[turn % 2], ALONE), 0);
         CHECK_INT(rbd_write_at(&vms[turn % 2], 0, BLOCK, turn), 0);
     }
-    CHECK_INT(attach(&vms[0], ALONE), 0);
+    CHECK_INT(rbd_attach(&vms[0], ALONE), 0);
     CHECK_INT(rbd_write_at(&vms[0], 0, BLOCK, 5), -EROFS);
     close_two(&vms[0], &vms[1]);
 }
@@ -213,7 +258,7 @@ TEST(rbd_returning_export_does_not_write_beside_a_vm_that_has_started_meanwhile)
     CHECK_INT(rbd.check_perm(&daemon, 0, SHARED, NULL), 0);
     rbd.set_perm(&daemon, 0, SHARED);
     start_writer(&vm, ALONE);
-    CHECK_INT(attach(&daemon, SHARED), 0);
+    CHECK_INT(rbd_attach(&daemon, SHARED), 0);
     CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -EROFS);
     close_two(&daemon, &vm);
 }
@@ -225,14 +270,14 @@ TEST(rbd_returning_roll_call_of_a_shared_writer_does_not_admit_a_device)
     mapped_image();
     start_writer(&first, SHARED);
     rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(attach(&second, SHARED), 0);
+    CHECK_INT(rbd_attach(&second, SHARED), 0);
     clock_pass(0);
     ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
     reopen(&second);
-    CHECK_INT(attach(&second, SHARED), 0);
+    CHECK_INT(rbd_attach(&second, SHARED), 0);
     ceph_wait_for_held(1);
     outage_ends_after(2);
-    CHECK(attach(&second, ALONE) == -EROFS || rbd_write_at(&second, 0, BLOCK, 3) == -EROFS);
+    CHECK(rbd_attach(&second, ALONE) == -EROFS || rbd_write_at(&second, 0, BLOCK, 3) == -EROFS);
     close_two(&first, &second);
 }
 

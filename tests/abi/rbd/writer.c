@@ -347,65 +347,6 @@ TEST(rbd_idle_vm_gets_the_lock_of_a_tool_that_was_killed)
     rbd_close(&bs);
 }
 
-/* The node is inactive. Another client takes the lock, after a roll call if it @is_target. */
-static void leave_lock_to_stranger(BlockDriverState *bs, bool is_target)
-{
-    mapped_image();
-    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
-    CHECK_INT(attach(bs, ALONE, 0), 0);
-    CHECK_INT(write_object(bs, 0), 0);
-    rbd.set_perm(bs, 0, SHARED);
-    CHECK_INT(rbd.inactivate(bs), 0);
-    if (is_target) {
-        CHECK_INT(ceph_tell(ceph_header(IMAGE), roll_call, sizeof(roll_call)), 1);
-    }
-    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
-}
-
-/* The other client's @answer is as in ceph_stranger. */
-static void resume(BlockDriverState *bs, const char *answer)
-{
-    ceph_stranger(ceph_header(IMAGE), 77, answer, 0);
-    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = bs });
-    CHECK_INT(attach(bs, ALONE, 0), 0);
-    clock_pass(2);
-}
-
-TEST(rbd_source_that_resumes_does_not_wait_for_the_watch_of_its_target)
-{
-    BlockDriverState bs = { 0 };
-
-    leave_lock_to_stranger(&bs, true);
-    resume(&bs, NULL);
-    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
-    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
-    CHECK_INT(write_object(&bs, 1), 0);
-    rbd_close(&bs);
-}
-
-TEST(rbd_source_that_resumes_leaves_the_lock_to_a_silent_backup)
-{
-    BlockDriverState bs = { 0 };
-
-    leave_lock_to_stranger(&bs, false);
-    resume(&bs, NULL);
-    clock_pass(100);
-    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
-    rbd_close(&bs);
-}
-
-TEST(rbd_source_that_resumes_leaves_the_lock_to_a_target_that_has_answered)
-{
-    BlockDriverState bs = { 0 };
-
-    leave_lock_to_stranger(&bs, true);
-    resume(&bs, "");
-    ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
-    clock_pass(100);
-    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
-    rbd_close(&bs);
-}
-
 /* The overlay was empty. QEMU aborts after a refusal. */
 TEST(rbd_base_is_not_refused_at_the_end_of_an_active_commit)
 {

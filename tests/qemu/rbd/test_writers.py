@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Another process beside a running VM, with default settings."""
 
+import contextlib
 import os
 import signal
 import time
@@ -11,6 +12,7 @@ from lib.model import compare
 from lib.qmp import Machine
 from lib.rbd import MIB, Served, exported, info, make, node, plain, snapshots, some_bytes, spec, url
 from lib.rbd_lock import BLOCK, DEFAULT, WATCH
+from lib.virtio import WRITE, Request
 
 from .test_accidents import SIZE, Vm, make_disk, owner, refusal
 
@@ -94,9 +96,9 @@ def tool_does_not_roll_back_the_disk_of_a_vm_with_a_journal(t):
         compare(bytes(vm.works().content), exported(t), "the image")
 
 
-def start_job(daemon, kind):
-    daemon.add({"driver": "null-co", "node-name": "copy", "size": SIZE})
-    daemon.raw(f"blockdev-{kind}", {"job-id": "j", "device": "r", "target": "copy", "sync": "none"})
+def start_job(daemon, kind, source="r", size=SIZE):
+    daemon.add({"driver": "null-co", "node-name": "copy", "size": size})
+    daemon.raw(f"blockdev-{kind}", {"job-id": "j", "device": source, "target": "copy", "sync": "none"})
 
 
 @test(core=True)
@@ -108,6 +110,16 @@ def exports_start_and_write_during_a_backup(t):
         with Served(t) as later:
             for client in (later, first, idle):
                 client.write(0, b"b" * BLOCK)
+
+
+@test()
+def exports_start_and_write_during_the_backup_of_a_raw_image_with_an_offset(t):
+    make_disk(t)
+    with Vm(t, {"driver": "raw", "node-name": "part", "offset": MIB, "file": node(t)}) as vm:
+        vm.raw("device_add", {"driver": "virtio-blk-pci", "drive": "part", **SHARED})
+        start_job(vm, "backup", "part", SIZE - MIB)
+        with Served(t) as later:
+            later.write(0, b"b" * BLOCK)
 
 
 @test()
@@ -138,8 +150,9 @@ def active_commit_ends_in_a_base_that_an_export_has(t):
         check_equal(vm.wait_event("BLOCK_JOB_COMPLETED").get("error"), None)
 
 
-@test()
-def source_of_a_migration_does_not_wait_for_its_killed_target(t):
+@contextlib.contextmanager
+def migrated(t):
+    """The source of a migration, and its target, which runs and has the lock."""
     make_disk(t)
     with Vm(t, node(t)) as source, Vm(t, node(t), "-incoming", "defer") as target:
         source.attach().drive.plug_into(target)
@@ -147,6 +160,14 @@ def source_of_a_migration_does_not_wait_for_its_killed_target(t):
         before = owner(t)
         Move(source, target).finish()
         wait_for(lambda: plain(t).rbd_json("lock", "ls", spec(t)) not in ([], [before]), 60, "the new owner")
+        wait_for(lambda: target.status() == "running", 60, "the target")
+        yield source, target
+        compare(bytes(source.content), exported(t), "the image")
+
+
+@test()
+def source_of_a_migration_does_not_wait_for_its_killed_target(t):
+    with migrated(t) as (source, target):
         target.kill()
         begin = time.monotonic()
         source.command("cont")
@@ -154,7 +175,14 @@ def source_of_a_migration_does_not_wait_for_its_killed_target(t):
         seconds = time.monotonic() - begin
         t.note(f"the guest's work has taken {seconds:.1f} s")
         check(seconds < WATCH / 2, "the source has waited for the watch of its target")
-        compare(bytes(source.content), exported(t), "the image")
+
+
+@test()
+def source_that_continues_by_mistake_does_not_write_beside_its_target(t):
+    with migrated(t) as (source, _):
+        source.command("cont")
+        source.drive.submit(0, [Request(WRITE, 0, data=b"x" * BLOCK)])
+        wait_for(lambda: "two writers would corrupt it" in source.output(), 60, "the refusal")
 
 
 @test()

@@ -32,7 +32,7 @@ const REQUEST_TIMEOUT: u64 = 5000;
 pub(super) const NOTIFY_TIMEOUT: u64 = 1000;
 /// How long to wait for an owner that has promised to release the lock, before the request is repeated.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the request is repeated after an owner's first refusal to release the lock (`EROFS`).
+/// How long a request for the lock, or the roll call of a returning node, is repeated after a refusal.
 // DIVERGES: a short refusal fails no write. A mistaken `rbd rm` refuses while it looks for watchers. With
 // librbd the write fails with EROFS. Test: `rbd_owner_that_refuses_for_a_moment_makes_no_write_fail`.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -181,7 +181,7 @@ impl Owner {
             return Err(Errno::ECANCELED.into());
         }
         let waits_for_space = motive.waits_for_space(self.settings.config().aborts_on_full);
-        if self.policy().calls_roll_first() {
+        if self.policy().is_newcomer() || self.policy().is_returning() {
             if let Some(pause) = self.call_roll(rq, waits_for_space, ()).await? {
                 return Ok(Next::Wait(pause));
             }
@@ -249,7 +249,8 @@ impl Owner {
                 return Ok(Next::Wait(pause));
             }
         }
-        match motive.step(holder) {
+        let is_failed_target = holder == Holder::Silent && self.policy().is_failed_target(owner_id);
+        match motive.step(if is_failed_target { Holder::Dead } else { holder }) {
             Step::Skip | Step::Wait | Step::Request => Ok(Next::Wait(RETRY)),
             Step::Fail => {
                 let (image, holder) = (self.header.text(), describe(owner));
@@ -289,7 +290,7 @@ impl Owner {
         // After any other error the owner releases the lock later. `rbd group snap create` first makes the
         // snapshots of all images of the group.
         let is_refused = code.saturating_neg() == libc::EROFS;
-        if is_refused && (attempts.motive == Motive::Claim || self.refused_for(id) >= REFUSAL_TIMEOUT) {
+        if is_refused && (attempts.motive == Motive::Claim || self.has_refused_long(id)) {
             let rival = Rival::Keeper { image: self.header.text(), user: describe(owner) };
             return Err(self.policy().refuse(rival));
         }
@@ -302,11 +303,11 @@ impl Owner {
         Error::LockHeld { image: self.header.text(), holder }
     }
 
-    /// Records that an owner refuses to release the lock. Returns the time since its first refusal.
-    fn refused_for(&self, owner: ClientId) -> Duration {
+    /// Records a refusal by another client. True once that has refused for [`REFUSAL_TIMEOUT`].
+    pub(super) fn has_refused_long(&self, owner: ClientId) -> bool {
         let mut refused = self.refused.lock();
         refused.take_if(|(other, _)| *other != owner);
-        refused.get_or_insert_with(|| (owner, Instant::now())).1.elapsed()
+        refused.get_or_insert_with(|| (owner, Instant::now())).1.elapsed() >= REFUSAL_TIMEOUT
     }
 
     /// Counts that a client hands the lock over on request, and warns once at most.

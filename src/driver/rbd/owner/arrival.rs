@@ -83,6 +83,10 @@ impl Owner {
         roles.sort_by_key(|(who, _)| as_owner(who).is_none());
         let is_rival = |(who, role): &&_| self.policy().is_refused_by(who, *role, as_owner(who).is_some());
         if let Some((who, role)) = roles.iter().find(is_rival).filter(|_| is_judged) {
+            // That client may be a newcomer that has yet to see its own refusal.
+            if self.policy().is_returning() && !self.has_refused_long(*who) {
+                return Ok(Some(RETRY));
+            }
             let image = self.header.text();
             let user = as_owner(who).map_or_else(|| format!("client.{}", who.instance), describe);
             return Err(self.policy().refuse(match role {

@@ -148,17 +148,10 @@ impl ManagedLock {
 
 #[cfg(test)]
 mod tests {
+    use super::State::{Acquiring, Contested, Disabled, Locked, Releasing, Unknown, Unlocked};
     use super::*;
 
-    const STATES: [State; 7] = [
-        State::Disabled,
-        State::Unlocked,
-        State::Acquiring,
-        State::Locked,
-        State::Releasing,
-        State::Unknown,
-        State::Contested,
-    ];
+    const STATES: [State; 7] = [Disabled, Unlocked, Acquiring, Locked, Releasing, Unknown, Contested];
 
     /// Checks where an event leads from each state, in the order of [`STATES`].
     fn check(event: Event, expected: [State; 7]) {
@@ -169,28 +162,24 @@ mod tests {
 
     #[test]
     fn image_gets_a_lock_and_loses_it() {
-        use State::{Acquiring, Contested, Disabled, Locked, Releasing, Unknown, Unlocked};
         check(Event::Enabled, [Unlocked, Unlocked, Acquiring, Locked, Releasing, Unknown, Contested]);
         check(Event::Disabled, [Disabled; 7]);
     }
 
     #[test]
     fn lock_is_taken_by_asking_for_it_and_reading_what_was_left() {
-        use State::{Acquiring, Contested, Disabled, Locked, Releasing, Unknown, Unlocked};
         check(Event::Acquire, [Disabled, Acquiring, Acquiring, Locked, Acquiring, Acquiring, Acquiring]);
         check(Event::Acquired, [Disabled, Unlocked, Locked, Locked, Releasing, Unknown, Contested]);
     }
 
     #[test]
     fn lock_is_given_back() {
-        use State::{Disabled, Releasing, Unlocked};
         check(Event::Release, [Disabled, Unlocked, Releasing, Releasing, Releasing, Releasing, Releasing]);
         check(Event::Free, [Disabled, Unlocked, Unlocked, Unlocked, Unlocked, Unlocked, Unlocked]);
     }
 
     #[test]
     fn lock_is_in_doubt_wherever_the_cluster_may_have_one() {
-        use State::{Acquiring, Contested, Disabled, Releasing, Unknown, Unlocked};
         check(Event::Doubt, [Disabled, Unlocked, Unknown, Unknown, Unknown, Unknown, Unknown]);
         check(Event::Contest, [Disabled, Unlocked, Acquiring, Contested, Releasing, Unknown, Contested]);
     }

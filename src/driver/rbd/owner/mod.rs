@@ -57,7 +57,7 @@ pub(super) struct Owner {
     pub(super) jobs: JobQueue,
     /// The client that owned the lock at the last attempt to acquire it, for messages.
     pub(super) other_owner: Mutex<Option<String>>,
-    /// The owner that refuses to release the lock, and since when.
+    /// The client that refuses this one, and since when.
     refused: Mutex<Option<(ClientId, Instant)>>,
     /// Held while a list of watchers is judged. Lock order: after the cookie.
     renewal: RwLock<Renewal>,

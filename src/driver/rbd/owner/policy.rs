@@ -205,7 +205,7 @@ pub(crate) struct Policy {
     admission: Admission,
     /// See [`Policy::lapse`].
     has_lapsed: bool,
-    /// The client that has made a roll call while this node was the inactive source of a migration.
+    /// Who made a roll call while this node was the source of a migration; until it has the lock back.
     target: Option<u64>,
     /// See [`Policy::await_answers`].
     awaited: Option<Vec<ClientId>>,
@@ -227,7 +227,8 @@ impl Policy {
         if facts.is_shared && !self.is_admitted() {
             self.admission = Admission::Granted;
         }
-        self.facts = facts;
+        let is_back = facts.state == State::Locked && self.is_admitted() && !self.is_inactive();
+        (self.facts, self.target) = (facts, self.target.filter(|_| !is_back));
     }
 
     /// Records why this client has acquired the lock.
@@ -410,7 +411,7 @@ impl Policy {
     // DIVERGES: librbd waits 30 s for a killed target that has written.
     // Test: `rbd_source_that_resumes_does_not_wait_for_the_watch_of_its_target`.
     pub(super) fn is_failed_target(&self, client: ClientId) -> bool {
-        self.target == Some(client.instance) && self.wants_for_writer()
+        self.target == Some(client.instance) && self.wants_for_writer() && self.takes_back()
     }
 
     /// Whether another process may run the VM now.
@@ -504,8 +505,10 @@ impl Policy {
     /// Asks for a new decision, as a later writer may have started without seeing this one. With `exclusive`
     /// that writer keeps the lock.
     fn lapse(&mut self, awaited: Option<Vec<ClientId>>) {
-        if self.is_admitted() && self.has_had_writer() && !self.is_inactive() && !self.facts.is_exclusive {
+        if self.is_admitted() && (self.has_had_writer() || self.is_activating()) && !self.facts.is_exclusive {
             (self.admission, self.awaited, self.has_lapsed) = (Admission::Due, awaited, true);
+        } else if self.has_lapsed && awaited.is_none() {
+            self.awaited = None;
         }
     }
 
@@ -516,9 +519,9 @@ impl Policy {
         }
     }
 
-    /// Whether this client needs a roll call even before it acquires the lock.
-    pub(super) fn calls_roll_first(&self) -> bool {
-        self.is_newcomer() || self.has_lapsed && !self.is_admitted()
+    /// Whether the node was admitted once, and awaits a new decision.
+    pub(super) fn is_returning(&self) -> bool {
+        self.has_lapsed && !self.is_admitted()
     }
 
     /// Whether the node may change data. Needs no [`Facts`] to be true.
@@ -534,7 +537,7 @@ impl Policy {
         }
     }
 
-    fn is_newcomer(&self) -> bool {
+    pub(super) fn is_newcomer(&self) -> bool {
         self.facts.is_exclusive && !matches!(self.admission, Admission::Granted)
     }
 
@@ -551,6 +554,8 @@ impl Policy {
         let counts = is_owner || self.facts.is_exclusive || self.awaited.as_ref().is_none_or(has_client);
         match role {
             Role::Reader => false,
+            // The devices of a target share their disks until the VM runs.
+            Role::Writer if self.target == Some(client.instance) && !self.facts.is_exclusive => false,
             Role::Writer => counts && (self.facts.is_exclusive || self.writing == Writing::Alone),
             Role::Alone | Role::Keeper => counts,
             // librbd may be a backup. It may also have taken the lock while this client waited for space, as
@@ -575,7 +580,7 @@ impl Policy {
             self.admission = Admission::Granted;
         }
         if self.is_activating() {
-            (self.activity, self.target) = (Activity::Activated, None);
+            self.activity = Activity::Activated;
         }
         self.earlier = self.withholds_lock().then_some(earlier);
     }
@@ -601,8 +606,9 @@ impl Policy {
     /// The node's answer to the roll call of another client.
     pub(crate) fn answer_roll_call(&mut self, client: u64) -> Role {
         if self.activity == (Activity::Inactive { had_lock: true }) {
-            self.target = Some(client);
-        } else if !self.has_writer() {
+            self.target.get_or_insert(client);
+        }
+        if !self.has_writer() || self.is_inactive() {
             self.lapse(None);
         } else if self.writing == Writing::Alone && self.facts.state != State::Locked && !self.is_activating()
         {
