@@ -6,6 +6,8 @@
 /* The shift of a transaction's bitmap of bricks in read_subvol and write_subvol. */
 #define AFR_BITMAP_SHIFT(local) ((local)->transaction.type == AFR_DATA_TRANSACTION ? 16 : 0)
 
+static gf_boolean_t afr_has_fop_cbk_quorum(call_frame_t *frame);
+
 /* A thin arbiter has rules of its own, and a bitmap has 16 bits. */
 static gf_boolean_t afr_tracks_missed_writes(afr_local_t *local, afr_private_t *priv)
 {
@@ -112,52 +114,94 @@ static void afr_accuse_in_pre_op(afr_local_t *local, afr_private_t *priv)
     }
 }
 
-/* Whether the pre-op has reached a copy that none of the replies accuses. */
-static gf_boolean_t afr_pre_op_found_good_copy(afr_local_t *local, afr_private_t *priv)
+/* The bricks with data that have answered the last xattrop, and that one of the replies accuses, or none. */
+static uint64_t afr_copies(afr_local_t *local, afr_private_t *priv, gf_boolean_t are_accused)
 {
     int index = afr_index_for_transaction_type(local->transaction.type);
+    uint64_t bitmap = 0;
 
     for (int copy = 0; copy < priv->child_count; copy++) {
-        gf_boolean_t is_good = !local->transaction.failed_subvols[copy] && !AFR_IS_ARBITER_BRICK(priv, copy);
+        gf_boolean_t is_accused = _gf_false;
 
-        for (int i = 0; is_good && i < priv->child_count; i++) {
+        if (!local->transaction.changelog_xdata[copy] || local->transaction.failed_subvols[copy] ||
+            AFR_IS_ARBITER_BRICK(priv, copy)) {
+            continue;
+        }
+        for (int i = 0; !is_accused && i < priv->child_count; i++) {
             dict_t *reply = local->transaction.changelog_xdata[i];
             void *counters = NULL;
 
             if (reply && dict_get_ptr(reply, priv->pending_key[copy], &counters) == 0) {
-                is_good = ((int32_t *)counters)[index] == 0;
+                is_accused = ((int32_t *)counters)[index] != 0;
             }
         }
-        if (is_good) {
-            return _gf_true;
-        }
+        bitmap |= (uint64_t)(is_accused == are_accused) << copy;
     }
-    return _gf_false;
+    return bitmap;
 }
 
-static int afr_accusal_retracted(call_frame_t *frame, xlator_t *this)
+/* Whether the last xattrop has reached a quorum and a good copy. */
+static gf_boolean_t afr_accusal_holds(call_frame_t *frame, afr_private_t *priv)
 {
-    afr_set_pending(frame->local, this->private, 0, 0);
-    return afr_transaction_perform_fop(frame, this);
+    return afr_has_fop_cbk_quorum(frame) && afr_copies(frame->local, priv, _gf_false);
 }
 
-/* Another client may have accused our good copy since the refresh, or a second brick may have failed. The
- * write then fails, and an accusal of the skipped brick could leave the file without a source. */
-static int afr_pre_op_sent(call_frame_t *frame, xlator_t *this)
+/* Follows an accusal that has reached a quorum. A heal that has begun earlier may have the accused brick as
+ * its source, and then copies old data to its sinks. The heal subtracts only the counts that it has seen at
+ * its start, so one more count keeps the sinks accused. */
+static int afr_accusal_recorded(call_frame_t *frame, xlator_t *this, afr_changelog_resume_t resume)
+{
+    afr_local_t *local = frame->local;
+    afr_private_t *priv = this->private;
+    uint64_t sinks = afr_copies(local, priv, _gf_true);
+
+    afr_stop_reading_accused(local, priv);
+    if (local->transaction.type != AFR_DATA_TRANSACTION || !sinks || !afr_accusal_holds(frame, priv)) {
+        return resume(frame, this);
+    }
+    afr_set_pending(local, priv, sinks, 1);
+    return afr_send_pending(frame, this, resume);
+}
+
+/* Follows the accusal of bricks that have missed no write yet. Another client may have accused our good copy,
+ * or a second brick may have failed. The accusal could then leave the file without a source. */
+static int afr_keep_or_retract(call_frame_t *frame, xlator_t *this, afr_changelog_resume_t resume)
 {
     afr_local_t *local = frame->local;
     afr_private_t *priv = this->private;
 
-    if (!local->transaction.has_accused) {
-        return afr_transaction_perform_fop(frame, this);
-    }
-    if (afr_changelog_has_quorum(local, this) && afr_pre_op_found_good_copy(local, priv)) {
-        afr_stop_reading_accused(local, priv);
-        return afr_transaction_perform_fop(frame, this);
+    if (afr_accusal_holds(frame, priv)) {
+        return afr_accusal_recorded(frame, this, resume);
     }
     local->transaction.has_accused = _gf_false;
     afr_set_pending(local, priv, afr_pending_bitmap(local, priv), -1);
-    return afr_send_pending(frame, this, afr_accusal_retracted);
+    return afr_send_pending(frame, this, resume);
+}
+
+static int afr_pre_op_recorded(call_frame_t *frame, xlator_t *this)
+{
+    afr_local_t *local = frame->local;
+
+    afr_set_pending(local, this->private, 0, 0);
+    /* Nobody inherits this pre-op. If the transaction took the place of one that has inherited another
+     * pre-op, a dirty mark would stay, and the heal would overwrite a good copy too. */
+    if (!afr_txn_nothing_failed(frame, this)) {
+        local->transaction.no_uninherit = _gf_true;
+    }
+    return afr_transaction_perform_fop(frame, this);
+}
+
+static int afr_pre_op_sent(call_frame_t *frame, xlator_t *this)
+{
+    afr_local_t *local = frame->local;
+
+    if (!afr_tracks_missed_writes(local, this->private)) {
+        return afr_transaction_perform_fop(frame, this);
+    }
+    if (local->transaction.has_accused) {
+        return afr_keep_or_retract(frame, this, afr_pre_op_recorded);
+    }
+    return afr_pre_op_recorded(frame, this);
 }
 
 /* Removes the failed bricks from the good copies under this lock, unless no good copy would remain. The
@@ -176,27 +220,31 @@ static gf_boolean_t afr_drop_failed_copies(afr_local_t *local, afr_private_t *pr
     return has_good_copy;
 }
 
-static int afr_post_op_recorded(call_frame_t *frame, xlator_t *this)
+static int afr_missed_post_op_sent(call_frame_t *frame, xlator_t *this)
 {
-    afr_local_t *local = frame->local;
-
-    if (afr_tracks_missed_writes(local, this->private) && afr_changelog_has_quorum(local, this)) {
-        afr_stop_reading_accused(local, this->private);
-    }
-    return afr_changelog_post_op_done(frame, this);
+    return afr_keep_or_retract(frame, this, afr_changelog_post_op_done);
 }
 
-/* A brick that misses the post-op keeps its dirty mark, which would make it the source of the heal. */
 static int afr_post_op_sent(call_frame_t *frame, xlator_t *this)
 {
     afr_local_t *local = frame->local;
     afr_private_t *priv = this->private;
 
-    if (local->transaction.type == AFR_DATA_TRANSACTION && afr_tracks_missed_writes(local, priv) &&
-        afr_failed_bitmap(local, priv) & ~afr_pending_bitmap(local, priv) &&
-        afr_changelog_has_quorum(local, this) && afr_drop_failed_copies(local, priv)) {
-        afr_set_pending(local, priv, afr_failed_bitmap(local, priv), 1);
-        return afr_send_pending(frame, this, afr_post_op_recorded);
+    /* afr_changelog_has_quorum() would count a skipped brick if the operation was not sent, or has failed on
+     * all bricks alike. */
+    if (!afr_tracks_missed_writes(local, priv) || !afr_has_fop_cbk_quorum(frame)) {
+        return afr_changelog_post_op_done(frame, this);
     }
-    return afr_post_op_recorded(frame, this);
+    /* A brick that misses the post-op keeps its dirty mark, which would make it the source of the heal. */
+    if (local->transaction.type == AFR_DATA_TRANSACTION &&
+        afr_failed_bitmap(local, priv) & ~afr_pending_bitmap(local, priv) &&
+        afr_drop_failed_copies(local, priv)) {
+        afr_stop_reading_accused(local, priv);
+        afr_set_pending(local, priv, afr_failed_bitmap(local, priv), 1);
+        return afr_send_pending(frame, this, afr_missed_post_op_sent);
+    }
+    if (afr_pending_bitmap(local, priv)) {
+        return afr_accusal_recorded(frame, this, afr_changelog_post_op_done);
+    }
+    return afr_changelog_post_op_done(frame, this);
 }
