@@ -361,7 +361,8 @@ def cells(host):
     # A brick that returns: our translator, and Gluster's fixed packages, whose build is long.
     for cell, tiers in (("debian13", ALL), ("debian12", NAMED)):
         suite = DEBIAN_CELLS[cell][0]
-        yield qemu_tests("gluster-returns", tiers, 1, cell, "gluster", suite, "--topic gluster/returns")
+        topics = "--topic gluster/returns --topic gluster/second_failures"
+        yield qemu_tests("gluster-returns", tiers, 1, cell, "gluster", suite, topics)
         yield Step(f"gluster-deb-{suite}", SETUP, 2, f"scripts/gluster-deb.sh {suite}", (f"tree-{suite}",))
         step = qemu_tests("gluster-fix", tiers, 1, cell, "gluster", suite, "--topic gluster/fix")
         yield step._replace(needs=(*step.needs, f"gluster-deb-{suite}"))
