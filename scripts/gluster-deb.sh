@@ -28,7 +28,7 @@ run_logged "gluster-deb-$suite" "${apt[@]}" update --error-on=any &&
     cannot "Debian's source of Gluster could not be downloaded"
 mv "$work"/glusterfs-*/ "$work/source"
 # dpkg sorts a letter before "+" and ".", so each later version of Debian is higher, also a rebuild.
-version=$("${in_tree[@]}" apt-cache show --no-all-versions glusterfs-common | sed -n 's/^Version: //p')qbr2
+version=$("${in_tree[@]}" apt-cache show --no-all-versions glusterfs-common | sed -n 's/^Version: //p')qbr3
 "$fix" "$work/source" > "$work/afr-missed-writes.diff"
 
 if ! compgen -G "$out/glusterfs-common_${version}_*.deb" > /dev/null || ! cmp -s {"$work","$out"}/*.diff; then

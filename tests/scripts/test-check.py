@@ -82,12 +82,12 @@ def gluster_disk_without_the_translator_is_a_warning():
 def gluster_disk_with_a_fixed_translator_is_ok():
     with mock.patch.object(command.machine, "has_translator_beside", return_value=True):
         texts = [report_of(ON_GLUSTER, "11.1-6")]
-    for text in (*texts, report_of(ON_GLUSTER, "11.1-6qbr2")):
+    for text in (*texts, report_of(ON_GLUSTER, "11.1-6qbr3")):
         assert text.startswith("OK: ") and "on Gluster" in text and "brick" not in text
 
 
 def host_without_gluster_disks_hears_nothing_of_the_fix():
-    for gluster in ("11.1-6", "11.1-6qbr2"):
+    for gluster in ("11.1-6", "11.1-6qbr3"):
         assert "gluster" not in report_of(DISK, gluster).lower()
 
 

@@ -377,7 +377,7 @@ def gluster_vm_with_the_driver_of_qemu_is_ok_and_leads_to_the_manual(bench):
 
 
 def vm_that_started_before_the_fixed_client_is_a_warning(bench):
-    bench.install_package("1.0", gluster="11.1-6qbr2")
+    bench.install_package("1.0", gluster="11.1-6qbr3")
     bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so", " (deleted)")
     assert bench.status(1)["gluster_fix"] is True
     text = bench.run().stdout
@@ -386,7 +386,7 @@ def vm_that_started_before_the_fixed_client_is_a_warning(bench):
 
 def update_of_gluster_that_removes_the_fix_is_noticed(bench):
     bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so")
-    for version, has_fix in (("11.1-6qbr2", True), ("11.1-6+deb13u1", False)):
+    for version, has_fix in (("11.1-6qbr3", True), ("11.1-6+deb13u1", False)):
         bench.install_package("1.0", gluster=version)
         assert bench.status(0 if has_fix else 1)["gluster_fix"] is has_fix, version
 
@@ -409,7 +409,7 @@ def vm_that_asks_for_our_driver_is_ok_on_a_host_that_does_not(bench):
 
 def host_without_gluster_disks_hears_nothing_of_the_fix(bench):
     bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-rbd.so")
-    for version in ("11.1-6", "11.1-6qbr2"):
+    for version in ("11.1-6", "11.1-6qbr3"):
         bench.install_package("1.0", gluster=version)
         assert bench.status(0)["gluster_fix"] is None and "Gluster" not in bench.run().stdout, version
 

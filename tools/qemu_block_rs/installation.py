@@ -111,7 +111,7 @@ def package_version(package: str, field: str = "Version") -> str | None:
 def has_fixed_gluster_package() -> bool:
     """Whether the installed glusterfs-common has the version suffix of scripts/gluster-deb.sh."""
     try:
-        return (package_version("glusterfs-common") or "").endswith("qbr2")
+        return (package_version("glusterfs-common") or "").endswith("qbr3")
     except FileNotFoundError:
         # `check --modules` also runs on a host without dpkg.
         return False
