@@ -315,7 +315,6 @@ def writes_during_the_heal(t, volume, vms):
         wait_for(write_to_open_files, 120, "the start of the heal")
         for guest in guests:
             guest.result()
-    configure(t, volume, {"delay-gen.delay-percentage": "0"})
     os.remove(t.path(CUT_OFF))
     restart(t, volume, vms, brick)
     heal(t, volume, vms)
