@@ -462,9 +462,9 @@ EXCEPTIONS = {
     ],
     # The source releases the locks, and the target reads the headers: 3 to 5 round trips with one disk, and 6
     # to 8 with twelve. The C driver hands each lock over at the first write, which is delayed about as long.
-    # The target then takes the locks in the background, which counts here, too.
+    # The target then makes its roll calls and takes the locks in the background, which counts here, too.
     "the downtime of a live migration": [
-        (r"migration with 12 disks, the downtime", 20 * 12, 5),
+        (r"migration with 12 disks, the downtime", 22 * 12, 5),
         (r"migration with 12 disks, until each disk is written \[layering", 10 * 12, 5),
         (r"migration with 1 disk, the downtime", 10, 3),
     ],
