@@ -186,6 +186,15 @@ def read_ahead(e):
     return excess_traffic(e.c, e.ours, "sent") <= 32 * MIB + e.c.cost.traffic["sent"] / 4
 
 
+def whole_versions(e: Evidence) -> bool:
+    """Each snapshot of a migration's source has at most one version of each object."""
+    kinds = [one.step.kind for one in e.ours.outcomes.values()]
+    if e.rule != "bytes sent" or "rbd_migration" not in kinds:
+        return False
+    snapshots = e.disk["snapshot"] + kinds[: kinds.index("rbd_migration")].count("rbd_snapshot")
+    return bool(excess_traffic(e.c, e.ours, "sent") <= snapshots * e.size)
+
+
 def copy_on_read_lock(e):
     """With copy-on-read, each reader of librbd takes the lock: from a VM, and from a dead client."""
     if not e.disk["copy_on_read"] or e.layout == "layering":
@@ -369,6 +378,7 @@ RBD, GLUSTER, QUORUM, COLO = ("rbd",), ("gluster",), ("quorum",), ("quorum", "re
 # For each trade: its drivers, and whether it admits a cost other than operations.
 COSTS = {
     "read-ahead": (RBD, read_ahead),
+    "whole-versions": (RBD, whole_versions),
     "read-lock": (RBD, read_lock),
     "lost-reader": (RBD, lambda e: is_lock_of_lost_vm(e, readers(e))),
     "frozen-reader": (RBD, lambda e: is_blocklisted_for_lock(e, readers(e))),
