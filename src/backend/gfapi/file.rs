@@ -759,7 +759,7 @@ impl File {
     // Test: `concurrent_zeroes_leave_the_right_bytes_on_tmpfs`.
     pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        if translator::has_hooks() {
+        if Self::zerofills_share_descriptor() {
             let _position = self.position.share_with_zerofills(request).await?;
             return self.zerofill_on(request, None, range).await;
         }
@@ -774,6 +774,12 @@ impl File {
             self.state.spares.put(spare);
         }
         zeroed
+    }
+
+    /// Whether a concurrent zerofill needs no open of its own.
+    #[must_use]
+    pub fn zerofills_share_descriptor() -> bool {
+        translator::has_hooks()
     }
 
     /// Sends a zerofill on `spare`, or else on the file's descriptor.

@@ -8,12 +8,13 @@ use std::sync::atomic::Ordering;
 use super::error::Error;
 use super::state::Gluster;
 use super::unflushed::Kind;
+use crate::backend::gfapi::File;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
-/// Up to this many bytes of zeroes are written as data.
+/// Up to this many bytes of zeroes may be written as data.
 const FEW_ZEROES: i64 = 64 << 10;
 
 impl Gluster {
@@ -75,13 +76,29 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
-        // DIVERGES: few zeroes are written as data. The client acknowledges a write at once, and keeps its
-        // locks for the next one, but not for a zerofill. The C driver always sends a zerofill.
-        // Test: `few_zeroes_are_written_as_data`.
-        if range.bytes() <= FEW_ZEROES {
-            return Err(Errno::ENOTSUP.into());
+        self.zero_requests.fetch_add(1, Ordering::Relaxed);
+        let result = if range.bytes() <= FEW_ZEROES && self.is_data_faster(rq).await {
+            Err(Errno::ENOTSUP.into())
+        } else {
+            self.writer.change(rq, Kind::Zeroes, range, None, self.record_fua(fua)).await
+        };
+        self.zero_requests.fetch_sub(1, Ordering::Relaxed);
+        result
+    }
+
+    /// Whether a request for few zeroes should write them as data. The client acknowledges a write at once.
+    /// But concurrent requests hide the wait for a zerofill, which is less work for the bricks.
+    // DIVERGES: the C driver always sends a zerofill. Test: `few_zeroes_are_written_as_data`.
+    async fn is_data_faster(&self, rq: &Request) -> bool {
+        let is_alone = || self.zero_requests.load(Ordering::Relaxed) == 1;
+        if !File::zerofills_share_descriptor() {
+            return true;
         }
-        self.writer.change(rq, Kind::Zeroes, range, None, self.record_fua(fua)).await
+        if is_alone() {
+            // Requests that have arrived together begin meanwhile.
+            rq.yield_now().await;
+        }
+        is_alone()
     }
 
     /// Deallocates a range, which then reads as zeroes.

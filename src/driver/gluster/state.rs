@@ -3,7 +3,7 @@
 
 //! The state of an open gluster node.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::Arc;
 
 use super::error::Error;
@@ -50,6 +50,8 @@ pub struct Gluster {
     /// flushes them. So the node syncs each discard while this is set.
     pub(super) is_write_through: AtomicBool,
     pub(super) searches: Searches,
+    /// How many writes of zeroes are in flight.
+    pub(super) zero_requests: AtomicUsize,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,
     pub(super) stats: Stats,
@@ -87,6 +89,7 @@ impl Gluster {
             access,
             is_write_through: AtomicBool::new(false),
             searches: Searches::new(),
+            zero_requests: AtomicUsize::new(0),
             is_loss_reported: AtomicBool::new(false),
             stats,
         }

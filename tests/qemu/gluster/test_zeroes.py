@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Writes of zeroes: the bricks' changelog, and a driver without its translator."""
+"""Writes of zeroes: the bricks' changelog, small requests, and a driver without its translator."""
 
 import copy
 import os
+import signal
 import uuid
 from pathlib import Path
 
@@ -38,6 +39,28 @@ def changelog_records_zeroes(t, kind, files):
             check(f"D{gfid}".encode() in records, f"no record of {path.name}")
 
 
+def few_zeroes_are_data_unless_they_are_concurrent(t):
+    size, count = 65536, 32
+    with Volume(t, "plain") as volume, Daemon(t.cell, t.work) as daemon:
+        volume.create()
+        t.gluster.cli("volume", "profile", volume.name, "start")
+        daemon.add(volume.node())
+        with Client(t.work, daemon.export()) as client:
+            for number in range(count):
+                client.submit(ZEROES, 2 * number * size, size, flags=NO_HOLE)
+                check_equal(client.receive()[1], 0)
+            client.flush()
+            check_equal(t.gluster.operations(volume.name)["zerofill"], 0)
+            # All requests are there when the daemon continues.
+            os.kill(daemon.pid, signal.SIGSTOP)
+            for number in range(count):
+                client.submit(ZEROES, 2 * number * size, size, flags=NO_HOLE)
+            os.kill(daemon.pid, signal.SIGCONT)
+            check_equal([client.receive()[1] for _ in range(count)], [0] * count)
+            zerofills = t.gluster.operations(volume.name)["zerofill"]
+            check(zerofills >= count // 2, f"{zerofills} zerofills")
+
+
 def tmpfs_without_translator(t):
     own = copy.copy(t)
     own.cell = without_translator(t)
@@ -49,6 +72,7 @@ cases(
     [
         ("changelog records zeroes", changelog_records_zeroes, "replica3", 1),
         ("changelog records zeroes in each shard", changelog_records_zeroes, "shard", 2),
+        ("few zeroes are data unless they are concurrent", few_zeroes_are_data_unless_they_are_concurrent),
     ],
     alone=True,
 )
