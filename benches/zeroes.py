@@ -10,25 +10,23 @@ counters. The bricks are on a disk, as tmpfs can't zero a range. Zeroes take spa
 needs 40 GiB.
 """
 
-import argparse
 import contextlib
 import functools
 import itertools
 import os
 import re
-import signal
 import sys
 import tempfile
 import time
 
+from pairs import arguments, gluster_with
 from run import say, turned
 from stats import middle, publish, ratio_text, ratios, summary
 from workload import LARGE_SIZE
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tests", "qemu"))
 
-from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all  # noqa: E402
-from lib.gluster import Gluster  # noqa: E402
+from lib.cell import BUILD, Tree  # noqa: E402
 from lib.harness import check, check_equal  # noqa: E402
 from lib.nbd import NO_HOLE, ZEROES, Client  # noqa: E402
 from lib.qmp import Daemon  # noqa: E402
@@ -41,13 +39,6 @@ DISK = 1 << 30
 THIN, FRAGMENTED = (8, MIB), (256, 65536)
 SIZES = {"4k": 4096, "64k": 65536, "1m": MIB, "4m": 4 * MIB}
 REQUESTS, DEPTH = 64, 16
-# Name: the type of gluster.sh, and settings. The shards have the default size, 64 MiB.
-VOLUMES = {
-    "plain": ("plain", {}),
-    "replica3": ("replica3", {}),
-    "arbiter": ("arbiter", {}),
-    "shards": ("replica3", {"features.shard": "on"}),
-}
 
 
 @contextlib.contextmanager
@@ -134,32 +125,15 @@ def rows(results):
 
 
 def main():
-    parser = argparse.ArgumentParser()
-    for name in ("--out", "--modules", "--suite"):
-        parser.add_argument(name, required=True)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--only", default="")
-    args = parser.parse_args()
-
+    args = arguments()
     wanted = {name: cell for name, cell in cells() if re.search(args.only, f"{name}-")}
     if not wanted:
         return
-    in_own_network()
-    ours = Cell({"bookworm": "debian12", "trixie": "debian13"}[args.suite])
-    ours.folder = os.path.abspath(args.modules)
-    check(not ours.missing(), ours.missing())
-    drivers = {"c": ours.stock(), "rust": ours}
     results = {name: {subject: [] for subject in SUBJECTS} for name in wanted}
-    gluster = Gluster("bench-zeroes", args.suite)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda number, _: sys.exit(128 + number))
-    try:
-        gluster.start()
-        for volume in sorted({volume for _, volume, _, _ in wanted.values()}):
-            kind, settings = VOLUMES[volume]
-            gluster.volume(volume, kind)
-            for setting in settings.items():
-                gluster.volume_set(volume, *setting)
+    volumes = {volume for _, volume, _, _ in wanted.values()}
+    with gluster_with(args, "bench-zeroes", volumes) as (gluster, drivers):
+        ours = drivers["rust"]
+        for volume in volumes:
             gluster.cli("volume", "profile", volume, "start")
         for number in range(args.rounds):
             say(f"zeroes: round {number + 1} of {args.rounds}")
@@ -168,10 +142,6 @@ def main():
                 done = ours.run("qemu-img", "create", "-f", "raw", gluster.url(cell[0], IMAGE), str(size))
                 check(done.status == 0, done)
                 results[name][subject].append(measure(gluster, drivers[subject], *cell))
-    finally:
-        kill_all()
-        Tree.close_all()
-        gluster.destroy()
     head = ["zeroes", "seconds: c", "rust", "rust/c", "operations: c", "rust", "rust/c"]
     text = summary(head, rows(results), results)
     publish(args.out, "zeroes", results, text)

@@ -36,7 +36,7 @@ exec 3> >(until read -rt "$PROGRESS_SECONDS" || (($? < 128)); do say "$SECONDS s
 for driver in "${drivers[@]}"; do
     out=$BENCH_OUT/$driver
     mkdir -p "$out"
-    rm -f "$out"/{results,own,boot,zeroes,jobs}.txt
+    rm -f "$out"/{results,own,boot,zeroes,kept,jobs}.txt
     bash "$QBR_TOP/scripts/bench/$driver.sh" "$out" 3>&-
     say "everything is in $out"
 done

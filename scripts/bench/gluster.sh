@@ -66,7 +66,9 @@ in_tree PYTHONDONTWRITEBYTECODE=1 GLUSTER_HOST="$GLUSTER_HOST" GLUSTER_PORT="$GL
 # With a Gluster of its own.
 clean_up
 need_packages python3 e2fsprogs iproute2 libnbd-bin
-python3 -B "$QBR_TOP/benches/zeroes.py" --out "$out" --modules "$modules" --suite "$suite" \
-    --rounds "${BENCH_ROUNDS:-5}" --only "${BENCH_ONLY:-}"
+for part in zeroes kept; do
+    python3 -B "$QBR_TOP/benches/$part.py" --out "$out" --modules "$modules" --suite "$suite" \
+        --rounds "${BENCH_ROUNDS:-5}" --only "${BENCH_ONLY:-}"
+done
 python3 -B "$QBR_TOP/benches/jobs.py" gluster --out "$out" --modules "$modules" --suite "$suite" \
     --only "${BENCH_ONLY:-}" ${BENCH_SEED:+--seed "$BENCH_SEED"}
