@@ -88,6 +88,7 @@ unsafe fn hook_clients(translator: *mut c_void) -> bool {
     type Hook = unsafe extern "C" fn(extern "C" fn(u64)) -> c_int;
     // SAFETY: the caller's promise; the name is a C string.
     let symbol = unsafe { libc::dlsym(translator, c"qbr_hook_clients".as_ptr()) };
+    #[expect(clippy::disallowed_methods, reason = "no cast leads to a pointer to a function")]
     // SAFETY: `client-hooks.c` defines the function with that type, and null becomes `None`.
     let hook = unsafe { std::mem::transmute::<*mut c_void, Option<Hook>>(symbol) };
     // SAFETY: it is called once. The callback stays valid, as QEMU never unloads a module.
