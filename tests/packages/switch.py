@@ -154,7 +154,9 @@ class Operator:
         tree.apt("install", *(path for path in built_packages() if name not in path))
         tree.apt("build-dep", source)
         tree.shell("install", "-d", "-o", "nobody", "/packager")
-        tree.shell("cp", *glob.glob(f"{PACKAGES}/{name}_*.tar.*"), source, "/packager")
+        # The build writes the source package again.
+        files = (source, *glob.glob(f"{PACKAGES}/{name}_*.tar.*"))
+        tree.shell("install", "-m", "644", "-o", "nobody", *files, "/packager")
         build = "dpkg-source -x *.dsc source; cd source; dpkg-buildpackage -us -uc"
         tree.shell("unshare", "--net", *NOBODY, "sh", "-ec", build, cwd="/packager")
         tree.shell("sh", "-ec", f"dpkg -i /packager/{name}*.deb")
