@@ -294,11 +294,12 @@ class Life:
             *glob.glob(self.tree.path(f"{MODULES}-block-rs/*/*.so")),
             self.tree.path("/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a"),
         ]
-        check(len(files) == 5, files)
+        # Four drivers, the replicate translator, and the archive.
+        check(len(files) == 6, files)
         for path in files:
             # Debian's Rust has its own folders of the same kind in what it adds.
             with open(path, "rb") as file:
-                found = re.findall(rb"/build/qemu-block-rs/[ -~]{0,80}", file.read())
+                found = re.findall(rb"/build/(?:qemu-block-rs|modules)/[ -~]{0,80}", file.read())
             check(not found, f"{path}: {found[:3]}")
 
     def example_compiles_against_the_installed_archive(self):
