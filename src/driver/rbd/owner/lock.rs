@@ -187,13 +187,13 @@ mod tests {
     #[test]
     fn writes_go_out_with_the_lock_or_where_there_is_none() {
         let allowed = STATES.into_iter().filter(|state| state.allows_writes());
-        assert_eq!(allowed.collect::<Vec<_>>(), [State::Disabled, State::Locked]);
+        assert_eq!(allowed.collect::<Vec<_>>(), [Disabled, Locked]);
     }
 
     #[test]
     fn request_is_answered_by_who_has_the_lock_or_may_have_it() {
         let promising = STATES.into_iter().filter(|state| state.answers_requests());
-        assert_eq!(promising.collect::<Vec<_>>(), [State::Locked, State::Releasing, State::Unknown]);
+        assert_eq!(promising.collect::<Vec<_>>(), [Locked, Releasing, Unknown]);
     }
 
     #[test]
