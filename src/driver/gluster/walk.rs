@@ -26,9 +26,8 @@ const HOLE_AGE: Duration = Duration::from_millis(50);
 const PROBES: usize = 4;
 /// How many extents and holes are searched ahead: for each extent that the walk has passed, and at most.
 const LEAD: (usize, usize) = (16, 128);
-/// The least and the most extents that are expected between two concurrent searches. Each such gap wastes one
-/// search, and a walk that reaches a gap too early waits.
-const GAP: (usize, usize) = (2, 8);
+/// The most extents that are expected between two concurrent searches. Each such gap wastes one search.
+const MAX_GAP: i64 = 8;
 
 /// The data or the hole that begins at an offset, with its end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,7 +178,6 @@ impl Walk {
     fn probes_within(&self, mut lead: usize, length: i64) -> Vec<Probe> {
         let mut probes = Vec::new();
         let Some(last) = self.last.filter(|_| self.distance > 0 && !self.has_failed) else { return probes };
-        let gap = i64::try_from(self.passed.0.clamp(GAP.0, GAP.1)).unwrap_or(1).saturating_mul(self.distance);
         let mut offset = last.extent.end();
         while offset < length && lead > 0 && probes.len() < PROBES {
             match self.before(offset) {
@@ -189,6 +187,9 @@ impl Walk {
                         if before == Some(Extent::Hole(offset)) { Target::Hole } else { Target::Data };
                     probes.push(Probe { offset, target });
                     let next = self.found.range(offset.saturating_add(1)..).next();
+                    // One search at a time has to cross the gap before the walk arrives, at half its speed.
+                    let gap = (offset.saturating_sub(last.extent.end()) / 2)
+                        .clamp((self.distance / 2).max(1), self.distance.saturating_mul(MAX_GAP));
                     offset = offset.saturating_add(gap).min(next.map_or(length, |(start, _)| *start));
                 }
             }
@@ -300,7 +301,7 @@ mod tests {
     #[test]
     fn walk_waits_for_one_search_for_each_extent() {
         let (own, ahead) = Disk::of((0..1000).flat_map(|n| [1 + n * 7919 % 14_000, 128])).walk();
-        assert!(own < 1020 && ahead < 2300, "{own} and {ahead}");
+        assert!(own < 1010 && ahead < 2300, "{own} and {ahead}");
     }
 
     #[test]
