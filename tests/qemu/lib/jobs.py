@@ -34,6 +34,9 @@ def fresh(path, size, chance):
         check=True,
         stdout=subprocess.DEVNULL,
     )
+    # The space that mkfs has reserved would count as data once a job has read it into the page cache.
+    subprocess.run(["cp", "--sparse=always", "--reflink=never", path, f"{path}.thin"], check=True)
+    os.replace(f"{path}.thin", path)
 
 
 def aged(path, size, chance):
@@ -159,7 +162,7 @@ class Run:
             with contextlib.suppress(Exception):
                 self.store.remove(self.name)
             for name in os.listdir(self.work):
-                if name.startswith(self.name):
+                if name.partition(".")[0] == self.name:
                     os.remove(os.path.join(self.work, name))
 
     def check_fails(self, job):
