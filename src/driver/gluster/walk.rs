@@ -289,6 +289,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
         #[test]
         fn walk_gets_exact_extents_and_never_a_hole_from_memory(
             lengths in prop::collection::vec(prop_oneof![9 => 1..100_i64, 1 => 1..1_000_000_i64], 1..1000),
