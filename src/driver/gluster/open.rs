@@ -62,7 +62,7 @@ pub fn open(
 pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     old.check_usable()?;
     let file = open_file(old.file.connection(), &old.options, access)?;
-    let length = file.length()?;
+    let length = file.known_length();
     let new = node(file, old.options.clone(), access, &old.stats);
     check_sectors(old.alignment, new.alignment, length, access.writable)?;
     Ok(new)
