@@ -191,11 +191,6 @@ impl<K: Copy + Send> Kept<K> {
 }
 
 impl<K: Copy> KeptWrite<K> {
-    /// Consecutive parts of at most `max_bytes` bytes.
-    pub fn chunks(&self, max_bytes: i64) -> impl Iterator<Item = Self> + '_ {
-        self.range.chunks(max_bytes).filter_map(|chunk| self.part(chunk.offset(), chunk.end()))
-    }
-
     /// The part between the offsets `start` and `end`, if there is one.
     fn part(&self, start: i64, end: i64) -> Option<Self> {
         let range = ByteRange::between(start.max(self.range.offset()), end.min(self.range.end()));

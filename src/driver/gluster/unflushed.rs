@@ -8,16 +8,13 @@
 //! successor by now. So the copies are sent again only if both of these hold, and else count as lost:
 //!
 //! - The node's writer has not shared the image since the first of the changes.
-//! - The file's last change is the node's own (see `gfapi/own_times.rs`). Where that is unknown, as with
-//!   shards, a copy is sent only if a read has just returned the same bytes.
+//! - The file's last change is the node's own (see `gfapi/own_times.rs`). With shards that is never known.
 //!
-//! Such a read can't replace the copy. It asks one replica, and another may have lost power. And after a
-//! failed fsync it may come from a cache that the brick never writes back.
+//! A read that finds the copies on the bricks proves neither: a successor may have written elsewhere.
 //!
 //! A switch of the client's graph sends nothing. The copies only show whether it has dropped a write.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -30,9 +27,6 @@ use crate::range::ByteRange;
 
 /// How many copies are sent or compared at a time.
 const BATCH: usize = 16;
-
-/// The most bytes of one read for a comparison.
-const COMPARED: i64 = 1 << 20;
 
 /// What a change does to its range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,10 +42,6 @@ pub(super) struct Unflushed {
     pub(super) file: Arc<File>,
     pub(super) kept: Kept<Kind>,
     zerofills: Zerofills,
-    /// A lower bound of the file's length, with the changes that have been sent.
-    length: AtomicI64,
-    /// A lower bound of the length that an fsync has covered.
-    durable_length: AtomicI64,
     /// The image, for messages.
     path: String,
     stats: Stats,
@@ -59,16 +49,7 @@ pub(super) struct Unflushed {
 
 impl Unflushed {
     pub(super) fn new(file: Arc<File>, path: String, stats: Stats) -> Self {
-        let [length, durable_length] = [file.known_length(); 2].map(AtomicI64::new);
-        Self {
-            file,
-            kept: Kept::default(),
-            zerofills: Zerofills::default(),
-            length,
-            durable_length,
-            path,
-            stats,
-        }
+        Self { file, kept: Kept::default(), zerofills: Zerofills::default(), path, stats }
     }
 
     /// Sends a change once.
@@ -80,12 +61,10 @@ impl Unflushed {
         source: Source<'_>,
     ) -> Result<(), Errno> {
         match kind {
-            Kind::Data => self.write(rq, range, source).await?,
-            Kind::Zeroes => self.zerofills.write(rq, &self.file, range).await?,
-            Kind::Discard => return self.file.discard(rq, range).await,
+            Kind::Data => self.write(rq, range, source).await,
+            Kind::Zeroes => self.zerofills.write(rq, &self.file, range).await,
+            Kind::Discard => self.file.discard(rq, range).await,
         }
-        self.length.fetch_max(range.end(), Ordering::Relaxed);
-        Ok(())
     }
 
     async fn write(&self, rq: &Request, range: ByteRange, source: Source<'_>) -> Result<(), Errno> {
@@ -102,29 +81,16 @@ impl Unflushed {
         Ok(())
     }
 
-    /// Records a resize, and forgets the copies beyond the new end.
-    pub(super) fn truncate(&self, length: i64) {
-        self.length.store(length, Ordering::Relaxed);
-        self.durable_length.fetch_min(length, Ordering::Relaxed);
-        self.kept.truncate(length);
-    }
-
     /// Runs `sync`, which returns whether it has made the acknowledged changes durable, and forgets their
     /// copies then.
     pub(super) async fn cover(&self, sync: impl Future<Output = Result<bool, Errno>>) -> Result<bool, Errno> {
         let (covered, began) = (self.kept.begin_flush(), SystemTime::now());
-        let length = self.length();
         let is_durable = sync.await?;
         if is_durable {
             self.kept.end_flush(covered);
-            self.durable_length.store(length.min(self.length()), Ordering::Relaxed);
             self.file.settle(began);
         }
         Ok(is_durable)
-    }
-
-    fn length(&self) -> i64 {
-        self.length.load(Ordering::Relaxed).max(self.file.known_length())
     }
 
     /// Makes a change durable whose calls have succeeded. Returns false if the file is in doubt.
@@ -188,7 +154,7 @@ impl Unflushed {
         match standing.doubt {
             None => {}
             Some(Doubt::Failure(errno)) => self.resend(rq, errno).await?,
-            Some(Doubt::Switch) if self.has_sent_writes(rq).await? => self.file.end_doubt(standing),
+            Some(Doubt::Switch) if self.are_on_bricks(rq).await? => self.file.end_doubt(standing),
             Some(Doubt::Switch) => {
                 return Err(self.give_up("are not on the bricks after a change of the volume", Errno::EIO));
             }
@@ -205,38 +171,14 @@ impl Unflushed {
         // descriptor that no longer works.
         self.file.fsync(rq).await.unwrap_or_default();
         let (standing, began) = (self.file.standing(rq).await?, SystemTime::now());
-        let refuse =
-            || self.give_up("are not sent again, as another writer may have changed the image", failure);
-        if !self.file.may_resend() {
-            return Err(refuse());
-        }
-        let (writer, mut writes) = (self.file.last_writer(self.last_change(rq).await?), self.kept.newest());
-        if writer == LastWriter::Unknown {
-            // Old data under a discard is no wrong result.
-            writes.retain(|write| write.kind != Kind::Discard);
-            writes = writes.iter().flat_map(|write| write.chunks(COMPARED)).collect();
-            if self.has_grown_with_shards(&writes) || !self.are_on_bricks(rq, &writes).await? {
-                return Err(refuse());
-            }
-        } else if writer == LastWriter::Other {
-            return Err(refuse());
+        if !self.file.may_resend() || self.file.last_writer(self.last_change(rq).await?) != LastWriter::Own {
+            return Err(
+                self.give_up("are not sent again, as another writer may have changed the image", failure)
+            );
         }
         self.file.settle(began);
-        let sent = async {
-            for batch in writes.chunks(BATCH) {
-                // The comparison of all copies may have taken long.
-                if writer == LastWriter::Unknown && !self.are_on_bricks(rq, batch).await? {
-                    return Err(refuse());
-                }
-                // The check for other writers doesn't hold beyond another outage.
-                if !self.file.standing(rq).await?.continues(standing) {
-                    return Ok(false);
-                }
-                self.send_copies(rq, batch).await?;
-            }
-            Ok(true)
-        };
-        let sent = sent.await;
+        let writes = self.kept.newest();
+        let sent = self.send_copies(rq, &writes, standing).await;
         if sent != Ok(true) {
             // The client would keep the copies that it has acknowledged, and send them unchecked at any time.
             self.file.fsync(rq).await.unwrap_or_default();
@@ -246,39 +188,35 @@ impl Unflushed {
         sent.map(drop)
     }
 
-    async fn send_copies(&self, rq: &Request, writes: &[KeptWrite<Kind>]) -> Result<(), Errno> {
-        let send = async |rq: &Request, write: &KeptWrite<Kind>| {
-            self.send(rq, write.kind, write.range, Source::Copy(write.data.as_slice())).await
-        };
-        rq.join_all(writes.iter(), send).await.into_iter().try_for_each(|sent| sent)
+    /// Returns false after another outage, beyond which the check for other writers doesn't hold.
+    async fn send_copies(
+        &self,
+        rq: &Request,
+        writes: &[KeptWrite<Kind>],
+        standing: Standing,
+    ) -> Result<bool, Errno> {
+        for batch in writes.chunks(BATCH) {
+            if !self.file.standing(rq).await?.continues(standing) {
+                return Ok(false);
+            }
+            let send = async |rq: &Request, write: &KeptWrite<Kind>| {
+                self.send(rq, write.kind, write.range, Source::Copy(write.data.as_slice())).await
+            };
+            rq.join_all(batch.iter(), send).await.into_iter().try_for_each(|sent| sent)?;
+        }
+        Ok(true)
     }
 
-    /// The length of a file with shards is an attribute, to which the client only adds. A copy doesn't repair
-    /// it on a replica that has lost it.
-    fn has_grown_with_shards(&self, writes: &[KeptWrite<Kind>]) -> bool {
-        let length = self.durable_length.load(Ordering::Relaxed);
-        self.file.shard_size().is_some() && writes.iter().any(|write| write.range.end() > length)
-    }
-
-    /// Whether the bricks have all writes that are at risk. The client holds no other kind of change back.
-    async fn has_sent_writes(&self, rq: &Request) -> Result<bool, Errno> {
+    /// Whether reads return the data of all copies. The client holds no other kind of change back.
+    async fn are_on_bricks(&self, rq: &Request) -> Result<bool, Errno> {
         let mut writes = self.kept.newest();
         writes.retain(|write| write.kind == Kind::Data && self.file.is_at_risk());
-        self.are_on_bricks(rq, &writes).await
-    }
-
-    /// Whether reads return what the copies would write.
-    async fn are_on_bricks(&self, rq: &Request, writes: &[KeptWrite<Kind>]) -> Result<bool, Errno> {
         let compare = async |rq: &Request, write: &KeptWrite<Kind>| {
             let mut found = Vec::new();
             found.try_reserve_exact(write.range.len()).map_err(|_| Errno::ENOMEM)?;
             found.resize(write.range.len(), 0);
             let read = self.file.pread(rq, &mut found, write.range.offset()).await?;
-            let is_same = match write.kind {
-                Kind::Data => write.data.as_slice().starts_with(&found),
-                Kind::Zeroes | Kind::Discard => found.iter().all(|byte| *byte == 0),
-            };
-            Ok::<_, Errno>(read == write.range.bytes() && is_same)
+            Ok::<_, Errno>(read == write.range.bytes() && write.data.as_slice().starts_with(&found))
         };
         for batch in writes.chunks(BATCH) {
             for is_there in rq.join_all(batch.iter(), compare).await {

@@ -120,7 +120,7 @@ impl Writer {
 
     /// Forgets the copies beyond the new end of the file.
     pub(super) fn truncate(&self, length: i64) {
-        self.unflushed.truncate(length);
+        self.unflushed.kept.truncate(length);
     }
 
     /// Copies the data of a change, and begins the change. Waits if the memory for copies is full.

@@ -258,75 +258,13 @@ TEST(nothing_is_sent_again_if_mtimes_do_not_show_each_write)
     check_sends_nothing(&bs);
 }
 
-static void open_with_shards(BlockDriverState *bs)
+/* Another host's write to a later shard leaves no trace in the file. */
+TEST(nothing_is_sent_again_to_shards_even_if_the_bricks_have_kept_the_changes)
 {
+    BlockDriverState bs = { 0 };
+
     fake_shards();
-    open_changed(bs);
-}
-
-/* A read asks only one replica. */
-TEST(changes_to_shards_that_the_bricks_have_kept_are_written_once_more)
-{
-    BlockDriverState bs = { 0 };
-    unsigned writes;
-
-    open_with_shards(&bs);
-    clock_pass(5);
-    writes = fake_count(FAKE_PWRITEV);
-    fake_disconnect();
-    fake_fail(FAKE_FSYNC, ENOTCONN);
-    CHECK_INT(do_flush(&bs), -ENOTCONN);
-    fake_pass(FAKE_FSYNC);
-    reconnect();
-    CHECK_INT(do_flush(&bs), 0);
-    CHECK(fake_count(FAKE_PWRITEV) > writes);
-    CHECK_INT(fake_count(FAKE_DISCARD), 1);
-    check_changed();
-    gluster.close(&bs);
-    CHECK(!exit_status_is_failed);
-}
-
-TEST(nothing_is_sent_again_to_shards_if_a_byte_of_data_differs)
-{
-    BlockDriverState bs = { 0 };
-
-    open_with_shards(&bs);
-    fake_image_fill(IMAGE, 3 * ZEROES - 2, 2);
-    reconnect();
-    check_sends_nothing(&bs);
-}
-
-TEST(nothing_is_sent_again_to_shards_if_a_byte_of_zeroes_differs)
-{
-    BlockDriverState bs = { 0 };
-
-    open_with_shards(&bs);
-    fake_image_fill(IMAGE, 2 * ZEROES - 2, 2);
-    reconnect();
-    check_sends_nothing(&bs);
-}
-
-TEST(nothing_is_sent_again_to_shards_after_another_host_has_written_to_the_first)
-{
-    BlockDriverState bs = { 0 };
-
-    open_with_shards(&bs);
-    reconnect();
-    fake_image_touch(IMAGE);
-    check_sends_nothing(&bs);
-}
-
-TEST(nothing_is_sent_again_to_shards_that_have_grown_since_the_last_flush)
-{
-    BlockDriverState bs = { 0 };
-
-    open_with_shards(&bs);
-    write_byte(&bs, LENGTH, 512, 'c', 0);
-    CHECK_INT(do_flush(&bs), 0);
-    write_byte(&bs, LENGTH, 512, 'd', 0);
-    reconnect();
-    CHECK_INT(do_flush(&bs), 0);
-    write_byte(&bs, LENGTH + 512, 512, 'e', 0);
+    open_changed(&bs);
     reconnect();
     check_sends_nothing(&bs);
 }

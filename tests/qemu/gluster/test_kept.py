@@ -164,24 +164,6 @@ cases(
 )
 
 
-@test(alone=True)
-def disk_with_shards_continues_if_the_bricks_have_kept_its_changes(t):
-    with Volume(t, "shard") as volume, Vm(t, volume) as vm:
-        quiet, flushing = (Image(vm, name) for name in ("quiet", "flushing"))
-        for image in vm.disks:
-            image.change()
-            image.write(SIZE - MIB, 65536)
-            check(image.succeeds(READ, SIZE - MIB, 65536), "the read fails")
-        vm.kill_bricks()
-        check(not flushing.flush(), "a flush succeeds without bricks")
-        t.gluster.restart_bricks(volume.name)
-        vm.wait_for_bricks()
-        for image in quiet, flushing:
-            wait_for(functools.partial(image.succeeds, READ, 0, 512), 30, f"a read of {image.name}")
-            image.check()
-            check(image.flush(), vm.guest.output())
-
-
 def hidden_writer(t, kind):
     """Another host has the image open, and the VM's next write hides the time of that host's write."""
     with Volume(t, kind) as volume, Vm(t, volume) as vm, Daemon(t.stock, t.work) as other:
