@@ -267,9 +267,11 @@ impl File {
         self.state.durability.end_doubt(standing);
     }
 
-    /// Says whether the caller can send the changes again that it acknowledges from now on.
+    /// Says whether the caller can send the changes again that it acknowledges from now on. That has no
+    /// effect on a volume where [`File::last_change`] misses writes.
     pub fn set_resendable(&self, is_resendable: bool) {
-        self.state.durability.set_resendable(is_resendable);
+        let dates_writes = self.connection.volume().is_ok_and(|volume| volume.graph().dates_writes());
+        self.state.durability.set_resendable(is_resendable && dates_writes);
     }
 
     /// Records that the caller can't send the changes again that it has acknowledged so far.
@@ -322,11 +324,7 @@ impl File {
         if self.state.has_other_writer() {
             return LastWriter::Other;
         }
-        match changed.map(|changed| self.state.times.lock().judge(changed, SystemTime::now())) {
-            Some(LastWriter::Other) => LastWriter::Other,
-            Some(writer) if self.shard_size().is_none() => writer,
-            _ => LastWriter::Unknown,
-        }
+        changed.map_or(LastWriter::Unknown, |at| self.state.times.lock().judge(at, SystemTime::now()))
     }
 
     /// The bytes in a shard, if the volume has shards.

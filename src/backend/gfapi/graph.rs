@@ -88,10 +88,10 @@ impl Graph {
         sets
     }
 
-    /// Whether a file's mtime is the time of its last write, by the clock of the writer. With shards, only
-    /// the writes to the first shard count.
+    /// Whether a file's mtime is the time of its last write, by the clock of the writer. A write to a shard
+    /// leaves the file's mtime alone.
     pub(super) fn dates_writes(&self) -> bool {
-        self.of_kind("features/utime").next().is_some()
+        self.of_kind("features/utime").next().is_some() && self.shard_size().is_none()
     }
 
     /// The names of the replicate translators.
