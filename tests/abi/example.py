@@ -53,7 +53,7 @@ def build_and_test():
         symbols = shell("nm -g --defined-only out/libqemu_block_rs.a")
         found = ",".join(re.findall(r"(?m)qbr_([a-z]+)_close$", symbols))
         yield f"the library of -Ddrivers={drivers} has these drivers", found, drivers
-        libraries = "out/tests/abi/library/libqemu_block_rs_host.a out/libqemu_block_rs.a -lrados -lm"
+        libraries = "out/libqemu_block_rs.a out/tests/abi/library/libqemu_block_rs_host.a -lrados -lm"
         flags = "-Isource/include -Isource/adapter -Isource/tests/abi -Wl,--gc-sections"
         shell(f"cc {flags} source/examples/rbd-read.c {libraries} {'-lgfapi' * ('gluster' in drivers)}")
 
