@@ -319,6 +319,5 @@ fn builder() -> bindgen::Builder {
         .wrap_unsafe_ops(true)
         .generate_comments(false)
         .formatter(bindgen::Formatter::None)
-        .rust_target(bindgen::RustTarget::stable(82, 0).unwrap_or_default())
-        .rust_edition(bindgen::RustEdition::Edition2021)
+        .rust_edition(bindgen::RustEdition::Edition2024)
 }

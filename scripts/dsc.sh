@@ -4,7 +4,7 @@
 # installs nothing.
 #
 # Usage: dsc.sh DIRECTORY [bookworm|trixie]      default: this host's release
-# It needs cargo 1.85, dpkg-dev, python3 and xz-utils, and downloads the crates of Cargo.lock.
+# It needs cargo, dpkg-dev, python3 and xz-utils, and downloads the crates of Cargo.lock.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -17,7 +17,7 @@ suite=${2:-$(host_suite)}
 export QBR_NO_INSTALL=1 QBR_NO_ROOT=1
 for program in cargo dpkg-source python3 xz; do
     command -v "$program" > /dev/null ||
-        cannot "$program is not installed: apt-get install cargo dpkg-dev python3 xz-utils"
+        cannot "$program is not installed: apt-get install cargo-web dpkg-dev python3 xz-utils"
 done
 need_build "$@"
 take_lock deb

@@ -25,8 +25,8 @@
 #   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or
 #                                          QBR_SECURITY_MIRROR, else apt's; or nothing
 #   apt_transport_settings                 print apt's settings for reaching a mirror
-#   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there
-#                                          are none
+#   need_rust                              cargo and rustc that are new enough, the distribution's own where
+#                                          there are none
 #   rust_lint_package fmt|clippy           print the Debian package with that command of cargo; nothing for a
 #                                          Rust that isn't Debian's
 #   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings
@@ -461,26 +461,26 @@ blkio_packages() {
 # Whether the version $1 is $2 or newer.
 is_at_least() { printf '%s\n' "$2" "$1" | sort -VC; }
 
-# Whether the program $1 exists and is 1.85 or newer.
+oldest_rust() { sed -n 's/^rust-version = "\(.*\)"/\1/p' "$QBR_TOP/Cargo.toml"; }
+
+# Whether the program $1 exists and is new enough.
 rust_is_new() {
     local version
     version=$("$1" --version 2> /dev/null | awk '{ print $2 }') && [[ $version == [0-9]*.[0-9]* ]] || return 1
-    is_at_least "$version" 1.85
+    is_at_least "$version" "$(oldest_rust)"
 }
 
 # The packages with this release's own Rust, or nothing when there is a cargo and a rustc that will do.
 rust_packages() {
     if [[ -n ${QBR_NO_INSTALL:-} ]] || { rust_is_new cargo && rust_is_new rustc; }; then return; fi
-    if [[ $(host_suite) != bookworm ]]; then
-        is_debian ||
-            is_at_least "$(apt-cache show --no-all-versions rustc 2> /dev/null |
-            sed -n 's/^Version: //p')" 1.85 ||
-            die "Rust 1.85 or newer is needed. Put its cargo and rustc into PATH, for example with rustup"
+    if is_at_least "$(apt-cache show --no-all-versions rustc 2> /dev/null | sed -n 's/^Version: //p')" \
+        "$(oldest_rust)"; then
         echo rustc cargo
-    # Debian 12's plain rustc is 1.63; the -web packages replace it, which is the user's decision when it is
-    # there.
+    elif ! is_debian; then
+        die "Rust $(oldest_rust) or newer is needed. Put its cargo and rustc into PATH, as rustup does"
+    # The -web packages replace the plain ones, which is the user's decision.
     elif package_installed rustc || package_installed cargo; then
-        die "the installed rustc is too old (1.85 is needed). Debian 12 has a newer one, which replaces it:
+        die "the installed rustc is too old ($(oldest_rust) is needed). This replaces it by a newer one:
     apt-get install rustc-web cargo-web"
     else
         echo rustc-web cargo-web
@@ -501,7 +501,7 @@ need_rust() {
         PATH=/usr/bin:$PATH
         hash -r
         { rust_is_new cargo && rust_is_new rustc; } ||
-            die "cargo and rustc 1.85 or newer are needed; 'cargo --version' says $(cargo --version 2>&1)"
+            die "Rust $(oldest_rust) or newer is needed; 'cargo --version' says $(cargo --version 2>&1)"
     fi
 }
 

@@ -59,11 +59,7 @@ impl Errno {
     /// The error of a library call; a library that fails without a code gives `EIO`.
     #[must_use]
     pub fn from_code(code: c_int) -> Self {
-        if (1..4096).contains(&code) {
-            Self(code)
-        } else {
-            Self::EIO
-        }
+        if (1..4096).contains(&code) { Self(code) } else { Self::EIO }
     }
 
     /// The calling thread's `errno`. Must be the first statement after the call that failed.

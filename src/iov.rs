@@ -12,8 +12,8 @@ use std::ptr::NonNull;
 use libc::iovec;
 
 use crate::errno::Errno;
-use crate::invariant::{check_within, OrBroken};
-use crate::sys::host::{qbr_host_qiov_elements, qbr_host_qiov_zero, QEMUIOVector};
+use crate::invariant::{OrBroken, check_within};
+use crate::sys::host::{QEMUIOVector, qbr_host_qiov_elements, qbr_host_qiov_zero};
 
 /// The memory of one request: QEMU's vector, borrowed for the request's life.
 ///

@@ -85,11 +85,7 @@ impl ByteRange {
     /// # Errors
     /// `EINVAL`.
     pub fn check_memory(self, bytes: usize) -> Result<(), Errno> {
-        if bytes == self.len() {
-            Ok(())
-        } else {
-            Err(Errno::EINVAL)
-        }
+        if bytes == self.len() { Ok(()) } else { Err(Errno::EINVAL) }
     }
 
     /// Whether there is nothing in the range.

@@ -3,7 +3,7 @@
 
 //! The committed C header is what cbindgen makes of the sources, and a header that any C or C++ program can
 //! include.
-#![expect(clippy::unwrap_used, reason = "a test stops where its set-up fails")]
+#![allow(clippy::unwrap_used, reason = "a test stops where its set-up fails")]
 
 use std::fs;
 use std::path::{Path, PathBuf};

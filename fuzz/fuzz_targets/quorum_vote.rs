@@ -20,9 +20,11 @@ fuzz_target!(|contents: Vec<Vec<u8>>| {
     assert!(winner.children.iter().all(|voter| contents[*voter] == *content));
     // Of several such versions the last one to appear wins.
     let first_seen = |content: &Vec<u8>| contents.iter().position(|other| other == content).unwrap();
-    assert!(contents
-        .iter()
-        .filter(|other| votes(other) == most)
-        .all(|other| first_seen(other) <= winner.children[0]));
+    assert!(
+        contents
+            .iter()
+            .filter(|other| votes(other) == most)
+            .all(|other| first_seen(other) <= winner.children[0])
+    );
     assert_eq!(ballot.bad_children(winner).count(), contents.len() - most);
 });

@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use qemu_block_rs::driver::rbd::format::encryption::{header_size, restore_magic, Probe, START_SIZE};
+use qemu_block_rs::driver::rbd::format::encryption::{Probe, START_SIZE, header_size, restore_magic};
 
 fuzz_target!(|data: &[u8]| {
     let Some(probe) = data.first_chunk().and_then(Probe::new) else { return };

@@ -7,7 +7,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use qemu_block_rs::driver::rbd::format::lock::Info;
-use qemu_block_rs::driver::rbd::format::notify::{decode_response, Notification, Reply};
+use qemu_block_rs::driver::rbd::format::notify::{Notification, Reply, decode_response};
 use qemu_block_rs::driver::rbd::format::object_cache;
 
 fuzz_target!(|data: &[u8]| {

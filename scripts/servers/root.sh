@@ -33,8 +33,8 @@ packages() {
     fi
     if [[ $1 == trixie-arm64 ]]; then
         echo ca-certificates procps strace xz-utils python3 python3-venv qemu-user
-        echo build-essential crossbuild-essential-arm64 rustc cargo libclang-dev meson ninja-build
-        echo {qemu-utils,qemu-block-extra,qemu-system-x86,pkgconf,libstd-rust-dev}:arm64
+        echo build-essential crossbuild-essential-arm64 rustc-web cargo-web libclang-dev meson ninja-build
+        echo {qemu-utils,qemu-block-extra,qemu-system-x86,pkgconf,libstd-rust-web-dev}:arm64
         echo lib{aio,blkio,cryptsetup,glib2.0,glusterfs,rados,radospp,ssl,uring,zstd}-dev:arm64 \
             {zlib1g,libtirpc,liburcu,uuid}-dev:arm64
         return

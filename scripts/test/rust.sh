@@ -31,21 +31,9 @@ lint() {
     echo "ok - $1"
 }
 
-# Debian's clippy 1.85 reports correct code with these lints. 1.95 doesn't, or has them off.
-old_clippy_options() {
-    if dpkg --compare-versions "$(rustc --version | cut -d ' ' -f 2)" lt 1.95; then
-        printf -- '-A %s ' unfulfilled_lint_expectations \
-            clippy::{arithmetic_side_effects,comparison_chain,format_collect} \
-            clippy::{multiple_unsafe_ops_per_block,precedence,undocumented_unsafe_blocks}
-    fi
-}
-
 case ${1:-} in
 format) lint "rust format" fmt --check ;;
-clippy)
-    # shellcheck disable=SC2046
-    lint clippy clippy --locked --all-targets -- -D warnings $(old_clippy_options)
-    ;;
+clippy) lint clippy clippy --locked --all-targets -- -D warnings ;;
 doc) lint rustdoc doc --locked --no-deps --document-private-items --config \
     'build.rustdocflags = ["-D", "warnings"]' ;;
 test) dev_cargo test --locked --no-fail-fast -- "${@:2}" ;;

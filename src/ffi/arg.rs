@@ -3,7 +3,7 @@
 
 //! Checks and converts the arguments of exports.
 
-use std::ffi::{c_char, CStr};
+use std::ffi::{CStr, c_char};
 use std::ptr::NonNull;
 
 use crate::errno::Errno;

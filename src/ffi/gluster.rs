@@ -3,22 +3,22 @@
 
 //! Exports of the gluster driver: the callbacks of `struct BlockDriver`, in their order there.
 
-use std::ffi::{c_char, c_int, c_uint, CStr};
+use std::ffi::{CStr, c_char, c_int, c_uint};
 
 use super::arg;
 use super::guard::{self, Explain};
 use super::out;
 use super::reopen;
 use crate::abi::{
-    QBR_O_NOCACHE, QBR_O_NO_FLUSH, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL,
+    QBR_O_NO_FLUSH, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL,
     QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_WANT_ZERO,
 };
 use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
 use crate::errno::Errno;
-use crate::host::options::{from_create_options, take_from_qdict, CreateOpts};
+use crate::host::Flags;
+use crate::host::options::{CreateOpts, from_create_options, take_from_qdict};
 use crate::host::qemu::{Bs, Reopen};
 use crate::host::stats::{RequestKind, Stats};
-use crate::host::Flags;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{

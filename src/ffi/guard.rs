@@ -7,7 +7,7 @@
 //! After a panic the request gets `-EIO`, the node is poisoned, later calls fail at once, and close still
 //! works.
 
-use std::ffi::{c_int, c_void, CStr};
+use std::ffi::{CStr, c_int, c_void};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 
@@ -16,7 +16,7 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::{self, Bs};
 use crate::host::stats::{Gauge, RequestKind, Stats};
 use crate::host::unwind::{self, Panicked};
-use crate::host::{block_on, block_on_measured, set_error, HostError, Request};
+use crate::host::{HostError, Request, block_on, block_on_measured, set_error};
 use crate::sys::host::{BlockDriverState, Error, QDict};
 
 /// A driver's state in a node.
@@ -241,10 +241,10 @@ pub(super) unsafe fn direct_at<T, E: ToErrno>(
         if node.poisoned.load(Ordering::Acquire) {
             return Errno::EIO.to_ret();
         }
-        if is_armed() {
-            if let Err(panicked) = panic_ordered(export) {
-                return finish::<T, E>(export, Some(node), Err(panicked));
-            }
+        if is_armed()
+            && let Err(panicked) = panic_ordered(export)
+        {
+            return finish::<T, E>(export, Some(node), Err(panicked));
         }
         finish(export, Some(node), unwind::catch(|| body(&node.state)))
     })

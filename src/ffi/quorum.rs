@@ -4,23 +4,23 @@
 //! Exports of the quorum driver: the callbacks of `struct BlockDriver`, in their order there, and then those
 //! of `qbr_host_quorum_register()`.
 
-use std::ffi::{c_char, c_int, c_uint, c_void, CStr};
+use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use std::ptr::NonNull;
 
 use super::arg;
 use super::guard::{self, Explain};
 use super::out;
 use crate::abi::{BlockReopenQueue, QBR_BLOCK_DATA, QBR_BLOCK_ZERO};
-use crate::driver::quorum::{permissions, Action, Children, Error as QuorumError, Options, Quorum, Settings};
+use crate::driver::quorum::{Action, Children, Error as QuorumError, Options, Quorum, Settings, permissions};
 use crate::errno::{Errno, ToErrno};
-use crate::host::graph::{gather_children_options, Child, NewLength, Permissions};
+use crate::host::HostError;
+use crate::host::graph::{Child, NewLength, Permissions, gather_children_options};
 use crate::host::options::{array_entries, take_from_qdict};
 use crate::host::qemu::Bs;
 use crate::host::stats::{RequestKind, Stats};
-use crate::host::HostError;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
-use crate::sys::host::{BdrvChild, BlockDriverState, Error, QDict, QEMUIOVector, QBR_REPLICATION_PRIMARY};
+use crate::sys::host::{BdrvChild, BlockDriverState, Error, QBR_REPLICATION_PRIMARY, QDict, QEMUIOVector};
 
 /// The options that the driver takes, apart from the children. The block layer refuses any that are left
 /// over.
@@ -473,11 +473,7 @@ pub unsafe extern "C" fn qbr_quorum_start_replication(
     errp: *mut *mut Error,
 ) {
     let body = |quorum: &Quorum| {
-        if mode == QBR_REPLICATION_PRIMARY {
-            quorum.start_replication()
-        } else {
-            Ok(())
-        }
+        if mode == QBR_REPLICATION_PRIMARY { quorum.start_replication() } else { Ok(()) }
     };
     // SAFETY: the caller's promise.
     unsafe { operation(c"qbr_quorum_start_replication", bs, errp, body) }

@@ -3,7 +3,7 @@
 
 //! Exports of the rbd driver: the callbacks of `struct BlockDriver`, in their order there.
 
-use std::ffi::{c_char, c_int, c_uint, CStr, CString};
+use std::ffi::{CStr, CString, c_char, c_int, c_uint};
 use std::ptr::{self, NonNull};
 
 use super::arg;
@@ -11,7 +11,7 @@ use super::guard::{self, Explain};
 use super::out;
 use super::reopen;
 use crate::abi::{
-    QBR_O_INACTIVE, QBR_O_NOCACHE, QBR_O_NO_FLUSH, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC,
+    QBR_O_INACTIVE, QBR_O_NO_FLUSH, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC,
     QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP,
     QBR_REQ_NO_FALLBACK, QBR_REQ_ZERO_WRITE, QBR_WANT_ZERO,
 };
@@ -20,12 +20,12 @@ use crate::driver::rbd::options::{OptionsError, PAIRS, SECRET_PAIRS};
 use crate::driver::rbd::{self, Access, Error as RbdError, Mode, Rbd, Writing};
 use crate::errno::{Errno, ToErrno};
 use crate::host::image::{
-    rbd_info, secret_base64, set_cluster_size, snapshot_name, snapshot_table, RbdEncryption,
+    RbdEncryption, rbd_info, secret_base64, set_cluster_size, snapshot_name, snapshot_table,
 };
-use crate::host::options::{from_create_options, put_into_qdict, take_from_qdict, CreateOpts};
-use crate::host::qemu::{is_qemu_img, report_error, Bs, DrainedSection};
+use crate::host::options::{CreateOpts, from_create_options, put_into_qdict, take_from_qdict};
+use crate::host::qemu::{Bs, DrainedSection, is_qemu_img, report_error};
 use crate::host::stats::{RequestKind, Stats};
-use crate::host::{set_error, Flags, HostError};
+use crate::host::{Flags, HostError, set_error};
 use crate::iov::GuestIov;
 use crate::options::OptionMap;
 use crate::range::ByteRange;

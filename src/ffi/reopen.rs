@@ -4,7 +4,7 @@
 //! The reopen callbacks of drivers that open a new state and replace the old state with it. Main loop; the
 //! node is drained.
 
-use std::ffi::{c_int, CStr};
+use std::ffi::{CStr, c_int};
 use std::ptr::{self, NonNull};
 
 use super::arg;

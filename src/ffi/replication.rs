@@ -4,13 +4,13 @@
 //! Exports of the replication driver: the callbacks of `struct BlockDriver` in their order there, the
 //! callbacks of QEMU's replication core, and the completion callbacks of jobs.
 
-use std::ffi::{c_int, c_uint, c_void, CStr};
+use std::ffi::{CStr, c_int, c_uint, c_void};
 
 use super::arg;
 use super::guard::{self, Explain};
 use super::out;
 use crate::abi::{BlockReopenQueue, QBR_REQ_MAY_UNMAP, QBR_REQ_WRITE_UNCHANGED};
-use crate::driver::replication::{permissions, Error as ReplicationError, Mode, Options, Replication};
+use crate::driver::replication::{Error as ReplicationError, Mode, Options, Replication, permissions};
 use crate::errno::Errno;
 use crate::host::options::take_from_qdict;
 use crate::host::qemu::Bs;
@@ -19,8 +19,8 @@ use crate::host::{Flags, HostError};
 use crate::iov::GuestPart;
 use crate::range::ByteRange;
 use crate::sys::host::{
-    BdrvChild, BlockDriverState, Error, QDict, QEMUIOVector, QBR_CHILD_PRIMARY, QBR_REPLICATION_PRIMARY,
-    QBR_REPLICATION_SECONDARY,
+    BdrvChild, BlockDriverState, Error, QBR_CHILD_PRIMARY, QBR_REPLICATION_PRIMARY,
+    QBR_REPLICATION_SECONDARY, QDict, QEMUIOVector,
 };
 
 /// The options that the driver takes, apart from the child. The block layer refuses any that are left over.

@@ -3,7 +3,7 @@
 
 //! The handshake at registration, and the switch that tests inject panics with.
 
-use std::ffi::{c_char, CStr};
+use std::ffi::{CStr, c_char};
 
 use super::guard;
 use crate::abi::{HOST_VERSION, QBR_ABI_VERSION};

@@ -7,9 +7,8 @@
 //! another server. Callers limit their calls. Threads start on demand, and exit when they are idle.
 
 use std::collections::VecDeque;
-use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{mpsc, Arc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use super::mutex::{Condvar, Mutex};

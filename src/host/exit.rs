@@ -54,9 +54,5 @@ pub fn at_exit<H: ExitHandler>() {
 /// Makes a library call that uses thread-local variables. `exit` destroys those of its thread first, so from
 /// then on the call gets a new thread. `None` if there is no thread for it.
 pub fn with_thread_locals<T: Send>(call: impl FnOnce() -> T + Send) -> Option<T> {
-    if IS_EXITING.load(Ordering::Relaxed) {
-        thread::run_on_new("qbr-exit", call)
-    } else {
-        Some(call())
-    }
+    if IS_EXITING.load(Ordering::Relaxed) { thread::run_on_new("qbr-exit", call) } else { Some(call()) }
 }

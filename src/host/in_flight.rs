@@ -50,11 +50,11 @@ impl<T> InFlight<T> {
             slots.push(Slot::Free(free.saturating_add(1)));
         }
         let mut index = usize::MAX;
-        if let Some(slot) = slots.get_mut(*free) {
-            if let Slot::Free(next) = *slot {
-                *slot = Slot::Used(item, None);
-                index = std::mem::replace(free, next);
-            }
+        if let Some(slot) = slots.get_mut(*free)
+            && let Slot::Free(next) = *slot
+        {
+            *slot = Slot::Used(item, None);
+            index = std::mem::replace(free, next);
         }
         drop(state);
         InFlightEntry { table, index }

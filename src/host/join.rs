@@ -4,7 +4,7 @@
 //! Runs several futures of one request concurrently. A future may use the CPU for a while, as when it copies
 //! memory, so the request yields to the guest's other requests in between.
 
-use std::future::{poll_fn, Future};
+use std::future::poll_fn;
 use std::mem::{self, ManuallyDrop};
 use std::panic::resume_unwind;
 use std::pin::Pin;
@@ -87,7 +87,7 @@ fn poll<T>(
 mod tests {
     use std::cell::{Cell, RefCell};
 
-    use crate::host::{block_on, Promise};
+    use crate::host::{Promise, block_on};
 
     #[test]
     fn results_are_in_the_order_of_the_items() {

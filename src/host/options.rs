@@ -3,7 +3,7 @@
 
 //! Reads and writes options in QEMU's dictionaries.
 
-use std::ffi::{c_char, c_void, CStr, CString};
+use std::ffi::{CStr, CString, c_char, c_void};
 use std::ptr::NonNull;
 
 use super::qemu::take_string;
@@ -11,8 +11,8 @@ use super::unwind;
 use crate::errno::Errno;
 use crate::options::OptionMap;
 use crate::sys::host::{
-    qbr_host_create_options_visit, qbr_host_opts_take, qbr_host_opts_take_size, qbr_host_qdict_array_entries,
-    qbr_host_qdict_put, qbr_host_qdict_take, BlockdevCreateOptions, QDict, QemuOpts,
+    BlockdevCreateOptions, QDict, QemuOpts, qbr_host_create_options_visit, qbr_host_opts_take,
+    qbr_host_opts_take_size, qbr_host_qdict_array_entries, qbr_host_qdict_put, qbr_host_qdict_take,
 };
 
 /// Removes the options named in `keys` from a dictionary, and returns them. A key that ends in a dot is a

@@ -109,8 +109,8 @@ impl Park {
 #[cfg(all(test, loom))]
 mod models {
     use super::*;
-    use loom::sync::atomic::AtomicBool;
     use loom::sync::Arc;
+    use loom::sync::atomic::AtomicBool;
     use loom::thread;
 
     /// A request whose owner, a thread, parks until every operation has completed, counting the wake-ups it

@@ -4,7 +4,7 @@
 //! Wrappers of the host services for nodes, reopens and messages. Other services are wrapped in the modules
 //! of their topics.
 
-use std::ffi::{c_char, c_void, CStr, CString};
+use std::ffi::{CStr, CString, c_char, c_void};
 use std::ptr::{self, NonNull};
 
 use super::text::c_message;

@@ -188,7 +188,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::host::{block_on, Ticker};
+    use crate::host::{Ticker, block_on};
 
     /// No test waits this long, unless it fails.
     const LONG: Duration = Duration::from_secs(60);

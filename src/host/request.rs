@@ -7,7 +7,7 @@
 //! Operations wake their request directly, so no `Waker` is involved.
 
 use std::ffi::c_void;
-use std::future::{poll_fn, Future};
+use std::future::poll_fn;
 use std::pin::pin;
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
@@ -18,7 +18,7 @@ use super::park::Park;
 use super::stats::{Meter, Wait, Waiting};
 use super::unwind::{self, Panicked};
 use crate::sys::host::{
-    qbr_host_co_self, qbr_host_co_wake, qbr_host_co_yield, qbr_host_in_coroutine, QbrTask,
+    QbrTask, qbr_host_co_self, qbr_host_co_wake, qbr_host_co_yield, qbr_host_in_coroutine,
 };
 
 /// One call from QEMU, to which operations in flight belong.

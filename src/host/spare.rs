@@ -6,7 +6,7 @@
 //! Only a trial answers for all limits: those of the process, its user, its cgroup and the system.
 
 use std::os::unix::net::UnixDatagram;
-use std::sync::{mpsc, Arc, RwLock};
+use std::sync::{Arc, RwLock, mpsc};
 use std::time::{Duration, Instant};
 
 use super::thread;

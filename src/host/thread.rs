@@ -3,16 +3,11 @@
 
 //! Starts the drivers' own threads, with all signals blocked.
 
-use std::ffi::{c_int, c_void, CString};
 use std::mem::MaybeUninit;
 use std::ptr;
 use std::thread::Builder;
 
-use super::unwind;
 use crate::errno::Errno;
-
-/// Bytes, as for a thread of the standard library.
-const STACK_SIZE: usize = 2 << 20;
 
 /// Starts a detached thread with all signals blocked, as QEMU handles the signals. An exit handler may call
 /// this.
@@ -20,8 +15,8 @@ const STACK_SIZE: usize = 2 << 20;
 /// # Errors
 /// The system's error if the thread can't be created (`EAGAIN`).
 pub fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> Result<(), Errno> {
-    // SAFETY: `main` borrows nothing.
-    unsafe { start(name, libc::PTHREAD_CREATE_DETACHED, Box::new(main)) }.map(drop)
+    let started = without_signals(|| named(name).spawn(main));
+    started.map(drop).map_err(|error| Errno::from_code(error.raw_os_error().unwrap_or(libc::EAGAIN)))
 }
 
 /// Runs `work` on `count` threads in parallel, including the calling thread, and waits for all of them. Uses
@@ -29,7 +24,7 @@ pub fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> Result<(), Err
 pub fn run_parallel(name: &str, count: usize, work: impl Fn() + Sync) {
     std::thread::scope(|scope| {
         for _ in 1..count {
-            if without_signals(|| Builder::new().name(name.to_owned()).spawn_scoped(scope, &work)).is_err() {
+            if without_signals(|| named(name).spawn_scoped(scope, &work)).is_err() {
                 break;
             }
         }
@@ -40,58 +35,12 @@ pub fn run_parallel(name: &str, count: usize, work: impl Fn() + Sync) {
 /// Runs `work` on a new thread, and waits for it. `None` if the thread can't be created, or has panicked. An
 /// exit handler may call this.
 pub(super) fn run_on_new<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> Option<T> {
-    let mut result = None;
-    // SAFETY: the thread is joined below, before its borrows end.
-    let thread =
-        unsafe { start(name, libc::PTHREAD_CREATE_JOINABLE, Box::new(|| result = Some(work()))) }.ok()?;
-    // SAFETY: the thread is joinable, and nobody else joins it.
-    unsafe { libc::pthread_join(thread, ptr::null_mut()) };
-    result
+    std::thread::scope(|scope| without_signals(|| named(name).spawn_scoped(scope, work)).ok()?.join().ok())
 }
 
-/// Creates a thread without the standard library, whose `spawn` panics in Rust 1.85 once `exit` has destroyed
-/// the caller's thread-local variables. Linux keeps the first 15 bytes of `name`.
-///
-/// # Safety
-/// What `main` borrows must outlive the thread.
-unsafe fn start(
-    name: &str,
-    detach_state: c_int,
-    main: Box<dyn FnOnce() + Send + '_>,
-) -> Result<libc::pthread_t, Errno> {
-    type Start<'a> = (CString, Box<dyn FnOnce() + Send + 'a>);
-
-    extern "C" fn run(argument: *mut c_void) -> *mut c_void {
-        // SAFETY: `start` has handed the box over to this thread.
-        let (name, main) = *unsafe { Box::from_raw(argument.cast::<Start<'_>>()) };
-        // SAFETY: the call copies the string.
-        unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) };
-        // A panic has printed its message, and there is no caller to report it to.
-        drop(unwind::catch(main));
-        ptr::null_mut()
-    }
-
-    let argument = Box::into_raw(Box::<Start<'_>>::new((CString::new(name).unwrap_or_default(), main)));
-    let (mut thread, mut attributes) = (0, MaybeUninit::uninit());
-    let attributes = attributes.as_mut_ptr();
-    // SAFETY: the call initialises the attributes.
-    unsafe { libc::pthread_attr_init(attributes) };
-    // SAFETY: they are initialised.
-    unsafe { libc::pthread_attr_setstacksize(attributes, STACK_SIZE) };
-    // SAFETY: as above.
-    unsafe { libc::pthread_attr_setdetachstate(attributes, detach_state) };
-    // SAFETY: as above. The caller vouches for what `main` borrows.
-    let code = without_signals(|| unsafe {
-        libc::pthread_create(&raw mut thread, attributes, run, argument.cast())
-    });
-    // SAFETY: this is the last use of the attributes.
-    unsafe { libc::pthread_attr_destroy(attributes) };
-    if code != 0 {
-        // SAFETY: no thread has taken the box.
-        drop(unsafe { Box::from_raw(argument) });
-        return Err(Errno::from_code(code));
-    }
-    Ok(thread)
+/// Linux keeps the first 15 bytes of `name`.
+fn named(name: &str) -> Builder {
+    Builder::new().name(name.to_owned())
 }
 
 /// Calls `start` with all signals blocked. A thread that `start` creates inherits the signal mask.
@@ -119,7 +68,7 @@ pub fn run_at_idle_priority(name: &str, mut work: impl FnMut() + Send) {
             set_idle_priority();
             work();
         };
-        Builder::new().name(name.to_owned()).spawn_scoped(scope, idle).is_ok()
+        named(name).spawn_scoped(scope, idle).is_ok()
     });
     if !started {
         work();
@@ -136,7 +85,7 @@ fn set_idle_priority() {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{mpsc, Barrier};
+    use std::sync::{Barrier, mpsc};
 
     use super::*;
 

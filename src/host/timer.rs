@@ -4,7 +4,7 @@
 //! One thread for the timers of all nodes. It runs as long as a [`Ticker`] exists, and never waits for a
 //! server.
 
-use std::future::{poll_fn, Future};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};

@@ -9,7 +9,6 @@
 
 use std::collections::VecDeque;
 use std::ffi::c_void;
-use std::future::Future;
 use std::mem::ManuallyDrop;
 use std::pin::Pin;
 use std::ptr;
@@ -115,7 +114,7 @@ impl Token {
         // SAFETY: `as_raw` added the tag to the address of a slot, which is aligned to more than the tag and
         // lives for ever.
         let slot: &'static Slot = unsafe { &*raw.wrapping_byte_sub(tag).cast_const().cast::<Slot>() };
-        let claim = slot.state.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |state| {
+        let claim = slot.state.try_update(Ordering::Relaxed, Ordering::Relaxed, |state| {
             (state & ARMED != 0 && Slot::tag(state) == tag).then_some((state & !ARMED) | CLAIMED)
         });
         if claim.is_err() {
@@ -275,10 +274,10 @@ impl Future for Completion {
 
 impl Drop for Completion {
     fn drop(&mut self) {
-        if let Stage::Submitted(slot) = self.0 {
-            if slot.state.fetch_or(ABANDONED, Ordering::AcqRel) & DONE != 0 {
-                slot.release();
-            }
+        if let Stage::Submitted(slot) = self.0
+            && slot.state.fetch_or(ABANDONED, Ordering::AcqRel) & DONE != 0
+        {
+            slot.release();
         }
     }
 }

@@ -272,7 +272,7 @@ def check_way_to_the_tree(command, prepare):
     """Returns the words that enter the tree."""
     said = host(
         f"""old_server other; {SYSTEMD}
-        for name in rustc cargo; do stub tools/$name 'echo rust 1.85.0'; done
+        for name in rustc cargo; do stub tools/$name 'echo rust 1.100.0'; done
         stub scripts/servers/root.sh true; stub scripts/servers/in-root 'echo "in the tree: $*"'
         {prepare}; scripts/{command}.sh; changes"""
     )

@@ -18,7 +18,7 @@ NAME = "every locked crate builds with the oldest Rust that is promised"
 
 
 def number(version):
-    """1.85 and 1.85.0 are the same."""
+    """1.96 and 1.96.0 are the same."""
     parts = [int(part) for part in version.split(".")]
     return parts + [0] * (3 - len(parts))
 

@@ -38,8 +38,8 @@ STUBS = {
     "tools/mypy": "",
     "scripts/test/ruff-requirements.txt": "ruff==1.0",
     "tools/ruff": "echo ruff 1.0",
-    "tools/rustc": "echo rustc 1.85.0",
-    "tools/cargo": "echo cargo 1.85.0; echo ok - a unit",
+    "tools/rustc": "echo rustc 1.100.0",
+    "tools/cargo": "echo cargo 1.100.0; echo ok - a unit",
 }
 
 

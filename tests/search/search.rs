@@ -40,8 +40,8 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use driver::quorum::ledger::{Ledger, Rules};
 use world::{
-    Action, OldRule, Outside, Setup, World, COPIES_NEW_DATA, HEALS, IS_AVAILABLE, KEEPS_DATA, KNOWS_ROLES,
-    NEEDS_NO_COMMAND, OPENS, OUTVOTES, READS_NEW_DATA, RESTORES_WELL, SPARES_OTHERS,
+    Action, COPIES_NEW_DATA, HEALS, IS_AVAILABLE, KEEPS_DATA, KNOWS_ROLES, NEEDS_NO_COMMAND, OPENS, OUTVOTES,
+    OldRule, Outside, READS_NEW_DATA, RESTORES_WELL, SPARES_OTHERS, Setup, World,
 };
 
 /// A depth at which no search has new states.
@@ -355,16 +355,18 @@ fn main() -> ExitCode {
     let number = |word: &String| word.parse().expect("a number");
     let cases =
         if let [children, threshold, pattern, sectors, overlap, events, depth, set @ ..] = words.as_slice() {
-            vec![Case::new(
-                number(children),
-                number(threshold),
-                pattern == "fifo",
-                number(sectors),
-                number(overlap),
-                number(depth),
-            )
-            .with_all_events(events == "all")
-            .with_superblocks(set == ["set"])]
+            vec![
+                Case::new(
+                    number(children),
+                    number(threshold),
+                    pattern == "fifo",
+                    number(sectors),
+                    number(overlap),
+                    number(depth),
+                )
+                .with_all_events(events == "all")
+                .with_superblocks(set == ["set"]),
+            ]
         } else {
             let (options, parts): (Vec<_>, Vec<_>) = words.iter().partition(|word| *word == "--long");
             let is_named = |case: &Case| parts.iter().all(|part| case.name().contains(*part));

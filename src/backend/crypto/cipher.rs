@@ -179,11 +179,7 @@ impl Drop for Context {
 /// Converts OpenSSL's return value, where 1 is success. The reason of a failure is only in OpenSSL's error
 /// queue, and can only be a lack of memory.
 fn check(ret: c_int) -> Result<(), Errno> {
-    if ret == 1 {
-        Ok(())
-    } else {
-        Err(Errno::ENOMEM)
-    }
+    if ret == 1 { Ok(()) } else { Err(Errno::ENOMEM) }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! LUKS headers. libcryptsetup works on files, so the header is kept in an anonymous file in memory (a
 //! memfd).
 
-use std::ffi::{c_char, c_int, c_void, CStr, CString};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -17,8 +17,8 @@ use super::secret::Secret;
 use super::version::LuksVersion;
 use crate::errno::Errno;
 use crate::sys::cryptsetup::{
-    crypt_device, crypt_params_luks1, crypt_params_luks2, Cryptsetup, CRYPT_ANY_SLOT,
-    CRYPT_FLAGS_REQUIREMENTS, CRYPT_SLOT_INACTIVE,
+    CRYPT_ANY_SLOT, CRYPT_FLAGS_REQUIREMENTS, CRYPT_SLOT_INACTIVE, Cryptsetup, crypt_device,
+    crypt_params_luks1, crypt_params_luks2,
 };
 
 /// The size of the largest header, in bytes: twice 4 MiB, and 128 MiB of key slots. The library refuses a

@@ -3,9 +3,9 @@
 
 //! Passphrases and keys.
 
+use std::ffi::CString;
 #[cfg(luks)]
 use std::ffi::c_int;
-use std::ffi::CString;
 use std::fmt;
 
 use super::error::CryptoError;

@@ -29,11 +29,7 @@ impl Drop for Call<'_> {
 impl Calls {
     fn group(&self, index: usize) -> &AtomicUsize {
         let [one, other] = &self.in_flight;
-        if index == 0 {
-            one
-        } else {
-            other
-        }
+        if index == 0 { one } else { other }
     }
 
     /// Counts a call as in flight until the guard is dropped.

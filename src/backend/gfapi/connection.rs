@@ -7,7 +7,7 @@
 use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::{mpsc, Arc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use once_cell::sync::OnceCell;
@@ -15,13 +15,13 @@ use once_cell::sync::OnceCell;
 use super::error::Error;
 use super::exit::wait_at_exit;
 use super::reaper::{end, need_reaper, wait_for_backlog};
-use super::registry::{registry, Entry};
+use super::registry::{Entry, registry};
 use super::server::{Family, Server};
 use super::sessions::Sessions;
 use super::state::open_files;
 use super::volume::{Volume, VolumeSpec};
 use crate::errno::Errno;
-use crate::host::{qemu, spawn_blocking, spawn_thread, Request};
+use crate::host::{Request, qemu, spawn_blocking, spawn_thread};
 
 /// How long an open waits for its own servers, if other servers already provide a volume of the same name.
 const OTHER_SERVERS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -256,10 +256,10 @@ impl Durability {
             counts.set_doubt(None);
         }
         counts.synced = counts.synced.max(covered.changes);
-        if let (Some(both), Some(sessions)) = (&mut counts.connections, covered.sessions) {
-            if sessions.number > both.basis.number {
-                both.basis = sessions;
-            }
+        if let (Some(both), Some(sessions)) = (&mut counts.connections, covered.sessions)
+            && sessions.number > both.basis.number
+        {
+            both.basis = sessions;
         }
         drop(counts);
         true

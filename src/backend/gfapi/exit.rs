@@ -14,9 +14,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::registry::{registry, CHANGED};
+use super::registry::{CHANGED, registry};
 use super::volume::DISPERSED_TIMEOUT;
-use crate::host::{at_exit, qemu, ExitHandler, Registration};
+use crate::host::{ExitHandler, Registration, at_exit, qemu};
 
 /// Registers the exit handler. Called after `glfs_init`: this handler must run before the library's own
 /// handlers take the library down.

@@ -6,10 +6,10 @@
 //! The synchronous calls block on the network; a driver runs them through `host::spawn_blocking` wherever the
 //! caller may be a coroutine.
 
-use std::ffi::{c_int, CStr};
+use std::ffi::{CStr, c_int};
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use libc::off_t;
@@ -27,12 +27,12 @@ use super::own_times::LastWriter;
 use super::position::Position;
 use super::seekers::Seekers;
 use super::spares::Spare;
-use super::state::{State, Unblock, DISCONNECTED};
+use super::state::{DISCONNECTED, State, Unblock};
 use super::transfer::{Operation, Transfer, Vector};
 use super::translator;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{spawn_blocking, Mutex, ReadGuard, Request, RwLock, WriteGuard};
+use crate::host::{Mutex, ReadGuard, Request, RwLock, WriteGuard, spawn_blocking};
 use crate::invariant::OrBroken;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;

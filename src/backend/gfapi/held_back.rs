@@ -47,10 +47,10 @@ impl HeldBack {
     pub(super) fn add(&self, range: ByteRange) {
         let mut entries = self.0.lock();
         let mut new = Entry { start: range.offset(), end: range.end(), mark: Mark::now() };
-        if entries.len() == MAX_ENTRIES {
-            if let Some(last) = entries.pop() {
-                (new.start, new.end) = (new.start.min(last.start), new.end.max(last.end));
-            }
+        if entries.len() == MAX_ENTRIES
+            && let Some(last) = entries.pop()
+        {
+            (new.start, new.end) = (new.start.min(last.start), new.end.max(last.end));
         }
         entries.push(new);
     }

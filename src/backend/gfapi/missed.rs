@@ -8,20 +8,19 @@
 //! shard is allocated again: at each flush, and once a second. A client reconnects after three seconds.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::connection::Connection;
 use super::error::Error;
 use super::graph::Graph;
-use super::state::{State, DISCONNECTED};
+use super::state::{DISCONNECTED, State};
 use super::translator;
 use super::volume::Volume;
 use crate::errno::Errno;
-use crate::host::{qemu, spawn_blocking, Mutex, Request, RwLock};
+use crate::host::{Mutex, Request, RwLock, qemu, spawn_blocking};
 use crate::range::ByteRange;
 use crate::sys::gfapi::{glfs_fallocate, glfs_fd};
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use once_cell::sync::OnceCell;
 
-use super::registry::{registry, Registry, CHANGED};
+use super::registry::{CHANGED, Registry, registry};
 use super::volume::Volume;
 use crate::host::{run_at_idle_priority, spawn_thread};
 

@@ -12,7 +12,7 @@ use std::ffi::{CStr, CString};
 use std::fmt::Debug;
 use std::iter;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{mpsc, Arc, MutexGuard, Weak};
+use std::sync::{Arc, MutexGuard, Weak, mpsc};
 use std::time::SystemTime;
 
 use super::calls::Calls;
@@ -21,7 +21,7 @@ use super::held_back::{HeldBack, Mark};
 use super::own_times::OwnTimes;
 use super::spares::Spares;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, Mutex, RwLock, Signal};
+use crate::host::{Mutex, RwLock, Signal, qemu};
 
 /// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there
 /// again.

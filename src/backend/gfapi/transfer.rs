@@ -13,7 +13,7 @@ use super::connection::Connection;
 use super::gate::Gate;
 use super::state::State;
 use crate::errno::Errno;
-use crate::host::{spawn_blocking, Request, Token};
+use crate::host::{Request, Token, spawn_blocking};
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
     glfs_discard, glfs_discard_async, glfs_fd, glfs_fsync, glfs_fsync_async, glfs_preadv, glfs_preadv_async,

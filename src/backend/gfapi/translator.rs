@@ -10,7 +10,7 @@
 //! The file also has hooks for volumes of any type (`client-hooks.c`). They let concurrent zerofills share a
 //! descriptor, and report the other clients of a file that is written.
 
-use std::ffi::{c_int, c_void, CStr, CString, OsStr};
+use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::ptr;

@@ -17,7 +17,7 @@ use super::gate::Gate;
 use super::graph::Graph;
 use super::meta::Meta;
 use super::server::{Family, Server};
-use super::sessions::{session, LastLook, Sessions};
+use super::sessions::{LastLook, Sessions, session};
 use super::translator;
 use crate::errno::Errno;
 use crate::host::Mutex;
@@ -273,8 +273,8 @@ impl Volume {
     pub(super) fn has_all_bricks(&self) -> bool {
         self.pass(|| {
             let graph = self.gate.graph();
-            let has_all = graph.bricks().all(|brick| session(self.meta(), &graph, brick).is_some());
-            has_all
+
+            graph.bricks().all(|brick| session(self.meta(), &graph, brick).is_some())
         })
     }
 

@@ -12,11 +12,11 @@
 //! The watchdog also closes the spare descriptors that are no longer used (see `spares.rs`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{mpsc, Arc, Weak};
+use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
 use super::calls::Call;
-use super::state::{open_files, State};
+use super::state::{State, open_files};
 use crate::host::spawn_thread;
 
 /// The interval between two checks.

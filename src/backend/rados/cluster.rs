@@ -4,17 +4,17 @@
 //! A connection to a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{c_char, CStr, CString};
+use std::ffi::{CStr, CString, c_char};
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::pending::{PendingOperations, Slow, Unanswered};
 use super::question::Questions;
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
-use crate::host::{with_thread_locals, Mutex};
+use crate::host::{Mutex, with_thread_locals};
 use crate::sys::rados::{
     rados_blocklist_add, rados_buffer_free, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file,
     rados_conf_set, rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd,

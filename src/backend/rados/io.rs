@@ -4,8 +4,7 @@
 //! Operations on one object that are a single library call, and the submission and completion callbacks of
 //! all operations.
 
-use std::ffi::{c_char, c_int, c_void, CStr};
-use std::future::Future;
+use std::ffi::{CStr, c_char, c_int, c_void};
 use std::pin::Pin;
 use std::ptr;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use super::pending::{Effect, Entry};
 use super::pool::{IoContext, PoolHandle};
 use super::question::Question;
 use crate::errno::Errno;
-use crate::host::{clock, unwind, Completion, Request, Token};
+use crate::host::{Completion, Request, Token, clock, unwind};
 use crate::iov::Span;
 use crate::sys::rados::{
     rados_aio_create_completion2, rados_aio_get_return_value, rados_aio_get_version, rados_aio_read,

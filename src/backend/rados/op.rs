@@ -3,11 +3,11 @@
 
 //! Compound operations that read an object, and other operations whose reply the library writes to a buffer.
 
-use std::ffi::{c_char, c_int, c_void, CStr};
+use std::ffi::{CStr, c_char, c_int, c_void};
 use std::mem::ManuallyDrop;
 use std::ptr::{self, NonNull};
-use std::sync::atomic::AtomicUsize;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use super::cancel::Canceller;
@@ -18,11 +18,11 @@ use crate::errno::Errno;
 use crate::host::{Mutex, Request};
 use crate::iov::Span;
 use crate::sys::rados::{
-    rados_aio_ioctx_selfmanaged_snap_create, rados_aio_ioctx_selfmanaged_snap_remove, rados_aio_notify,
-    rados_aio_read_op_operate, rados_buffer_free, rados_checksum_type_t_LIBRADOS_CHECKSUM_TYPE_XXHASH64,
-    rados_create_read_op, rados_read_op_assert_exists, rados_read_op_checksum, rados_read_op_exec,
-    rados_read_op_read, rados_release_read_op, LIBRADOS_OPERATION_BALANCE_READS, LIBRADOS_OPERATION_FULL_TRY,
-    LIBRADOS_OPERATION_LOCALIZE_READS, LIBRADOS_OPERATION_ORDER_READS_WRITES,
+    LIBRADOS_OPERATION_BALANCE_READS, LIBRADOS_OPERATION_FULL_TRY, LIBRADOS_OPERATION_LOCALIZE_READS,
+    LIBRADOS_OPERATION_ORDER_READS_WRITES, rados_aio_ioctx_selfmanaged_snap_create,
+    rados_aio_ioctx_selfmanaged_snap_remove, rados_aio_notify, rados_aio_read_op_operate, rados_buffer_free,
+    rados_checksum_type_t_LIBRADOS_CHECKSUM_TYPE_XXHASH64, rados_create_read_op, rados_read_op_assert_exists,
+    rados_read_op_checksum, rados_read_op_exec, rados_read_op_read, rados_release_read_op,
 };
 
 /// The output of one step of a [`ReadOp`], or of a notify.

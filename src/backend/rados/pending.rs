@@ -8,12 +8,12 @@ use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 use std::ops::Deref;
 use std::ptr;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use super::space::{Place, Space};
-use crate::host::{clock, InFlight, InFlightEntry, Mutex};
+use crate::host::{InFlight, InFlightEntry, Mutex, clock};
 use crate::sys::rados::{rados_aio_is_complete, rados_completion_t};
 
 /// How many bytes of an object's name are kept.
@@ -111,7 +111,7 @@ impl Entry {
     pub(super) fn end(self, ended: u64) {
         let (table, is_notable) = (&self.entry.table().0, ended.saturating_sub(self.begun) >= NOTABLE);
         let count_down = |wanted: usize| wanted.checked_sub(1);
-        if is_notable || table.wanted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok() {
+        if is_notable || table.wanted.try_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok() {
             self.entry.update(|record| {
                 let mut kept = if is_notable { &table.notable } else { &table.fast }.lock();
                 if kept.len() == KEPT {

@@ -7,7 +7,7 @@
 //! The library reads namespace and snapshots from the handle at each submission, so changing them would race
 //! with submissions. A handle therefore never changes once it is in use; other settings need a new handle.
 
-use std::ffi::{c_int, CStr, CString};
+use std::ffi::{CStr, CString, c_int};
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 use std::thread;

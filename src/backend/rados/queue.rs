@@ -6,7 +6,7 @@
 //! At `objecter_inflight_ops` or `objecter_inflight_op_bytes` librados blocks the thread that submits, which
 //! must not be an event loop. A client without these limits has no queue, and submits in the caller's thread.
 
-use std::sync::mpsc::{channel, Sender};
+use std::sync::mpsc::{Sender, channel};
 
 use crate::errno::Errno;
 use crate::host::{spawn_thread, unwind};

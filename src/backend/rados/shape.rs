@@ -127,7 +127,7 @@ impl Partition {
 }
 
 fn is_page_start(offset: u64) -> bool {
-    offset % PAGE == 0
+    offset.is_multiple_of(PAGE)
 }
 
 /// Whether the bytes just before and just after a gap are in the same page.

@@ -3,7 +3,7 @@
 
 //! Watches: receiving the notifications that other clients send to an object.
 
-use std::ffi::{c_int, c_void, CStr, CString};
+use std::ffi::{CStr, CString, c_int, c_void};
 use std::ptr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::pool::PoolHandle;
 use crate::errno::Errno;
 use crate::host::unwind;
 use crate::sys::rados::{
-    rados_notify_ack, rados_unwatch2, rados_watch3, rados_watch_check, rados_watch_flush,
+    rados_notify_ack, rados_unwatch2, rados_watch_check, rados_watch_flush, rados_watch3,
 };
 
 /// The callbacks of a watch. They must not block: the library's threads run one callback at a time for all

@@ -3,7 +3,7 @@
 
 //! Compound operations that change an object. The OSD executes their steps atomically.
 
-use std::ffi::{c_char, c_int, c_void, CStr};
+use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::{self, NonNull};
 
 use super::io::{Operation, Submit};
@@ -14,14 +14,14 @@ use crate::errno::Errno;
 use crate::host::Request;
 use crate::invariant::OrBroken;
 use crate::iov::Span;
-use crate::range::{as_len, as_u64, Exact};
+use crate::range::{Exact, as_len, as_u64};
 use crate::sys::rados::{
-    rados_aio_write_op_operate, rados_create_write_op, rados_release_write_op, rados_write_op_append,
-    rados_write_op_assert_exists, rados_write_op_assert_version, rados_write_op_cmpext,
-    rados_write_op_create, rados_write_op_exec, rados_write_op_remove, rados_write_op_set_alloc_hint2,
-    rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full, rados_write_op_zero,
     LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE, LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE,
-    LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_CREATE_IDEMPOTENT,
+    LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_CREATE_IDEMPOTENT, rados_aio_write_op_operate, rados_create_write_op,
+    rados_release_write_op, rados_write_op_append, rados_write_op_assert_exists,
+    rados_write_op_assert_version, rados_write_op_cmpext, rados_write_op_create, rados_write_op_exec,
+    rados_write_op_remove, rados_write_op_set_alloc_hint2, rados_write_op_truncate, rados_write_op_write,
+    rados_write_op_write_full, rados_write_op_zero,
 };
 
 /// Whether an OSD should try to compress data.

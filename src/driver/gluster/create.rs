@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::open::through_connection;
-use super::options::{parse_debug, Options};
-use super::resize::{resize, Preallocation};
+use super::options::{Options, parse_debug};
+use super::resize::{Preallocation, resize};
 use crate::backend::gfapi::{self, Connection, File};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, Request};
+use crate::host::{Request, spawn_blocking};
 use crate::options::OptionMap;
 
 /// The length of an image made by `qemu-img create` is a multiple of this.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::unflushed::Unflushed;
 use crate::errno::Errno;
-use crate::host::{block_on, spawn_thread, Condvar, Mutex, Request};
+use crate::host::{Condvar, Mutex, Request, block_on, spawn_thread};
 
 /// The interval between two rounds. A round has to fall into the three seconds before a reconnection.
 const TICK: Duration = Duration::from_millis(500);

@@ -28,7 +28,7 @@ mod walk;
 mod writer;
 mod zeroes;
 
-pub use create::{create, parse_create_options, parse_create_opts, Create};
+pub use create::{Create, create, parse_create_options, parse_create_opts};
 pub use error::Error;
 pub use open::{directory, open, reopen};
 pub use resize::{Preallocation, Truncate};

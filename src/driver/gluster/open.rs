@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::options::Options;
-use super::resize::{is_whole, SECTOR};
+use super::resize::{SECTOR, is_whole};
 use super::sectors::direct_alignment;
 use super::state::{Access, Gluster};
 use crate::backend::gfapi::{Connection, File, VolumeSpec};

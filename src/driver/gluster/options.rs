@@ -11,7 +11,7 @@ use std::ffi::{CStr, CString};
 use super::uri::{self, Uri, UriError};
 use crate::backend::gfapi::Server;
 use crate::errno::{Errno, ToErrno};
-use crate::options::{parse_number, OptionMap};
+use crate::options::{OptionMap, parse_number};
 
 /// The library's default log level: errors only.
 const DEFAULT_DEBUG: i32 = 4;

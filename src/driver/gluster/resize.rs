@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::error::Error;
 use super::state::Gluster;
 use crate::backend::gfapi::{self, File};
-use crate::host::{spawn_blocking, Request};
+use crate::host::{Request, spawn_blocking};
 use crate::range::ByteRange;
 
 /// How the new part of a file that grows gets its space.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use super::walk::{Extent, Probe, Query, Walk};
 use crate::backend::gfapi::{File, Target};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{block_on, spawn_blocking, spawn_thread, Condvar, Mutex, Request, RwLock};
+use crate::host::{Condvar, Mutex, Request, RwLock, block_on, spawn_blocking, spawn_thread};
 use crate::range::ByteRange;
 
 /// How long a close waits for the searches ahead. The process may exit next.

@@ -9,7 +9,7 @@
 
 use std::ffi::{CStr, CString};
 
-use super::resize::{is_whole, SECTOR};
+use super::resize::{SECTOR, is_whole};
 use crate::backend::gfapi::{File, Target};
 use crate::errno::{Errno, ToErrno};
 use crate::host::random;

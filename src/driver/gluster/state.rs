@@ -3,8 +3,8 @@
 
 //! The state of an open gluster node.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::error::Error;
 use super::options::Options;
@@ -29,11 +29,7 @@ impl Access {
     /// The flags of `open(2)`.
     pub(super) fn flags(self) -> i32 {
         let mode = if self.writable { libc::O_RDWR } else { libc::O_RDONLY };
-        if self.direct {
-            mode | libc::O_DIRECT
-        } else {
-            mode
-        }
+        if self.direct { mode | libc::O_DIRECT } else { mode }
     }
 }
 

@@ -9,7 +9,7 @@ use super::error::Error;
 use super::state::Gluster;
 use super::walk::Extent;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, Request};
+use crate::host::{Request, spawn_blocking};
 use crate::range::ByteRange;
 
 /// Whether the start of a range is data or zeroes.

@@ -14,7 +14,6 @@
 //!
 //! A switch of the client's graph sends nothing. The copies only show whether it has dropped a write.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -22,7 +21,7 @@ use super::zeroes::Zerofills;
 use crate::backend::gfapi::{Change, Doubt, File, LastWriter, Source, Standing};
 use crate::errno::Errno;
 use crate::host::stats::Stats;
-use crate::host::{spawn_blocking, Kept, KeptWrite, Request};
+use crate::host::{Kept, KeptWrite, Request, spawn_blocking};
 use crate::range::ByteRange;
 
 /// How many copies are sent or compared at a time.

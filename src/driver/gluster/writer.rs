@@ -3,8 +3,8 @@
 
 //! The way of a node's requests past its unflushed changes. Runs in coroutines, on any thread.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use super::error::Error;

@@ -9,9 +9,9 @@ use super::ledger::{ChildId, Event, Ranges};
 use super::metadata::Metadata;
 use super::mirror::{Mirror, Replica};
 use super::roster::{Change, Flaw};
+use crate::host::Mutex;
 use crate::host::graph::Child;
 use crate::host::qemu::Bs;
-use crate::host::Mutex;
 
 /// What one command leaves for the next.
 #[derive(Debug, Default)]
@@ -83,10 +83,12 @@ impl Commands {
         match child {
             None => *self.blank_node.lock() = (!node.is_empty()).then(|| node.to_owned()),
             Some(replica) if !mirror.has_superblocks() || replica.works() => {
-                return Err("that node is a child already")
+                return Err("that node is a child already");
             }
             Some(replica) if mirror.role(replica.id).flaw().is_some_and(Flaw::may_be_in_use) => {
-                return Err("a VM may be using that disk; if you are sure that none does, zero its first MiB")
+                return Err(
+                    "a VM may be using that disk; if you are sure that none does, zero its first MiB",
+                );
             }
             Some(replica) if metadata.is_needed(replica) => return Err(MEMBER_IS_NEEDED),
             Some(replica) => drop(mirror.note(replica.id, Change::Announced)),

@@ -9,10 +9,10 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::HostError;
 
 /// Why a member can't be removed, given up or overwritten, and what the operator can do instead.
-pub(super) const MEMBER_IS_NEEDED: &str =
-    "no other member is known to have all its data; keep its server running, or bring it back, and wait for \
-     the resync; if the member was yanked, restart QEMU; if its disk is lost, shut the VM down, \
-     run 'qemu-block-rs quorum choose', and replace the members that it lists as missing, or add new ones";
+pub(super) const MEMBER_IS_NEEDED: &str = "no other member is known to have all its data; keep its server \
+    running, or bring it back, and wait for the resync; if the member was yanked, restart QEMU; if its disk \
+    is lost, shut the VM down, run 'qemu-block-rs quorum choose', and replace the members that it lists as \
+    missing, or add new ones";
 
 /// An error of the quorum driver.
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,7 @@
 
 use super::superblock::{DEFAULT_CHUNK, MAX_SIZE};
 use crate::errno::{Errno, ToErrno};
-use crate::options::{parse_bool, parse_number, OptionMap};
+use crate::options::{OptionMap, parse_bool, parse_number};
 
 /// How reads are answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -162,7 +162,7 @@ impl Options {
                     key: "read-pattern",
                     expected: "'quorum' or 'fifo'",
                     value: String::from_utf8_lossy(other).into_owned(),
-                })
+                });
             }
         };
         // The pattern `fifo` compares nothing, so `blkverify` and `rewrite-corrupted` are accepted and

@@ -8,10 +8,10 @@ use super::metadata::{Metadata, Missing};
 use super::mirror::{Mirror, Replica};
 use super::roster::Flaw;
 use super::superblock::Uuid;
+use crate::host::Mutex;
 use crate::host::graph::ChildReport;
 use crate::host::qemu;
-use crate::host::stats::{ChildState, Gauge, CHILDREN};
-use crate::host::Mutex;
+use crate::host::stats::{CHILDREN, ChildState, Gauge};
 use crate::range::ByteRange;
 
 /// What the messages so far have said.
@@ -115,11 +115,7 @@ pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Replica) -> Resynce
 /// How many bytes the resync has yet to compare after a crash. A read-only node compares only what it reads.
 fn unreconciled_bytes(mirror: &Mirror) -> i64 {
     let bytes = mirror.ledger().unreconciled().bytes_within(ByteRange::ALL);
-    if mirror.bs().is_writable() {
-        bytes
-    } else {
-        0
-    }
+    if mirror.bs().is_writable() { bytes } else { 0 }
 }
 
 /// Shows the result of [`status`] in the node's statistics.

@@ -11,13 +11,13 @@ use std::ffi::{CStr, CString};
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
-use super::cluster::connect::{connect, pool, pool_named, text, HEADER_SIZE};
+use super::cluster::connect::{HEADER_SIZE, connect, pool, pool_named, text};
 use super::cluster::lookup::Lookup;
 use super::config::value;
 use super::create_options::CreateOptions;
 use super::defaults::Defaults;
 use super::encryption::EncryptionError;
-use super::error::{ignore, is_refusal, unless_gone, Error};
+use super::error::{Error, ignore, is_refusal, unless_gone};
 use super::format::calls::{self, Call};
 use super::format::directory::{self, Directory1};
 use super::format::features::Features;
@@ -28,7 +28,7 @@ use super::format::mirror;
 use super::format::names::{self, ImageId};
 use super::format::object_map;
 use super::format::replies;
-use super::format::striping::{check_size, Layout, DEFAULT_ORDER};
+use super::format::striping::{DEFAULT_ORDER, Layout, check_size};
 use super::journal;
 use super::new_encryption::NewEncryption;
 use super::open::enter_namespace;
@@ -36,7 +36,7 @@ use super::options::Options;
 use crate::backend::crypto::Secret;
 use crate::backend::rados::{Cluster, PoolHandle, ReadOp, WriteOp};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, Request};
+use crate::host::{Request, spawn_blocking};
 
 /// How often the directory of format 1 images is read again because another client has changed it.
 const MAX_TRIES: u32 = 100;
@@ -361,11 +361,7 @@ impl Creator<'_> {
         };
         let (object, header) = (names::header1(self.name.to_bytes())?, header.encode());
         let insert = |names: &mut Directory1, name: &[u8]| {
-            if names.insert(name) {
-                Ok(())
-            } else {
-                Err(Errno::EEXIST)
-            }
+            if names.insert(name) { Ok(()) } else { Err(Errno::EEXIST) }
         };
         let remove = |names: &mut Directory1, name: &[u8]| {
             names.remove(name);
@@ -488,11 +484,7 @@ enum Made {
 
 /// How far the creation may have got when a step fails: a step whose reply was lost may have been applied.
 fn reached(errno: Errno, before: Made, this: Made) -> Made {
-    if is_refusal(errno) {
-        before
-    } else {
-        this
-    }
+    if is_refusal(errno) { before } else { this }
 }
 
 /// Adds a call to a change.

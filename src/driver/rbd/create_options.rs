@@ -6,10 +6,10 @@
 
 use std::ffi::CString;
 
-use super::filename::lossy;
 use super::filename::FileName;
-use super::format::striping::{check_size, MAX_ORDER, MIN_NEW_ORDER};
-use super::options::{mandatory, parse_format, refuse_rest, Format, Options, OptionsError};
+use super::filename::lossy;
+use super::format::striping::{MAX_ORDER, MIN_NEW_ORDER, check_size};
+use super::options::{Format, Options, OptionsError, mandatory, parse_format, refuse_rest};
 use crate::host::qemu;
 use crate::options::OptionMap;
 

@@ -14,7 +14,7 @@ use super::format::replies::Pairs;
 use super::options::Options;
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::errno::ToErrno;
-use crate::host::{qemu, Request};
+use crate::host::{Request, qemu};
 
 /// A setting that a pool can't override.
 const FORMAT: &CStr = c"rbd_default_format";

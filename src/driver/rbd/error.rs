@@ -9,8 +9,8 @@ use super::options::OptionsError;
 use super::refusal::FeatureError;
 use super::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
-use crate::host::spare::Shortage;
 use crate::host::HostError;
+use crate::host::spare::Shortage;
 
 /// The client for whose sake a writer is refused.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -405,11 +405,7 @@ impl Error {
 /// The part of a connect error that names the Ceph user. Empty for `ENOENT`: without a configuration or a key
 /// the user doesn't matter yet.
 fn as_user(user: &str, errno: Errno) -> String {
-    if errno == Errno::ENOENT {
-        String::new()
-    } else {
-        format!(" to Ceph as '{user}'")
-    }
+    if errno == Errno::ENOENT { String::new() } else { format!(" to Ceph as '{user}'") }
 }
 
 /// A cause as the end of a message.
@@ -423,11 +419,7 @@ pub(super) fn ignore(_: Result<(), Errno>) {}
 /// `ENOSPC` instead of the `ECANCELED` of a change that [never
 /// waits](crate::backend::rados::PoolHandle::never_waiting).
 pub(super) fn cancelled_as_full(errno: Errno) -> Errno {
-    if errno.code() == libc::ECANCELED {
-        Errno::ENOSPC
-    } else {
-        errno
-    }
+    if errno.code() == libc::ECANCELED { Errno::ENOSPC } else { errno }
 }
 
 /// Whether an error says that the pool is full or over its quota. A change of metadata has changed nothing

@@ -109,7 +109,7 @@ impl FileName {
             b"conf" => self.conf = Some(value),
             // The other settings travel as JSON, which would change such a value.
             _ if std::str::from_utf8(&value).is_err() => {
-                return Err(FileNameError::Encoding(shown_setting(&key)))
+                return Err(FileNameError::Encoding(shown_setting(&key)));
             }
             _ => self.pairs.push((key, value)),
         }

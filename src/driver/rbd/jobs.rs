@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::cluster::share::Connection;
 use super::error::Error;
-use super::format::notify::{encode_response, RequestId};
+use super::format::notify::{RequestId, encode_response};
 use crate::backend::rados::Ack;
 use crate::errno::Errno;
 use crate::host::{Condvar, Mutex};

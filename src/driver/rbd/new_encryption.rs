@@ -14,7 +14,7 @@ use super::options::Format;
 use crate::backend::crypto::{Luks, LuksVersion, Secret};
 use crate::backend::rados::{PoolHandle, WriteOp};
 use crate::errno::Errno;
-use crate::host::{spawn_blocking, Request};
+use crate::host::{Request, spawn_blocking};
 use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 

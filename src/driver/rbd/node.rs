@@ -5,11 +5,11 @@
 //! access mode.
 
 use std::ffi::CString;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::cluster::connect::text;
 use super::cluster::connect::Key;
+use super::cluster::connect::text;
 use super::cluster::share::Connection;
 use super::error::Error;
 use super::format::encryption::Probe;
@@ -20,8 +20,8 @@ use super::options::Options;
 use super::refusal::{Access, Writing};
 use super::restart::Restart;
 use crate::errno::{Errno, ToErrno};
-use crate::host::qemu::Bs;
 use crate::host::Request;
+use crate::host::qemu::Bs;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 

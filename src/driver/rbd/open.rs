@@ -6,7 +6,7 @@
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
 
-use super::cluster::connect::{pool, text, Key};
+use super::cluster::connect::{Key, pool, text};
 use super::cluster::header::Header;
 use super::cluster::lookup::Lookup;
 use super::cluster::run;
@@ -15,9 +15,9 @@ use super::error::Error;
 use super::filename::FileName;
 use super::format::encryption::Probe;
 use super::image::Image;
-use super::load::{load, Keys, Passphrase};
+use super::load::{Keys, Passphrase, load};
 use super::node::{Mode, Origin, Rbd, Refused};
-use super::options::{Encryption, Options, OptionsError, LEGACY_WARNING};
+use super::options::{Encryption, LEGACY_WARNING, Options, OptionsError};
 use super::refusal::Access;
 use super::restart::Restart;
 use super::trash::remove_orphans;
@@ -25,7 +25,7 @@ use crate::backend::crypto::{CryptoError, Secret};
 use crate::backend::rados::PoolHandle;
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
-use crate::host::{qemu, Request};
+use crate::host::{Request, qemu};
 use crate::options::OptionMap;
 
 /// The options that a file name stands for.

@@ -8,7 +8,7 @@
 
 use std::ffi::CString;
 
-use super::filename::{lossy, shown, FileName, FileNameError};
+use super::filename::{FileName, FileNameError, lossy, shown};
 use crate::backend::crypto::LuksVersion;
 use crate::errno::{Errno, ToErrno};
 use crate::options::OptionMap;

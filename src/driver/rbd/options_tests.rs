@@ -107,8 +107,11 @@ fn parse_refuses_members_that_do_not_exist() {
         ("server.x=h", "server.x"),
         ("auth-client-required.0=none,auth-client-required.0.x=1", "auth-client-required.0.x"),
         ("encrypt.format=luks,encrypt.key-secret=s,encrypt.cipher=x", "encrypt.cipher"),
-        ("encrypt.format=luks,encrypt.key-secret=s,encrypt.parent.format=luks,encrypt.parent.key-secret=t,\
-          encrypt.x=y", "encrypt.x"),
+        (
+            "encrypt.format=luks,encrypt.key-secret=s,encrypt.parent.format=luks,encrypt.parent.key-secret=t,\
+          encrypt.x=y",
+            "encrypt.x",
+        ),
     ] {
         let error = parse(&format!("pool=p,image=i,{text}")).unwrap_err();
         assert_eq!(error, OptionsError::Unexpected(name.into()), "{text}");

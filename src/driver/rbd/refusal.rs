@@ -124,11 +124,7 @@ fn check_features(access: Access, features: Features, incompatible: Features) ->
         Access::Write => incompatible.union(features),
     };
     let unknown = must_know.without(Features::KNOWN);
-    if unknown.is_empty() {
-        Ok(())
-    } else {
-        Err(FeatureError::Unknown(unknown))
-    }
+    if unknown.is_empty() { Ok(()) } else { Err(FeatureError::Unknown(unknown)) }
 }
 
 /// Whether an image with these features can be reopened for writing.

@@ -12,7 +12,7 @@ use super::cluster::share::Connection;
 use super::error::Error;
 use super::format::operation::Operation;
 use super::format::records::ParentSpec;
-use super::load::{load, Keys};
+use super::load::{Keys, load};
 use super::refusal::Access;
 use crate::backend::rados::Cluster;
 use crate::errno::Errno;

@@ -13,8 +13,8 @@ use super::options::Options;
 use super::state::{Held, Replication};
 use crate::errno::{Errno, ToErrno};
 use crate::host::clock;
-use crate::host::graph::replication::{Disks, Job};
 use crate::host::graph::Child;
+use crate::host::graph::replication::{Disks, Job};
 use crate::host::qemu::Bs;
 use crate::host::stats::Gauge;
 

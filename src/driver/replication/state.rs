@@ -8,8 +8,8 @@ use std::sync::MutexGuard;
 use super::machine::Mode;
 use super::options::Options;
 use super::status::SharedStatus;
-use crate::host::graph::replication::{Blocker, Job, Registration};
 use crate::host::graph::Child;
+use crate::host::graph::replication::{Blocker, Job, Registration};
 use crate::host::stats::Stats;
 use crate::host::{Mutex, RwLock};
 

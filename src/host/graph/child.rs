@@ -3,12 +3,12 @@
 
 //! One child of a node: its properties, and operations that run in the request's own coroutine.
 
-use std::ffi::{c_char, c_int, CStr};
+use std::ffi::{CStr, c_char, c_int};
 use std::ptr::{self, NonNull};
 
 use crate::errno::Errno;
 use crate::host::error::HostError;
-use crate::host::qemu::{take_string, Flags};
+use crate::host::qemu::{Flags, take_string};
 use crate::iov::GuestPart;
 use crate::range::ByteRange;
 use crate::sys::host as raw;

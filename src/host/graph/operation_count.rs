@@ -52,7 +52,7 @@ impl OperationCount {
     /// caller then has to wake the request. Any thread, at any time.
     pub(crate) fn interrupt(&self) -> bool {
         let resume = |word: usize| (word > INTERRUPTIBLE).then(|| (word & !INTERRUPTIBLE).saturating_add(1));
-        self.remaining.fetch_update(Ordering::SeqCst, Ordering::SeqCst, resume).is_ok()
+        self.remaining.try_update(Ordering::SeqCst, Ordering::SeqCst, resume).is_ok()
     }
 
     /// Whether all operations have completed. The starter calls this after it has released its count.
@@ -66,8 +66,8 @@ mod models {
     use super::*;
     // Only `tests/loom` builds the models, and there `park` is a sibling of this file.
     use super::super::park::Park;
-    use loom::sync::atomic::AtomicBool;
     use loom::sync::Arc;
+    use loom::sync::atomic::AtomicBool;
     use loom::thread;
 
     /// A request whose owner starts two operations and sleeps until both have ended.

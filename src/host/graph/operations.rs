@@ -12,8 +12,8 @@
 use std::cell::UnsafeCell;
 use std::mem::{self, ManuallyDrop};
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicI64, AtomicPtr, AtomicU64, AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicPtr, AtomicU64, AtomicUsize, Ordering};
 
 use super::child::Child;
 use super::event::QuorumEvent;
@@ -26,12 +26,12 @@ use crate::host::memory::Memory;
 use crate::host::pool::Pooled;
 use crate::host::request::Request;
 use crate::host::stats::Stats;
-use crate::invariant::{broken, check_within, OrBroken};
+use crate::invariant::{OrBroken, broken, check_within};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{
-    qbr_host_child_run, qbr_host_child_start, QEMUIOVector, QbrChildIo, QbrChildOp, QBR_CHILD_BLOCK_STATUS,
-    QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
+    QBR_CHILD_BLOCK_STATUS, QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
+    QEMUIOVector, QbrChildIo, QbrChildOp, qbr_host_child_run, qbr_host_child_start,
 };
 
 /// The result of an operation that has not completed.
@@ -561,13 +561,13 @@ impl Abandoned {
     /// Whether a slot's operation is still in flight.
     #[must_use]
     pub fn is_pending(&self, slot: usize) -> bool {
-        self.0 .0.as_deref().is_some_and(|inner| inner.outcome(slot).is_none())
+        self.0.0.as_deref().is_some_and(|inner| inner.outcome(slot).is_none())
     }
 
     /// Whether all operations have completed.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        self.0 .0.as_deref().is_none_or(|inner| inner.group.latch.pending.only_starter_left())
+        self.0.0.as_deref().is_none_or(|inner| inner.group.latch.pending.only_starter_left())
     }
 }
 

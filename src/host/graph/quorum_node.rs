@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::errno::Errno;
 use crate::host::error::HostError;
 use crate::host::qemu::Bs;
-use crate::host::request::{block_on, Request};
+use crate::host::request::{Request, block_on};
 use crate::host::text::c_text;
 use crate::host::unwind::Panicked;
 use crate::sys::host as raw;
@@ -90,11 +90,7 @@ impl QuorumNode {
         let ret = unsafe { raw::qbr_host_quorum_refresh_perms(self.0, &raw mut error) };
         // SAFETY: the service passes the ownership of any error to its caller.
         let error = unsafe { HostError::from_raw(error) };
-        if ret < 0 {
-            Err(error)
-        } else {
-            Ok(())
-        }
+        if ret < 0 { Err(error) } else { Ok(()) }
     }
 
     /// Runs `work` as a request of the node, and drains the node. Main loop, outside of coroutines; not in

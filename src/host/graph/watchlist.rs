@@ -6,12 +6,12 @@
 //! A request neither reads a clock nor takes a lock for that: its latch joins the list once, and stays there
 //! while a pool reuses it.
 
-use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 
 use super::operation_count::OperationCount;
-use crate::host::request::Request;
 use crate::host::Mutex;
+use crate::host::request::Request;
 
 /// What a request sleeps on while its children work.
 #[derive(Debug)]

@@ -17,11 +17,7 @@ pub(super) fn class_of(bytes: usize) -> Result<usize, Errno> {
     }
     let log = bytes.checked_next_power_of_two().map_or(u32::MAX, usize::trailing_zeros).max(SMALLEST);
     let class = usize::try_from(log.saturating_sub(SMALLEST)).map_err(|_| Errno::EINVAL)?.saturating_add(1);
-    if class < CLASSES {
-        Ok(class)
-    } else {
-        Err(Errno::EINVAL)
-    }
+    if class < CLASSES { Ok(class) } else { Err(Errno::EINVAL) }
 }
 
 /// The capacity in bytes of a buffer of this class.

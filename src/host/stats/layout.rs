@@ -85,7 +85,7 @@ impl Line {
     }
 
     fn words(&self) -> impl Iterator<Item = u64> + '_ {
-        self.bytes.chunks_exact(8).map(|bytes| u64::from_ne_bytes(bytes.try_into().unwrap_or_default()))
+        self.bytes.as_chunks().0.iter().copied().map(u64::from_ne_bytes)
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use super::layout::{Layout, Word, BUCKETS, SLOTS, SNAPSHOTS, TICK_BITS, WAITS};
+use super::layout::{BUCKETS, Layout, SLOTS, SNAPSHOTS, TICK_BITS, WAITS, Word};
 use crate::errno::Errno;
 use crate::host::clock;
 use crate::range::as_len;

@@ -16,8 +16,8 @@ pub use layout::{CHILDREN, SLOW_OPERATIONS};
 pub use meter::{Meter, RequestKind, Wait, Waiting};
 
 use std::fmt::Display;
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::mutex::Mutex;
 use super::{clock, qemu};

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::layout::{EventRow, Layout, Line, EVENTS};
+use super::layout::{EVENTS, EventRow, Layout, Line};
 use crate::host::clock;
 use crate::range::{as_len, as_u64};
 

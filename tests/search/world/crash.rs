@@ -4,8 +4,8 @@
 //! The time after a crash: the reconciliation of the members, and what one more failure may cost.
 
 use super::{
-    has, id, range, require, Fate, OldRule, Operation, Promise, Request, Set, Version, World, CHILDREN,
-    READS_NEW_DATA,
+    CHILDREN, Fate, OldRule, Operation, Promise, READS_NEW_DATA, Request, Set, Version, World, has, id,
+    range, require,
 };
 use crate::driver::quorum::ledger::{Event, Ranges};
 use crate::driver::quorum::superblock::Membership;

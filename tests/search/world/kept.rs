@@ -3,7 +3,7 @@
 
 //! The writes that a node keeps for its members, and what they promise while QEMU lives.
 
-use super::{range, require, Fate, OldRule, Operation, Request, Version, World, SECTORS};
+use super::{Fate, OldRule, Operation, Request, SECTORS, Version, World, range, require};
 use crate::driver::quorum::ledger::{Event, Flush, Ranges};
 
 pub const NEEDS_NO_COMMAND: &str =

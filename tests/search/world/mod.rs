@@ -31,9 +31,8 @@ pub const RESTORES_WELL: &str = "one of the plain children that become sources a
 pub const HEALS: &str = "children that work become equal, plain ones if need be after the guest has \
                          rewritten what was reported lost";
 pub const KNOWS_ROLES: &str = "each child has a role, and works only if the role allows it";
-pub const SPARES_OTHERS: &str =
-    "a member among plain children, a blank disk, or the loser of a split brain is not used without the \
-     operator's word";
+pub const SPARES_OTHERS: &str = "a member among plain children, a blank disk, or the loser of a split brain \
+    is not used without the operator's word";
 
 const CHILDREN: usize = 3;
 const SECTORS: usize = 2;

@@ -10,8 +10,8 @@
 use std::sync::Arc;
 
 use super::{
-    has, id, range, require, subsets, Action, Disk, Fate, OldRule, Request, Set, World, CHILDREN,
-    READS_NEW_DATA, SPARES_OTHERS,
+    Action, CHILDREN, Disk, Fate, OldRule, READS_NEW_DATA, Request, SPARES_OTHERS, Set, World, has, id,
+    range, require, subsets,
 };
 use crate::driver::quorum::ledger::{Caches, ChildId, Ledger, Origin};
 use crate::driver::quorum::roster::{Change, Finding, Kind, Roster};

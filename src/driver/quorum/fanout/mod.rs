@@ -14,7 +14,7 @@ mod watch;
 use std::time::Duration;
 
 use silence::Silence;
-use watch::{Watch, TICK};
+use watch::{TICK, Watch};
 
 pub(crate) use repair::{Repairs, Tracked, Writing};
 pub(crate) use tally::{Tally, WINNER};
@@ -182,10 +182,10 @@ impl Fanout {
         while !running.has_ended() {
             running.wait(&self.watch.waiting, schedule_tick).await;
             let timeout = self.settings.timeout.filter(|_| !running.has_ended() && self.has_timeout());
-            if timeout.is_some_and(|timeout| silence.tick(&self.mirror, &running, job.event, timeout)) {
-                if let Some(operations) = running.abandon(Errno::ETIMEDOUT) {
-                    self.watch.adopt(self.mirror.node(), operations, std::mem::take(&mut silence.timed_out));
-                }
+            if timeout.is_some_and(|timeout| silence.tick(&self.mirror, &running, job.event, timeout))
+                && let Some(operations) = running.abandon(Errno::ETIMEDOUT)
+            {
+                self.watch.adopt(self.mirror.node(), operations, std::mem::take(&mut silence.timed_out));
             }
         }
         silence.end(&self.mirror);

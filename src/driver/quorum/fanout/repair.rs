@@ -99,7 +99,7 @@ impl Repairs {
     fn try_count_write(&self) -> Option<Counted<'_>> {
         let count = |word: usize| (word & TRACKING == 0).then(|| word.saturating_add(1));
         self.untracked
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, count)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, count)
             .ok()
             .map(|_| Counted(&self.untracked))
     }

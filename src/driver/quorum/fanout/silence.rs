@@ -138,7 +138,7 @@ impl<'a> Silence<'a> {
             }
         }
         // A drain stops the periodic probe, and waits for this job.
-        if self.age % TICKS_PER_SECOND == 0 && mirror.node().is_quiesced() {
+        if self.age.is_multiple_of(TICKS_PER_SECOND) && mirror.node().is_quiesced() {
             mirror.start_probe();
         }
     }

@@ -52,7 +52,7 @@ impl Watch {
 
     /// Counts a tick, and returns true for one tick of each second.
     pub(super) fn count_second(&self) -> bool {
-        self.ticks.fetch_add(1, Ordering::Relaxed) % TICKS_PER_SECOND == 0
+        self.ticks.fetch_add(1, Ordering::Relaxed).is_multiple_of(TICKS_PER_SECOND)
     }
 
     /// Waits until a tick has ended.

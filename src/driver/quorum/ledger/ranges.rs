@@ -93,11 +93,7 @@ impl Ranges {
     /// end take time.
     pub(crate) fn bytes_within(&self, range: ByteRange) -> i64 {
         let sum = |range| self.within(range).map(ByteRange::bytes).sum::<i64>();
-        if range.offset() == 0 {
-            self.1.minus(sum(ByteRange::ALL.advance(range.end())))
-        } else {
-            sum(range)
-        }
+        if range.offset() == 0 { self.1.minus(sum(ByteRange::ALL.advance(range.end()))) } else { sum(range) }
     }
 
     /// Whether the set contains a byte of `range`.

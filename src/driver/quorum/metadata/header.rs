@@ -11,7 +11,7 @@ use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::ChildId;
 use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::superblock::{
-    Candidate, Header, Label, CLAIM, COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, PARTS, RECORD_BYTES,
+    CLAIM, COPIES, Candidate, DATA_OFFSET, HEADER_BYTES, Header, LABEL_MAGIC, Label, PARTS, RECORD_BYTES,
     RECORD_MAGIC,
 };
 use crate::driver::quorum::vote::is_zero;
@@ -57,10 +57,8 @@ pub(super) async fn read_start(
             read(rq, fanout, range(offset, SECTOR), |replica| replica.id == child, judge).await?;
         starts.pop().map_or(Err(Errno::EIO), |(_, start)| start)
     };
-    if !begins_with_record {
-        if let Ok(start) = look(0, LABEL_MAGIC, Start::Label).await {
-            return Ok(start);
-        }
+    if !begins_with_record && let Ok(start) = look(0, LABEL_MAGIC, Start::Label).await {
+        return Ok(start);
     }
     let [first, _] = COPIES;
     let record = look(first, RECORD_MAGIC, Start::Record).await?;

@@ -9,7 +9,7 @@
 use crate::abi::QBR_REQ_MAY_UNMAP;
 use crate::driver::quorum::ledger::EXACT_WRITES;
 use crate::host::graph::{Job, Op};
-use crate::host::{Arena, KeptWrite, KEPT_LIMIT};
+use crate::host::{Arena, KEPT_LIMIT, KeptWrite};
 
 const _: () = assert!(KEPT_LIMIT / Arena::PAGE <= EXACT_WRITES);
 

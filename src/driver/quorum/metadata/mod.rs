@@ -17,8 +17,8 @@ mod start;
 mod store;
 
 pub(crate) use kept::Content;
-pub(crate) use open::{find_members, open, Opening};
-pub(crate) use reconcile::{reconcile, warn_of_tie, Reconciliation, Urgency};
+pub(crate) use open::{Opening, find_members, open};
+pub(crate) use reconcile::{Reconciliation, Urgency, reconcile, warn_of_tie};
 pub(crate) use size::{grow, resize};
 pub(crate) use start::Start;
 pub(crate) use store::{FlushFailure, Intent, Metadata, Missing, Retries};

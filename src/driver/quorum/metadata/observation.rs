@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use super::reconcile::{reconcile, Reconciliation, Urgency};
+use super::reconcile::{Reconciliation, Urgency, reconcile};
 use super::store::Metadata;
 use crate::driver::quorum::superblock::Assembly;
 use crate::errno::Errno;

@@ -4,7 +4,7 @@
 //! The start of a session: finds out whether the children have superblocks, and assembles, creates or
 //! examines their set.
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::header::{self, Headers};
 use super::lease::TAKEOVER;
@@ -12,15 +12,15 @@ use super::observation::Observation;
 use super::store::{FlushFailure, Metadata};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Stamp};
-use crate::driver::quorum::mirror::{new_id, Mirror, Replica};
+use crate::driver::quorum::mirror::{Mirror, Replica, new_id};
 use crate::driver::quorum::options::Action;
 use crate::driver::quorum::roster::{Change, Finding, Kind};
 use crate::driver::quorum::superblock::{
-    Assembly, BadLabel, Candidate, Label, Membership, Refusal, Standing, Uuid, DATA_OFFSET, MAX_MEMBERS,
+    Assembly, BadLabel, Candidate, DATA_OFFSET, Label, MAX_MEMBERS, Membership, Refusal, Standing, Uuid,
 };
 use crate::errno::Errno;
 use crate::host::qemu::report_info;
-use crate::host::{random, Request};
+use crate::host::{Request, random};
 use crate::range::ByteRange;
 
 /// How often the headers are read while they change, or can't be read.
@@ -97,13 +97,13 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening<'_>
         };
         rq.join_all(working.collect::<Vec<_>>().into_iter(), claim).await;
     }
-    if let Opening::AfterReads(observation) = opening {
-        if !observation.still_holds(rq, metadata).await? {
-            return Err(give_up(
-                mirror,
-                "another VM has changed data that QEMU may have cached; start this VM again",
-            ));
-        }
+    if let Opening::AfterReads(observation) = opening
+        && !observation.still_holds(rq, metadata).await?
+    {
+        return Err(give_up(
+            mirror,
+            "another VM has changed data that QEMU may have cached; start this VM again",
+        ));
     }
     metadata.mirror().set_loaded(!mirror.bs().is_inactive() && !mirror.is_observing());
     mirror.wake_resync();
@@ -353,7 +353,7 @@ fn describe(candidate: &Result<Candidate, Errno>) -> Value {
         Ok(Err(BadLabel::NoMagic)) => return json!({ "kind": "none" }),
         Ok(Err(BadLabel::Damaged)) => return json!({ "kind": "damaged", "error": "wrong checksum" }),
         Ok(Err(BadLabel::Version(version))) => {
-            return json!({ "kind": "damaged", "error": format!("unknown version {version}") })
+            return json!({ "kind": "damaged", "error": format!("unknown version {version}") });
         }
         Err(errno) => return json!({ "kind": "unreadable", "error": errno.to_string() }),
     };

@@ -16,8 +16,8 @@ use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
 use crate::driver::quorum::mirror::{Mirror, Replica};
 use crate::errno::Errno;
-use crate::host::graph::{Job, Op, QuorumEvent, QuorumOp};
 use crate::host::Request;
+use crate::host::graph::{Job, Op, QuorumEvent, QuorumOp};
 use crate::range::ByteRange;
 
 /// The most bytes of one step.

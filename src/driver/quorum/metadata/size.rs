@@ -10,8 +10,8 @@ use crate::driver::quorum::ledger::{ChildId, Event};
 use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::superblock::{DATA_OFFSET, MAX_SIZE};
 use crate::errno::{Errno, ToErrno};
-use crate::host::graph::{FailedOp, Failure, Job, NewLength, Op};
 use crate::host::Request;
+use crate::host::graph::{FailedOp, Failure, Job, NewLength, Op};
 use crate::range::ByteRange;
 
 const SECTOR: i64 = 512;

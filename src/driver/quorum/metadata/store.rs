@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::header;
-use super::kept::{repetition, Content};
+use super::kept::{Content, repetition};
 use super::lease::Lease;
 use super::plain::Plain;
 use crate::driver::quorum::fanout::Fanout;
@@ -16,11 +16,11 @@ use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Ranges, Stam
 use crate::driver::quorum::mirror::{Mirror, Replica};
 use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
 use crate::driver::quorum::superblock::{
-    Candidate, Damage, Foreign, Header, Membership, Standing, Uuid, DATA_OFFSET,
+    Candidate, DATA_OFFSET, Damage, Foreign, Header, Membership, Standing, Uuid,
 };
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
-use crate::host::{clock, random, Kept, KeptWrite, Mutex, RangeLock, Request, RwLock};
+use crate::host::{Kept, KeptWrite, Mutex, RangeLock, Request, RwLock, clock, random};
 use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 
@@ -358,11 +358,7 @@ impl Metadata {
         let failed = mirror.replicas().iter().filter(|replica| replica.needs_identification());
         let are_back = rq.join_all(failed, async |rq, replica| self.identify(rq, replica).await).await;
         // A probe may have identified members since the attempt began.
-        if mirror.has_superblocks() {
-            mirror.has_quorum()
-        } else {
-            are_back.contains(&true)
-        }
+        if mirror.has_superblocks() { mirror.has_quorum() } else { are_back.contains(&true) }
     }
 
     /// Writes records until they say all that the ledger knows.

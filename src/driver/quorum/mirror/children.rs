@@ -8,8 +8,8 @@ use crate::abi::{
     QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_WRITE_UNCHANGED, QBR_REQ_ZERO_WRITE,
 };
 use crate::driver::quorum::error::Error;
-use crate::host::graph::Child;
 use crate::host::Flags;
+use crate::host::graph::Child;
 
 /// The children of a node, in the order in which they vote.
 #[derive(Debug, Default)]

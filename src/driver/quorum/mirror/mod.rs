@@ -19,19 +19,19 @@ use std::time::Duration;
 use vacancies::Vacancies;
 
 pub use children::{Children, Removed};
-pub(crate) use replica::{new_id, Delay, Replica};
+pub(crate) use replica::{Delay, Replica, new_id};
 pub(crate) use vacancies::Vacancy;
 
 use super::ledger::{Caches, ChildId, Event, Flush, Ledger, Losses, Origin, Ranges, Rules, Stamp};
 use super::options::{Options, ReadPattern};
 use super::roster::{Change, Finding, Flaw, Kind, Role, Roster};
-use super::superblock::{Foreign, DATA_OFFSET};
+use super::superblock::{DATA_OFFSET, Foreign};
 use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
+use crate::host::Mutex;
 use crate::host::graph::{Child, FailedOp, Failure, Failures, GraphLocked, ImageId, QuorumNode};
 use crate::host::qemu::Bs;
 use crate::host::stats::Stats;
-use crate::host::Mutex;
 use crate::range::ByteRange;
 
 /// The time from a change to the round of the resync that it starts. It also limits the rate of messages
@@ -214,11 +214,7 @@ impl Mirror {
     /// Where the disk's bytes begin on each child.
     #[inline]
     pub(crate) fn data_offset(&self) -> i64 {
-        if self.has_superblocks() {
-            DATA_OFFSET
-        } else {
-            0
-        }
+        if self.has_superblocks() { DATA_OFFSET } else { 0 }
     }
 
     /// How many bytes of the disk a child can hold without growing.

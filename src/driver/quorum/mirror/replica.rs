@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges};
 use crate::driver::quorum::roster::{Role, Roster};
 use crate::errno::Errno;
-use crate::host::graph::Child;
 use crate::host::Mutex;
+use crate::host::graph::Child;
 use crate::range::ByteRange;
 
 /// How many failed reads of a child are remembered. A child that is unreachable fails all reads.

@@ -9,8 +9,8 @@ use crate::driver::quorum::ledger::{ChildId, Event};
 use crate::driver::quorum::metadata;
 use crate::driver::quorum::mirror::{Mirror, Replica};
 use crate::errno::Errno;
-use crate::host::graph::{self, Child, FailedOp, NewLength, QuorumEvent, QuorumOp};
 use crate::host::Request;
+use crate::host::graph::{self, Child, FailedOp, NewLength, QuorumEvent, QuorumOp};
 use crate::range::ByteRange;
 
 impl Requests {

@@ -11,8 +11,8 @@ use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::options::{Options, ReadPattern};
 use crate::driver::quorum::vote;
 use crate::errno::Errno;
-use crate::host::graph::{Job, Op, QuorumEvent, QuorumOp};
 use crate::host::Request;
+use crate::host::graph::{Job, Op, QuorumEvent, QuorumOp};
 use crate::range::ByteRange;
 
 /// The block status at the start of a range.

@@ -127,7 +127,7 @@ impl Requests {
                         || (ticks.next().is_some() && self.fanout().wait_a_tick(rq).await)
                         || self.metadata.has_stand_in(rq, began, &mut retries).await =>
                 {
-                    continue
+                    continue;
                 }
                 Err(FlushFailure::NoCompleteMember) => {
                     let name = self.mirror().bs().name();

@@ -4,7 +4,7 @@
 //! The part of a round that reconciles the members after a crash: which ranges come next.
 
 use super::progress::Progress;
-use super::steps::{halve, SECTOR};
+use super::steps::{SECTOR, halve};
 use super::turn::{BATCH_CHUNKS, CHUNK};
 use crate::driver::quorum::ledger::{ChildId, Ledger, Ranges};
 use crate::driver::quorum::metadata::{self, Metadata, Reconciliation, Urgency};
@@ -57,9 +57,8 @@ pub(super) async fn run(
             }
             Ok(Reconciliation::Tied(tied)) => {
                 for tie in tied.clone().without(ties).iter() {
-                    let outcome =
-                        "all versions are kept until the absent members return or are given up, or the guest \
-                         uses these bytes";
+                    let outcome = "all versions are kept until the absent members return or are given up, or \
+                        the guest uses these bytes";
                     metadata::warn_of_tie(mirror, tie, outcome);
                 }
                 ties.extend(tied.iter());

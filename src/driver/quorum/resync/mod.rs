@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use compare::Comparison;
-use pace::{Pace, MIN_SPEED};
+use pace::{MIN_SPEED, Pace};
 use permission::Permission;
 use progress::Progress;
 use scrub::Scrub;
@@ -35,7 +35,7 @@ pub use permission::permissions;
 use super::error::Error;
 use super::ledger::{ChildId, Event, Health};
 use super::metadata::Metadata;
-use super::mirror::{Mirror, Replica, FIRST_DELAY};
+use super::mirror::{FIRST_DELAY, Mirror, Replica};
 use super::report::Resynced;
 use crate::host::graph::{Child, Permissions, ScrubReport};
 use crate::host::{Mutex, Request};

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::steps::{halve, Target};
+use super::steps::{Target, halve};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges};
 use crate::driver::quorum::metadata::Metadata;
@@ -298,12 +298,12 @@ impl Pass {
         report(
             mirror.stats(),
             &format!(
-            "quorum node '{}': the scrub {end} after {cursor} bytes: {differing} bytes differ, {repaired} \
-             were repaired, {undecided} have no majority, {unchecked} could not be compared on all \
-             children{}",
-            mirror.bs().name(),
-            first.unwrap_or_default()
-        ),
+                "quorum node '{}': the scrub {end} after {cursor} bytes: {differing} bytes differ, \
+                 {repaired} were repaired, {undecided} have no majority, {unchecked} could not be compared \
+                 on all children{}",
+                mirror.bs().name(),
+                first.unwrap_or_default()
+            ),
         );
     }
 }

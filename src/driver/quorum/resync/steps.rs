@@ -11,8 +11,8 @@ use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::roster::Role;
 use crate::driver::quorum::vote::is_zero;
 use crate::errno::Errno;
-use crate::host::graph::{ChildOperations, Job, Op};
 use crate::host::Request;
+use crate::host::graph::{ChildOperations, Job, Op};
 use crate::range::ByteRange;
 
 /// The unit in which a disk fails to read, and is voted on.
@@ -68,11 +68,7 @@ impl<'a> Target<'a> {
     /// may resize.
     pub(super) fn writable_range(self) -> ByteRange {
         let (whole, child) = (self.fanout.mirror().whole(), self.replica.child);
-        if child.may_grow() {
-            whole
-        } else {
-            whole.truncate(self.fanout.mirror().length_of(self.replica))
-        }
+        if child.may_grow() { whole } else { whole.truncate(self.fanout.mirror().length_of(self.replica)) }
     }
 
     /// Identifies a child that needs it, or finds out whether a plain child that has failed works again.
@@ -194,11 +190,7 @@ impl<'a> Target<'a> {
             answered: &answered,
             has_succeeded,
         });
-        if has_succeeded {
-            Outcome::Copied(range.bytes())
-        } else {
-            Outcome::Failed
-        }
+        if has_succeeded { Outcome::Copied(range.bytes()) } else { Outcome::Failed }
     }
 
     /// Runs an operation on the child alone.

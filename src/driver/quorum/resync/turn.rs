@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::pace::Pace;
 use super::progress::Progress;
-use super::steps::{halve, Outcome, Reason, Target, SECTOR};
+use super::steps::{Outcome, Reason, SECTOR, Target, halve};
 use crate::driver::quorum::ledger::{Ranges, Section};
 use crate::driver::quorum::mirror::Mirror;
 use crate::host::Request;

@@ -261,11 +261,7 @@ impl Assembly {
         let sources = self.children.iter().filter(|(child, _)| self.sources.contains(&child.child));
         let mut ranges = self.record.intent.clone();
         sources.for_each(|(child, _)| ranges.extend(child.own_doubts(&self.record).iter()));
-        if self.sources.len() > 1 {
-            ranges
-        } else {
-            Ranges::default()
-        }
+        if self.sources.len() > 1 { ranges } else { Ranges::default() }
     }
 
     /// The child that is this member.

@@ -5,7 +5,7 @@
 
 use sha2::{Digest, Sha256};
 
-use super::record::{Entry, Label, Point, Record, Uuid, Voters, BITS, MAX_HISTORY, MAX_MEMBERS, MAX_SIZE};
+use super::record::{BITS, Entry, Label, MAX_HISTORY, MAX_MEMBERS, MAX_SIZE, Point, Record, Uuid, Voters};
 use crate::driver::quorum::ledger::Ranges;
 use crate::range::ByteRange;
 
@@ -387,7 +387,7 @@ mod tests {
     #[test]
     fn encode_keeps_the_bytes_of_version_1() {
         assert_eq!(
-            format!("{:x}", Sha256::digest(header([8, 9]))),
+            Sha256::digest(header([8, 9])).iter().map(|byte| format!("{byte:02x}")).collect::<String>(),
             "b01a94cea50b761b38b4527007c719cd298355fe556a3de6e46fcf1c6ed5d44d"
         );
     }

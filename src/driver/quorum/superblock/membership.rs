@@ -17,9 +17,9 @@
 //! - An older copy becomes current only after it has stored a record. Otherwise a crash could leave a voter
 //!   that no open recognises.
 
-use super::assembly::{needs_all_voters, Assembly, Candidate};
+use super::assembly::{Assembly, Candidate, needs_all_voters};
 use super::format::Damage;
-use super::record::{Entry, Foreign, Label, Point, Record, Standing, Uuid, Voters, MAX_MEMBERS};
+use super::record::{Entry, Foreign, Label, MAX_MEMBERS, Point, Record, Standing, Uuid, Voters};
 use crate::driver::quorum::ledger::{ChildId, Event, Ledger, Ranges};
 use crate::range::ByteRange;
 

@@ -22,8 +22,8 @@ mod record;
 pub(crate) use assembly::{Assembly, Candidate, Refusal};
 pub use format::{BadLabel, Header};
 pub(crate) use format::{
-    Damage, CLAIM, COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, PARTS, RECORD_BYTES, RECORD_MAGIC,
+    CLAIM, COPIES, DATA_OFFSET, Damage, HEADER_BYTES, LABEL_MAGIC, PARTS, RECORD_BYTES, RECORD_MAGIC,
 };
 pub(crate) use membership::Membership;
-pub(crate) use record::{Foreign, Standing, DEFAULT_CHUNK, MAX_MEMBERS, MAX_SIZE};
+pub(crate) use record::{DEFAULT_CHUNK, Foreign, MAX_MEMBERS, MAX_SIZE, Standing};
 pub use record::{Label, Record, Uuid};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::causes;
 use crate::backend::rados::{Cluster, PoolHandle};
-use crate::driver::rbd::error::{ignore, Error};
+use crate::driver::rbd::error::{Error, ignore};
 use crate::driver::rbd::filename::{shown_name, shown_setting};
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use super::lookup::{Kind, Lookup};
 use super::readiness::{Readiness, Reason};
 use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, Space, WriteOp};
-use crate::driver::rbd::error::{cancelled_as_full, is_full, Error};
+use crate::driver::rbd::error::{Error, cancelled_as_full, is_full};
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::features::{Features, OpFeatures};
 use crate::driver::rbd::format::header::{Identity, Snapshot, State};
@@ -24,8 +24,8 @@ use crate::driver::rbd::format::notify::{ClientId, Message};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::replies::Pairs;
 use crate::errno::Errno;
-use crate::host::stats::Stats;
 use crate::host::Request;
+use crate::host::stats::Stats;
 
 /// The handle of a header.
 #[derive(Debug)]

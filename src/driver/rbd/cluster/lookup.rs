@@ -6,7 +6,7 @@
 
 use std::ffi::{CStr, CString};
 
-use super::connect::{text, HEADER_SIZE};
+use super::connect::{HEADER_SIZE, text};
 use crate::backend::rados::{PoolHandle, ReadOp, Replies, WriteOp};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::allowance::Allowance;

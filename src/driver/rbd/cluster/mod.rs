@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::error::Error;
 use crate::errno::Errno;
-use crate::host::{block_on, Request};
+use crate::host::{Request, block_on};
 
 /// For how long a change of a range stays behind earlier waiters: far longer than a request to a healthy
 /// cluster takes. In a full pool the waiters must not pass a stall on to a discard that would free space.

@@ -6,13 +6,13 @@
 //! These calls block as long as the monitors are unreachable, and can't be cancelled. So each one runs on a
 //! thread of its own, which holds nothing but the connection, and for which no request and no close waits.
 
-use std::sync::mpsc::channel;
 use std::sync::Arc;
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use crate::backend::rados::Cluster;
 use crate::errno::Errno;
-use crate::host::{at_exit, spawn_thread, unwind, Condvar, ExitHandler, Mutex, Registration};
+use crate::host::{Condvar, ExitHandler, Mutex, Registration, at_exit, spawn_thread, unwind};
 
 /// How long the exit of the process waits for the threads. A thread that gets its answer may end the
 /// connection, which should not overlap the exit.

@@ -5,10 +5,10 @@
 
 use std::collections::HashMap;
 use std::ffi::CString;
-use std::sync::mpsc::{channel, Receiver};
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::monitor;
 use crate::backend::rados::{Cluster, PoolHandle};

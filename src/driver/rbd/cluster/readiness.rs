@@ -68,7 +68,7 @@ impl Readiness {
         let bit = reason as u64;
         let before = if holds {
             let set = |word: u64| Some((word | bit).wrapping_add(REASONS + 1));
-            self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, set).unwrap_or_else(|word| word)
+            self.0.try_update(Ordering::AcqRel, Ordering::Acquire, set).unwrap_or_else(|word| word)
         } else {
             self.0.fetch_and(!bit, Ordering::AcqRel)
         };

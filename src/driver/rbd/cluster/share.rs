@@ -24,14 +24,14 @@ use std::{env, fs};
 
 use sha2::{Digest, Sha256};
 
-use super::connect::{configure, connect, connect_configured, text, Key};
+use super::connect::{Key, configure, connect, connect_configured, text};
 use super::header::Header;
 use super::{files, monitor};
 use crate::backend::rados::Cluster;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
-use crate::host::{qemu, Mutex};
+use crate::host::{Mutex, qemu};
 use crate::options::parse_bool;
 
 /// The environment variable that enables sharing.

@@ -3,8 +3,6 @@
 
 //! Several operations in flight together, each on a different object.
 
-use std::future::Future;
-
 use crate::backend::rados::Operation;
 use crate::errno::Errno;
 use crate::host::Request;

@@ -4,7 +4,7 @@
 //! The words of `rbd_default_map_options`: the options of the kernel's client. librbd ignores this setting,
 //! and Ceph stores it at every level.
 
-use super::resolver::{shown, Found, Resolver};
+use super::resolver::{Found, Resolver, shown};
 use crate::driver::rbd::cluster::connect::MAP_OPTIONS;
 
 /// The options that only `rbd map` follows (`src/tools/rbd/action/Kernel.cc` in Ceph), whatever their values.

@@ -15,6 +15,6 @@ mod typed;
 mod unsupported;
 pub(super) mod value;
 
-pub(crate) use qos::{Direction, Limit, Qos, Unit, LIMITS};
+pub(crate) use qos::{Direction, LIMITS, Limit, Qos, Unit};
 pub(crate) use settings::Settings;
 pub(crate) use typed::{CacheConfig, Config, Origin, ReadPolicy};

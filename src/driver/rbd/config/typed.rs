@@ -321,11 +321,7 @@ fn discard_granularity(resolver: &mut Resolver<'_>) -> u64 {
         uint(text).filter(|bytes| bytes.is_power_of_two() && (4 << 10..=32 << 20).contains(bytes))
     };
     let granularity = resolver.get(c"rbd_discard_granularity_bytes", block, 64 << 10);
-    if resolver.get(c"rbd_skip_partial_discard", boolean, true) {
-        granularity
-    } else {
-        0
-    }
+    if resolver.get(c"rbd_skip_partial_discard", boolean, true) { granularity } else { 0 }
 }
 
 /// Half of `rbd_readahead_max_bytes`, in whole pages. With the setting's default, smaller blocks cost a boot

@@ -115,11 +115,7 @@ impl Crypto {
             run(at, now)?;
             rest = later;
         }
-        if rest.is_empty() {
-            Ok(())
-        } else {
-            Err(Errno::EINVAL)
-        }
+        if rest.is_empty() { Ok(()) } else { Err(Errno::EINVAL) }
     }
 }
 

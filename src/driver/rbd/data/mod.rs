@@ -21,7 +21,7 @@ use crate::backend::rados::{Canceller, Operation, PoolHandle, ReadMode, ReadOp, 
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::iov::Span;
-use crate::range::{as_len, ByteRange};
+use crate::range::{ByteRange, as_len};
 
 /// Where the bytes of an image are, and how they are encrypted.
 #[derive(Debug)]

@@ -175,11 +175,7 @@ impl fmt::Display for Features {
             write!(f, "{separator}{name}")?;
             separator = ", ";
         }
-        if unknown.is_empty() {
-            Ok(())
-        } else {
-            write!(f, "{separator}unknown ({:#x})", unknown.0)
-        }
+        if unknown.is_empty() { Ok(()) } else { write!(f, "{separator}unknown ({:#x})", unknown.0) }
     }
 }
 

@@ -164,7 +164,7 @@ fn decode_snapshots(decoder: &mut Decoder<'_>) -> Result<Vec<Snapshot>, HeaderEr
     let mut names_at = decoder.clone();
     let mut names = decoder.raw("snapshot names", names_size)?.split_inclusive(|&byte| byte == 0);
     let mut snapshots = Vec::new();
-    for number in numbers.chunks_exact(SNAPSHOT_SIZE) {
+    for number in numbers.as_chunks::<SNAPSHOT_SIZE>().0 {
         let mut number = Decoder::new("format 1 snapshot", number);
         let (id, size) = (number.u64("id")?, number.u64("image_size")?);
         let Some((0, name)) = names.next().and_then(<[u8]>::split_last).map(|(&last, name)| (last, name))

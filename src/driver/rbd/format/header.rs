@@ -16,7 +16,7 @@ use super::migration::{Migration, Source};
 use super::names::{DataNames, ImageId};
 use super::records::{ParentSpec, SnapshotInfo, SnapshotKind};
 use super::replies::{self, Protection};
-use super::striping::{check_size, Layout};
+use super::striping::{Layout, check_size};
 
 /// The immutable metadata of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]

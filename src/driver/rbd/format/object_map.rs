@@ -177,7 +177,7 @@ impl ObjectMap {
     /// Clears the bits behind the last object.
     fn clear_rest(&mut self) {
         let (_, shift) = position(self.count);
-        if let Some(last) = self.data.last_mut().filter(|_| self.count % PER_BYTE != 0) {
+        if let Some(last) = self.data.last_mut().filter(|_| !self.count.is_multiple_of(PER_BYTE)) {
             // The bits of the first object that is not there, and those below.
             *last &= !(0xff >> 6_u8.saturating_sub(shift));
         }

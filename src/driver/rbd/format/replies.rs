@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::calls::{SnapContext, NO_SNAPSHOT};
+use super::calls::{NO_SNAPSHOT, SnapContext};
 use super::encoding::{DecodeError, Decoder, Reason};
 use super::features::{Features, Flags, OpFeatures};
 use super::records::{ParentSpec, SnapshotInfo};

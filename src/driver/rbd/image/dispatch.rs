@@ -5,20 +5,19 @@
 //! raw.
 
 use std::cell::Cell;
-use std::future::Future;
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use super::cache::{Admission, WriteBack};
-use super::chain::{read_start, BlockStatus};
-use super::objects::Journaled;
-use super::operations::{find_snapshot, Progress, Task};
-use super::state::{Purpose, SharedGuard};
 use super::Image;
+use super::cache::{Admission, WriteBack};
+use super::chain::{BlockStatus, read_start};
+use super::objects::Journaled;
+use super::operations::{Progress, Task, find_snapshot};
+use super::state::{Purpose, SharedGuard};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::config::Config;
-use crate::driver::rbd::error::{is_full, Error};
-use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
+use crate::driver::rbd::error::{Error, is_full};
+use crate::driver::rbd::format::encryption::{PROBE_SIZE, Probe};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::RequestId;
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};

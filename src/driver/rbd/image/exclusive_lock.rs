@@ -9,9 +9,8 @@
 //! gets guards; others get [`Restart::ReplayDue`]. The lock order is: the write context, then the cookie of
 //! the exclusive lock.
 
-use std::future::Future;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::cache::Cache;
@@ -24,16 +23,16 @@ use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, JournalHeader};
-use crate::driver::rbd::owner::acquire::{Attempts, Next, AGAIN};
-use crate::driver::rbd::owner::lock::{Event, State, GRACE};
+use crate::driver::rbd::owner::Owner;
+use crate::driver::rbd::owner::acquire::{AGAIN, Attempts, Next};
+use crate::driver::rbd::owner::lock::{Event, GRACE, State};
 use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::driver::rbd::owner::policy::{Motive, Release};
-use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::{Count, Wait};
-use crate::host::{clock, Mutex, Request, RwLock};
+use crate::host::{Mutex, Request, RwLock, clock};
 use crate::invariant::OrBroken;
 
 /// How long the main loop waits for another client to release the lock. The time that the cluster takes to
@@ -303,11 +302,11 @@ impl ExclusiveLock {
         if is_due() && self.state.needs_replay() {
             journal::check_primary(rq, self.state.header()).await?;
         }
-        if self.owner().policy().withholds_lock() {
-            if let Some(pause) = self.owner().call_roll(rq, true, ()).await? {
-                self.owner().jobs.add_after(Job::Claim, pause);
-                return Ok(());
-            }
+        if self.owner().policy().withholds_lock()
+            && let Some(pause) = self.owner().call_roll(rq, true, ()).await?
+        {
+            self.owner().jobs.add_after(Job::Claim, pause);
+            return Ok(());
         }
         if !is_due() {
             return Ok(());

@@ -30,7 +30,7 @@ mod state;
 mod worker;
 
 pub use chain::BlockStatus;
-pub(crate) use chain::{parent_error, read_raw, read_start, Ancestry, ParentLink, Parents, Walk};
+pub(crate) use chain::{Ancestry, ParentLink, Parents, Walk, parent_error, read_raw, read_start};
 pub(crate) use state::{ImageState, WriteContext};
 
 use std::mem;

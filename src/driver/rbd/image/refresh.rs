@@ -8,21 +8,21 @@
 //! OSD answers a read of a removed snapshot with the newest data, unless the object was written with another
 //! snapshot since.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::cache::{Cache, WriteBack};
 use super::chain::{
-    if_answered, read_start, Ancestry, Chain, ParentLink, Parents, Revalidation, Sources, Walk, PATIENCE,
+    Ancestry, Chain, PATIENCE, ParentLink, Parents, Revalidation, Sources, Walk, if_answered, read_start,
 };
 use super::state::{ExclusiveGuard, ImageState, Purpose, WriteContext};
 use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::encryption::EncryptionError;
-use crate::driver::rbd::error::{is_object_or_pool_gone, Error};
+use crate::driver::rbd::error::{Error, is_object_or_pool_gone};
 use crate::driver::rbd::format::calls::NO_SNAPSHOT;
-use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
+use crate::driver::rbd::format::encryption::{PROBE_SIZE, Probe};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::{Snapshot, State};
 use crate::driver::rbd::format::notify::Message;
@@ -159,10 +159,10 @@ impl Refresh {
         rq: &Request,
     ) -> Result<Option<ExclusiveGuard<'_>>, Errno> {
         let (context, readiness) = (self.state.context(), &self.state.header().readiness);
-        if !readiness.has(Reason::WatchLost) {
-            if let Some(guard) = context.try_block_writes() {
-                return Ok(Some(guard));
-            }
+        if !readiness.has(Reason::WatchLost)
+            && let Some(guard) = context.try_block_writes()
+        {
+            return Ok(Some(guard));
         }
         if self.is_ready_but_for_header() {
             let guard = context.shared(rq, Purpose::Write).await?;
@@ -544,7 +544,7 @@ impl Refresh {
     async fn look_for_removal(&self, rq: &Request) -> Result<bool, Error> {
         match if_answered(self.exists(rq).await) {
             Err(error) if error.errno() != Errno::ENOENT => {
-                return Err(self.state.header().check_error(error))
+                return Err(self.state.header().check_error(error));
             }
             Ok(None) => return Ok(false),
             Ok(Some(true)) => {}

@@ -12,15 +12,15 @@ use crate::backend::rados::{Operation, PoolHandle};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
 use crate::driver::rbd::cluster::window::for_each;
-use crate::driver::rbd::error::{ignore, unless_gone, unless_object_or_pool_gone, Error};
+use crate::driver::rbd::error::{Error, ignore, unless_gone, unless_object_or_pool_gone};
 use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::calls::Call;
-use crate::driver::rbd::format::journal::header::{self, Client, Layout, Position, PAGE};
+use crate::driver::rbd::format::journal::header::{self, Client, Layout, PAGE, Position};
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::refusal::FeatureError;
 use crate::errno::Errno;
-use crate::host::stats::Stats;
 use crate::host::Request;
+use crate::host::stats::Stats;
 use crate::range::as_u64;
 
 /// How long the readers of the journal have to acknowledge a notification, in milliseconds. They get it also

@@ -24,6 +24,6 @@ mod player;
 mod queue;
 mod recorder;
 
-pub(super) use metadata::{check_primary, create, remove_new, JournalHeader};
+pub(super) use metadata::{JournalHeader, check_primary, create, remove_new};
 pub(super) use player::Player;
 pub(super) use recorder::{Journal, OpRecord};

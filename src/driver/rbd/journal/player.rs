@@ -12,13 +12,13 @@ use std::ffi::CString;
 
 use super::metadata::{JournalHeader, Metadata};
 use crate::backend::rados::{PoolHandle, ReadOp, Replies};
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::error::{Error, unless_gone};
+use crate::driver::rbd::format::FormatError;
 use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::encoding::{DecodeError, Decoder, Reason};
 use crate::driver::rbd::format::journal::entry::{Entry, EntryId};
 use crate::driver::rbd::format::journal::event::Event;
 use crate::driver::rbd::format::journal::header::Position;
-use crate::driver::rbd::format::FormatError;
 use crate::host::Request;
 use crate::range::as_u64;
 

@@ -7,17 +7,17 @@
 //! other requests, too.
 
 use std::mem;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, SystemTime};
 
 use super::metadata::{JournalHeader, Metadata};
 use super::queue::Queue;
 use crate::backend::rados::{PoolHandle, WriteOp};
+use crate::driver::rbd::cluster::TURN_PATIENCE;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::window::for_each;
-use crate::driver::rbd::cluster::TURN_PATIENCE;
-use crate::driver::rbd::error::{cancelled_as_full, ignore, is_refusal, unless_object_or_pool_gone, Error};
+use crate::driver::rbd::error::{Error, cancelled_as_full, ignore, is_refusal, unless_object_or_pool_gone};
 use crate::driver::rbd::format::encoding::Time;
 use crate::driver::rbd::format::journal::entry::{self, EntryId, OVERHEAD};
 use crate::driver::rbd::format::journal::event::{Event, WRITE_OVERHEAD};
@@ -28,7 +28,7 @@ use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Wait;
 use crate::host::{Completion, Mutex, RangeLock, Request, Signal};
-use crate::range::{as_u64, ByteRange};
+use crate::range::{ByteRange, as_u64};
 
 /// The sizes of a guest's sectors in bytes. An entry may have the smaller one, whatever
 /// `rbd_journal_max_payload_bytes` says.

@@ -13,14 +13,14 @@ use crate::driver::rbd::encryption::EncryptionError;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::NO_SNAPSHOT;
 use crate::driver::rbd::format::encryption::{
-    header_id, header_size, restore_magic, Probe, PROBE_SIZE, START_SIZE,
+    PROBE_SIZE, Probe, START_SIZE, header_id, header_size, restore_magic,
 };
 use crate::driver::rbd::format::records::ParentSpec;
-use crate::driver::rbd::image::{parent_error, read_raw, read_start, Parents, Walk};
+use crate::driver::rbd::image::{Parents, Walk, parent_error, read_raw, read_start};
 use crate::driver::rbd::options::Encryption;
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
-use crate::range::{as_len, ByteRange};
+use crate::range::{ByteRange, as_len};
 
 /// The options for one image, and the passphrase in their secret.
 pub(crate) type Passphrase = (Encryption, Secret);

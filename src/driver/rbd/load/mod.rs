@@ -17,12 +17,12 @@ use super::config::Settings;
 use super::data::DataObjects;
 use super::encryption::EncryptionError;
 use super::error::Error;
-use super::format::encryption::{header_id, ID_SIZE};
+use super::format::encryption::{ID_SIZE, header_id};
 use super::format::features::Features;
 use super::format::replies::Pairs;
 use super::format::striping::check_size;
 use super::image::{
-    parent_error, read_start, Ancestry, Image, ImageState, ParentLink, Parents, WriteContext,
+    Ancestry, Image, ImageState, ParentLink, Parents, WriteContext, parent_error, read_start,
 };
 use super::journal;
 use super::owner::Owner;

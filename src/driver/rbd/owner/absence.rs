@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::acquire::client_of;
 use super::{Owner, Renewal};
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::error::{Error, is_full};
 use crate::driver::rbd::format::notify::ClientId;
 use crate::driver::rbd::jobs::RETRY;
 use crate::errno::Errno;

@@ -14,17 +14,17 @@ use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
 use super::policy::{Holder, Motive, Step};
-use super::{trust, Owner};
+use super::{Owner, trust};
 use crate::backend::rados::{Canceller, ReadOp};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::share;
-use crate::driver::rbd::error::{is_full, Error, Rival};
+use crate::driver::rbd::error::{Error, Rival, is_full};
 use crate::driver::rbd::format::lock::{self, Info, Locker};
-use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
+use crate::driver::rbd::format::notify::{ClientId, Message, Reply, decode_response};
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{clock, spawn_blocking, Request};
+use crate::host::{Request, clock, spawn_blocking};
 
 /// How long the other clients have to answer `RequestLock`, in milliseconds.
 const REQUEST_TIMEOUT: u64 = 5000;
@@ -181,10 +181,10 @@ impl Owner {
             return Err(Errno::ECANCELED.into());
         }
         let waits_for_space = motive.waits_for_space(self.settings.config().aborts_on_full);
-        if self.policy().is_newcomer() || self.policy().is_returning() {
-            if let Some(pause) = self.call_roll(rq, waits_for_space, ()).await? {
-                return Ok(Next::Wait(pause));
-            }
+        if (self.policy().is_newcomer() || self.policy().is_returning())
+            && let Some(pause) = self.call_roll(rq, waits_for_space, ()).await?
+        {
+            return Ok(Next::Wait(pause));
         }
         let may_wait = !motive.is_optional() || withholds_lock;
         let info = self.header.lock_info(rq).await?;
@@ -244,10 +244,11 @@ impl Owner {
             true => Holder::Live,
             false => Holder::Dead,
         };
-        if holder == Holder::Dead && !is_own {
-            if let Some(pause) = self.doubt_watchers(rq, requested, Some(owner_id), waits_for_space).await? {
-                return Ok(Next::Wait(pause));
-            }
+        if holder == Holder::Dead
+            && !is_own
+            && let Some(pause) = self.doubt_watchers(rq, requested, Some(owner_id), waits_for_space).await?
+        {
+            return Ok(Next::Wait(pause));
         }
         let is_failed_target = holder == Holder::Silent && self.policy().is_failed_target(owner_id);
         match motive.step(if is_failed_target { Holder::Dead } else { holder }) {

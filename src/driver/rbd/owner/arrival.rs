@@ -9,12 +9,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::acquire::{client_of, describe, NOTIFY_TIMEOUT};
-use super::policy::Role;
 use super::Owner;
+use super::acquire::{NOTIFY_TIMEOUT, client_of, describe};
+use super::policy::Role;
 use crate::driver::rbd::error::{Error, Rival};
 use crate::driver::rbd::format::lock::Info;
-use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
+use crate::driver::rbd::format::notify::{ClientId, Message, Reply, decode_response};
 use crate::driver::rbd::jobs::RETRY;
 use crate::host::Request;
 

@@ -7,12 +7,12 @@
 
 use std::time::{Duration, Instant};
 
+use super::Owner;
 use super::acquire::client_of;
 use super::lock::State;
-use super::Owner;
 use crate::driver::rbd::cluster::share;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::notify::{decode_response, encode_operation, ClientId, Reply, RequestId};
+use crate::driver::rbd::format::notify::{ClientId, Reply, RequestId, decode_response, encode_operation};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::jobs::RETRY;
 use crate::errno::Errno;
@@ -85,7 +85,7 @@ impl Owner {
                 Some((0, _)) => self.wait_for_result(rq, request).await?,
                 Some((_, errno)) if errno == Errno::ENOTSUP => return Ok(false),
                 Some((_, errno)) if ![libc::ERESTART, libc::ETIMEDOUT].contains(&errno.code()) => {
-                    return Err(errno.into())
+                    return Err(errno.into());
                 }
                 _ => self.watcher.wait_for_lock_notification(rq, seen, RETRY).await?,
             }

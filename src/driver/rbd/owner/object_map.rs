@@ -17,14 +17,14 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::lock::Event;
 use super::Owner;
+use super::lock::Event;
 use crate::backend::rados::WriteOp;
+use crate::driver::rbd::cluster::TURN_PATIENCE;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::cluster::window::{join_each, WINDOW};
-use crate::driver::rbd::cluster::TURN_PATIENCE;
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::cluster::window::{WINDOW, join_each};
+use crate::driver::rbd::error::{Error, is_full};
 use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::Flags;
 use crate::driver::rbd::format::lock;
@@ -110,7 +110,7 @@ impl LockedMap {
             // Another client holds the map's lock, and so the exclusive lock, too; or this client was
             // blocklisted.
             Err(errno) if errno == Errno::EBUSY || errno.code() == libc::ESHUTDOWN => {
-                return Err(errno.into())
+                return Err(errno.into());
             }
             // The stored map is unreadable or too short: assume that every object may exist.
             wrong => {
@@ -394,11 +394,7 @@ impl LockedMap {
             return Ok(());
         }
         self.guarded(owner, rq, &object_map::resize(count, State::Absent)).await?;
-        if self.states_mut().resize(count, State::Absent) {
-            Ok(())
-        } else {
-            Err(Errno::EFBIG.into())
-        }
+        if self.states_mut().resize(count, State::Absent) { Ok(()) } else { Err(Errno::EFBIG.into()) }
     }
 
     /// Flags the map as invalid. If that fails, the state of the stored map is unknown, and this client has
@@ -517,9 +513,5 @@ async fn recreate(
     };
     header.change_object(rq, object, steps).await?;
     let mut map = ObjectMap::default();
-    if map.resize(count, State::Exists) {
-        Ok(map)
-    } else {
-        Err(Errno::EFBIG)
-    }
+    if map.resize(count, State::Exists) { Ok(map) } else { Err(Errno::EFBIG) }
 }

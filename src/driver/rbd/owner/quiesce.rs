@@ -7,10 +7,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use super::lock::State;
 use super::Owner;
+use super::lock::State;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::notify::{decode_response, Message, Reply, RequestId};
+use crate::driver::rbd::format::notify::{Message, Reply, RequestId, decode_response};
 use crate::errno::Errno;
 use crate::host::Request;
 

@@ -134,10 +134,8 @@ impl Ticket {
 
     /// Records the result of the operation, and returns the one for the requester.
     pub(crate) fn finish(&mut self, result: Result<(), Errno>) -> Result<(), Errno> {
-        let result =
-            result.map_err(
-                |errno| if self.needs_key && errno.code() == libc::ERESTART { CANCELED } else { errno },
-            );
+        let result = result
+            .map_err(|errno| if self.needs_key && errno.code() == libc::ERESTART { CANCELED } else { errno });
         let mut state = self.requests.state.lock();
         state.running.remove(&self.id);
         state.canceled.remove(&self.id);

@@ -7,12 +7,12 @@
 
 use std::ffi::CStr;
 
-use super::object_map::{load_unlocked, LockedMap, INVALID};
 use super::Owner;
+use super::object_map::{INVALID, LockedMap, load_unlocked};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::cluster::window::{join_each, WINDOW};
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::cluster::window::{WINDOW, join_each};
+use crate::driver::rbd::error::{Error, unless_gone};
 use crate::driver::rbd::format::calls::{self, Version};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::{Snapshot, State as HeaderState};

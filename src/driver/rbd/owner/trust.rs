@@ -58,7 +58,7 @@ impl Trust {
     pub(crate) fn follow(&self, deadline: Option<u64>) {
         self.is_doubted.fetch_or(deadline.is_none(), Ordering::AcqRel);
         let moved = |old| deadline.filter(|_| old != NOT_HELD && self.is_valid());
-        self.deadline.fetch_update(Ordering::AcqRel, Ordering::Acquire, moved).unwrap_or_default();
+        self.deadline.try_update(Ordering::AcqRel, Ordering::Acquire, moved).unwrap_or_default();
     }
 
     /// Whether this client has acquired the lock, and has not begun to release it.

@@ -14,7 +14,7 @@ use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::is_object_or_pool_gone;
 use crate::errno::Errno;
-use crate::host::{block_on, clock, Alarm, Condvar, Mutex, Request};
+use crate::host::{Alarm, Condvar, Mutex, Request, block_on, clock};
 
 /// The pause after a failed attempt to register the watch.
 const RETRY: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@
 //! beginning and one at its end, however many requests wait.
 
 use std::fmt;
-use std::mem::{discriminant, Discriminant};
+use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
 use super::io::Io;

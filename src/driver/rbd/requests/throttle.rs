@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::bucket::{Bucket, Ticket};
 use super::io::{Io, Kind};
-use crate::driver::rbd::config::{Direction, Limit, Qos, Unit, LIMITS};
+use crate::driver::rbd::config::{Direction, LIMITS, Limit, Qos, Unit};
 use crate::errno::Errno;
 use crate::host::{Mutex, Request};
 use crate::range::ByteRange;

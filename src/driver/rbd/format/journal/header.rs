@@ -174,11 +174,7 @@ pub fn clients(reply: &[u8]) -> Result<Vec<Client>, DecodeError> {
     let client = |_, d: &mut Decoder<'_>| {
         let (id, data) = (d.bytes("id")?.to_vec(), d.bytes("data")?);
         let class = |_, d: &mut Decoder<'_>| {
-            if d.u32("type")? == 0 {
-                d.u64("tag_class").map(Some)
-            } else {
-                Ok(None)
-            }
+            if d.u32("type")? == 0 { d.u64("tag_class").map(Some) } else { Ok(None) }
         };
         let tag_class = if id.is_empty() {
             Decoder::new("client", data).versioned("ClientData", 2, class)?

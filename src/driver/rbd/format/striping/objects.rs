@@ -4,7 +4,7 @@
 //! Walking through the objects that a request touches.
 
 use super::Layout;
-use crate::range::{as_len, ByteRange};
+use crate::range::{ByteRange, as_len};
 
 /// A range of one object that a request touches, with the pieces of the request that belong there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,14 +18,14 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::mem;
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::objects::{BufferPool, Extents};
 use crate::errno::Errno;
-use crate::host::{trim_heap, Completion, Mutex, Promise, ReadShare, Request, Signal};
+use crate::host::{Completion, Mutex, Promise, ReadShare, Request, Signal, trim_heap};
 use crate::range::{as_len, as_u64};
 
 /// An object with this many waiting bytes is written back without a flush.
@@ -688,7 +688,7 @@ impl DirtyObjects {
 #[expect(clippy::arithmetic_side_effects, reason = "an overflow fails the test")]
 mod tests {
     use super::*;
-    use crate::host::{block_on, RwLock};
+    use crate::host::{RwLock, block_on};
     use proptest::collection::vec;
     use proptest::prelude::*;
     use std::thread;

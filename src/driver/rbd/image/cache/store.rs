@@ -3,18 +3,18 @@
 
 //! What the cache holds, and which writes it admits.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::dirty::{DirtyObjects, Piece, Taken, IDLE};
+use super::dirty::{DirtyObjects, IDLE, Piece, Taken};
 use super::hole::KnownHole;
 use super::overlay::Overlay;
 use super::pause::Pauses;
 use super::write_around::WriteArounds;
 use crate::backend::rados::Payload;
 use crate::driver::rbd::config::CacheConfig;
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::error::{Error, is_full};
 use crate::driver::rbd::format::striping::{Layout, ObjectRange};
 use crate::driver::rbd::image::objects::{Change, Needs, Objects};
 use crate::driver::rbd::image::state::{ImageState, SharedGuard};
@@ -23,7 +23,7 @@ use crate::errno::Errno;
 use crate::host::stats::Wait;
 use crate::host::{Mutex, Request};
 use crate::iov::{GuestIov, Span};
-use crate::range::{as_len, ByteRange};
+use crate::range::{ByteRange, as_len};
 
 /// A write of this many bytes is large: it is written around the cache, or else only copied while the cluster
 /// has little to do.
@@ -136,11 +136,7 @@ impl Cache {
         let may_copy = (range.len() < LARGE || is_idle() || self.is_copied_anyway(guard, range))
             && self.state.data().is_aligned(range)
             && !self.arounds.overlaps(self.state.layout().objects(range));
-        if may_copy {
-            self.copy(guard, iov, range)
-        } else {
-            Admission::WriteThrough
-        }
+        if may_copy { self.copy(guard, iov, range) } else { Admission::WriteThrough }
     }
 
     /// Whether a write-through would copy the bytes, too.

@@ -12,8 +12,8 @@
 
 use std::mem;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::dirty::{MAX_DETACHED_BYTES, MAX_DETACHED_OPS};
 use crate::driver::rbd::format::striping::ObjectRange;

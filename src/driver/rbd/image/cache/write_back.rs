@@ -14,7 +14,7 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-use super::dirty::{Next, Sending, MAX_DETACHED_OPS};
+use super::dirty::{MAX_DETACHED_OPS, Next, Sending};
 use super::store::Cache;
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::Error;
@@ -22,8 +22,8 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::objects::{Change, Extents, Journaled};
 use crate::driver::rbd::image::state::{SharedGuard, WriteContext};
 use crate::errno::Errno;
-use crate::host::stats::Wait;
 use crate::host::Request;
+use crate::host::stats::Wait;
 use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 

@@ -5,8 +5,8 @@
 //!
 //! Another client may have created an object since, so this is only a hint of what to try first.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// The most entries. In a larger image objects share an entry, and a wrong hint costs a round trip.
 const MAX_ENTRIES: u64 = 1 << 23;

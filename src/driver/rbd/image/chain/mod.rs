@@ -30,15 +30,15 @@ mod walk;
 
 pub(crate) use caches::ReadAhead;
 pub(crate) use migration::MigrationTarget;
-pub(crate) use parent::{parent_error, Parent, ParentLink, Parents};
+pub(crate) use parent::{Parent, ParentLink, Parents, parent_error};
 pub(crate) use read::{read_raw, read_start};
-pub(crate) use revalidation::{if_answered, Revalidation, PATIENCE};
+pub(crate) use revalidation::{PATIENCE, Revalidation, if_answered};
 pub use status::BlockStatus;
 pub(crate) use walk::{Ancestry, Walk};
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use super::state::{ImageState, WriteContext};
 use crate::driver::rbd::cluster::run;
@@ -49,7 +49,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::migration::Source as MigrationSource;
 use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState};
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
+use crate::host::{Buffer, Mutex, Pool, Request, spawn_blocking};
 use crate::invariant::OrBroken;
 use crate::iov::{ReadMemory, Span};
 use crate::range::{ByteRange, Exact};

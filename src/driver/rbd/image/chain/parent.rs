@@ -30,21 +30,21 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use super::migration::MigrationTarget;
-use super::revalidation::{if_answered, Revalidation, PATIENCE};
+use super::revalidation::{PATIENCE, Revalidation, if_answered};
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::lookup::Lookup;
 use crate::driver::rbd::data::{ChainCrypto, DataObjects};
-use crate::driver::rbd::error::{is_object_or_pool_gone, Error};
+use crate::driver::rbd::error::{Error, is_object_or_pool_gone};
+use crate::driver::rbd::format::FormatError;
 use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::calls::NO_SNAPSHOT;
 use crate::driver::rbd::format::header::{Snapshot, State};
 use crate::driver::rbd::format::migration::Source;
-use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState, MAX_OBJECTS};
+use crate::driver::rbd::format::object_map::{MAX_OBJECTS, ObjectMap, State as ObjectState};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::striping::check_size;
-use crate::driver::rbd::format::FormatError;
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
@@ -527,11 +527,7 @@ impl Parent {
         let handle = |pool: &PoolHandle| patience.map_or_else(|| pool.clone(), |time| pool.impatient(time));
         let answer = |result: Result<bool, Error>| {
             let result = result.map_err(|error| self.header.check_error(error));
-            if patience.is_some() {
-                if_answered(result)
-            } else {
-                result.map(Some)
-            }
+            if patience.is_some() { if_answered(result) } else { result.map(Some) }
         };
         let is_needed = match &self.target {
             Some(target) => {
@@ -628,10 +624,10 @@ pub(crate) async fn parent_error<E: ToErrno + Display>(
     let mut name = format!("with the id '{}'", text(&spec.image_id));
     let namespace = CString::new(spec.namespace.clone()).unwrap_or_default();
     let pool = PoolHandle::open_by_id(cluster, spec.pool).and_then(|pool| pool.in_namespace(&namespace));
-    if let Ok(pool) = pool {
-        if let Ok(found) = (Lookup { rq, pool: &pool }).name_of(&spec.image_id).await {
-            name = format!("'{}'", text(&found));
-        }
+    if let Ok(pool) = pool
+        && let Ok(found) = (Lookup { rq, pool: &pool }).name_of(&spec.image_id).await
+    {
+        name = format!("'{}'", text(&found));
     }
     let place = if spec.namespace.is_empty() {
         String::new()

@@ -15,7 +15,7 @@ use super::extent::{Extent, Extents};
 use super::parent::Parents;
 use super::walk::{Part, Walk};
 use crate::backend::rados::{Operation, ReadMode};
-use crate::driver::rbd::cluster::window::{Window, WINDOW};
+use crate::driver::rbd::cluster::window::{WINDOW, Window};
 use crate::driver::rbd::config::ReadPolicy;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -24,7 +24,7 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::{Buffer, Lent, Pool, Request};
 use crate::invariant::OrBroken;
 use crate::iov::{ReadMemory, Span};
-use crate::range::{as_len, ByteRange, Exact};
+use crate::range::{ByteRange, Exact, as_len};
 
 /// What is known of an object before it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -465,7 +465,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
 }
 
 /// The pieces of a part that one of its objects has.
-fn pieces(part: Part, object: &ObjectRange) -> impl Iterator<Item = Part> {
+fn pieces(part: Part, object: &ObjectRange) -> impl Iterator<Item = Part> + use<> {
     let bytes = |length: u64| i64::try_from(length).unwrap_or(i64::MAX);
     object.pieces().map(move |piece| {
         let range = part.range.advance(bytes(piece.at)).truncate(bytes(piece.length));

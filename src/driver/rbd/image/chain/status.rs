@@ -3,7 +3,7 @@
 
 //! Which ranges of one image have objects. Runs in coroutines. Source: RBD format document, section 21.
 
-use crate::driver::rbd::cluster::window::{for_each, WINDOW};
+use crate::driver::rbd::cluster::window::{WINDOW, for_each};
 use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::format::striping::{Layout, ObjectRange};

@@ -317,15 +317,15 @@ mod models {
         }
 
         fn tell(&self, what: u32) {
-            let before = mem::replace(&mut *self.0 .0.lock().unwrap(), what);
+            let before = mem::replace(&mut *self.0.0.lock().unwrap(), what);
             assert_eq!(before, 0, "told twice");
-            self.0 .1.notify_one();
+            self.0.1.notify_one();
         }
 
         fn sleep(&self) -> u32 {
-            let mut told = self.0 .0.lock().unwrap();
+            let mut told = self.0.0.lock().unwrap();
             while *told == 0 {
-                told = self.0 .1.wait(told).unwrap();
+                told = self.0.1.wait(told).unwrap();
             }
             *told
         }

@@ -16,9 +16,9 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::format::{calls, migration};
 use crate::driver::rbd::image::state::WriteContext;
 use crate::errno::Errno;
-use crate::invariant::{broken, OrBroken};
+use crate::invariant::{OrBroken, broken};
 use crate::iov::Span;
-use crate::range::{as_len, as_u64, Exact};
+use crate::range::{Exact, as_len, as_u64};
 
 /// The [footprint](Change::footprint) of a change of any bytes.
 pub(super) const WHOLE_OBJECT: Range<u64> = 0..u64::MAX;

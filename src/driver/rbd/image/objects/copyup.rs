@@ -21,16 +21,16 @@ use std::time::{Duration, Instant};
 use super::change::{Change, Condition, Mutation};
 use super::deep_copy::DeepCopy;
 use super::generations::Generations;
-use super::new_object::{NewObject, BLOCK};
+use super::new_object::{BLOCK, NewObject};
 use super::sender::Sender;
 use crate::backend::rados::PoolHandle;
-use crate::driver::rbd::cluster::window::{join_each, WINDOW};
+use crate::driver::rbd::cluster::window::{WINDOW, join_each};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::driver::rbd::image::chain::{read_raw, Ancestry, Chain};
+use crate::driver::rbd::image::chain::{Ancestry, Chain, read_raw};
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::restart::{Changed, Restart};
@@ -38,7 +38,7 @@ use crate::errno::Errno;
 use crate::host::stats::{Count, Wait};
 use crate::host::{Buffer, Pool, RangeGuard, RangeLock, Request};
 use crate::invariant::OrBroken;
-use crate::range::{as_len, as_u64, ByteRange};
+use crate::range::{ByteRange, as_len, as_u64};
 
 /// The most bytes of parent data that one request has in memory, unless a single object is larger.
 const MAX_BYTES: u64 = 64 << 20;

@@ -18,7 +18,7 @@ use super::change::{Change, Condition, Mutation};
 use super::new_object::trim_zeroes;
 use super::sender::Sender;
 use crate::driver::rbd::cluster::window::WINDOW;
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::error::{Error, unless_gone};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::migration::Source;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -28,7 +28,7 @@ use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::Errno;
 use crate::host::{Buffer, RangeLock, Request, RwLock};
-use crate::range::{as_len, ByteRange};
+use crate::range::{ByteRange, as_len};
 
 /// The deep copies of an image.
 #[derive(Debug)]
@@ -317,7 +317,7 @@ impl DeepCopy {
     }
 
     /// The ranges of the image that an object has below `size`.
-    fn ranges(&self, object: u64, size: u64) -> impl Iterator<Item = ByteRange> {
+    fn ranges(&self, object: u64, size: u64) -> impl Iterator<Item = ByteRange> + use<> {
         let layout = self.state.layout();
         layout.image_ranges(object, 0, layout.object_length(object, size))
     }

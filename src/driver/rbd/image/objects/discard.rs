@@ -4,11 +4,11 @@
 //! Freeing ranges of objects: for discards, for writes of zeroes, and for a shrink. Source: RBD format
 //! document, section 16.
 
-use super::change::{changes, Change, Condition, Mutation, WHOLE_OBJECT};
-use super::request::{runs, Objects, Options, WhenMissing};
+use super::change::{Change, Condition, Mutation, WHOLE_OBJECT, changes};
+use super::request::{Objects, Options, WhenMissing, runs};
 use super::unmark::Unmark;
-use crate::driver::rbd::cluster::window::{for_each_batch, BATCH};
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::cluster::window::{BATCH, for_each_batch};
+use crate::driver::rbd::error::{Error, is_full};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{Purpose, WhenFull, WriteContext};
 use crate::errno::Errno;

@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::buffer_pool::BufferPool;
 use crate::errno::Errno;
 use crate::invariant::OrBroken;
-use crate::range::{as_len, as_u64, Exact};
+use crate::range::{Exact, as_len, as_u64};
 
 /// An extent grows up to this length; to grow a longer one would copy too much. The extent that continues it
 /// gets this capacity at once.

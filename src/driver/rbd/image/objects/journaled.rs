@@ -7,11 +7,11 @@
 
 use std::sync::Arc;
 
-use super::change::{changes, extent_changes, Change, Changes};
+use super::change::{Change, Changes, changes, extent_changes};
 use super::discard::Discard;
 use super::extents::Extents;
-use super::request::{with_offsets, Objects, Options};
-use crate::driver::rbd::cluster::window::{join_each, WINDOW};
+use super::request::{Objects, Options, with_offsets};
+use crate::driver::rbd::cluster::window::{WINDOW, join_each};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::journal::event::Event;
 use crate::driver::rbd::format::striping::{Layout, ObjectRange};
@@ -19,8 +19,8 @@ use crate::driver::rbd::image::state::{Purpose, WriteContext};
 use crate::driver::rbd::journal::Journal;
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
-use crate::invariant::{broken, OrBroken};
-use crate::range::{as_len, as_u64, ByteRange, Exact};
+use crate::invariant::{OrBroken, broken};
+use crate::range::{ByteRange, Exact, as_len, as_u64};
 
 /// How many windows of a journaled write are in flight together: all that one step of a write-back has.
 const JOURNALED_WINDOWS: usize = 9;

@@ -12,7 +12,7 @@ use std::ops::Range;
 use crate::backend::rados::WriteOp;
 use crate::errno::Errno;
 use crate::invariant::OrBroken;
-use crate::range::{as_u64, Exact};
+use crate::range::{Exact, as_u64};
 
 /// Blocks of this size, in bytes, are left out if they are zeroes.
 pub(super) const BLOCK: usize = 4096;
@@ -72,7 +72,7 @@ impl NewObject {
 
     /// The parts of `length` bytes from `start` on that are not replaced, relative to `start`, the last one
     /// first.
-    fn kept(&self, start: usize, length: usize) -> impl Iterator<Item = Range<usize>> {
+    fn kept(&self, start: usize, length: usize) -> impl Iterator<Item = Range<usize>> + use<> {
         let (from, to) = (self.replaced.start.saturating_sub(start), self.replaced.end.saturating_sub(start));
         [to..length, 0..from.min(length)].into_iter().filter(|part| !part.is_empty())
     }

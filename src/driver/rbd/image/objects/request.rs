@@ -14,16 +14,16 @@ use super::needs::{Likelihood, Needs};
 use super::sender::Sender;
 use super::started::Started;
 use crate::backend::rados::Payload;
-use crate::driver::rbd::cluster::window::{for_each, for_each_batch, join_each, ret_of, BATCH, WINDOW};
+use crate::driver::rbd::cluster::window::{BATCH, WINDOW, for_each, for_each_batch, join_each, ret_of};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
-use crate::host::stats::Wait;
 use crate::host::Request;
-use crate::range::{as_len, Exact};
+use crate::host::stats::Wait;
+use crate::range::{Exact, as_len};
 
 /// What a change does with an object that doesn't exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@
 
 use std::iter;
 
-use super::change::{changes, Change, Condition, Mutation};
+use super::change::{Change, Condition, Mutation, changes};
 use super::journaled::Journaled;
 use super::request::{Objects, Options};
 use crate::backend::rados::ReadMode;
@@ -23,7 +23,7 @@ use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::invariant::OrBroken;
 use crate::iov::ReadMemory;
-use crate::range::{as_len, ByteRange};
+use crate::range::{ByteRange, as_len};
 
 /// Reads `sectors` into `buffer`, calls `modify`, and writes the sectors.
 ///

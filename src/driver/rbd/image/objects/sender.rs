@@ -12,16 +12,16 @@
 use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
-use super::started::{detach_all, Started};
+use super::started::{Started, detach_all};
 use crate::backend::rados::{AllocHint, Payload, PoolHandle, Space, WriteOp};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::window::for_each;
-use crate::driver::rbd::error::{cancelled_as_full, is_full, is_object_or_pool_gone, Error};
+use crate::driver::rbd::error::{Error, cancelled_as_full, is_full, is_object_or_pool_gone};
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::image::chain::ReadAhead;
 use crate::driver::rbd::image::state::{ImageState, TimedOut, WhenFull, WriteContext};

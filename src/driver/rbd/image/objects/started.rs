@@ -4,10 +4,9 @@
 //! The operations of one change of an object. They end together, with the gravest of their results.
 
 use std::ffi::CStr;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{ready, Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use crate::backend::rados::{Operation, PoolHandle, WriteOp};
 use crate::driver::rbd::cluster::window::ret_of;

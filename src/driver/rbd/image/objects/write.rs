@@ -9,10 +9,10 @@
 use std::sync::Arc;
 use std::{iter, mem};
 
-use super::change::{changes, Change};
+use super::change::{Change, changes};
 use super::copy_on_read::CopyOnRead;
 use super::journaled::Journaled;
-use super::request::{with_offsets, Objects, Options};
+use super::request::{Objects, Options, with_offsets};
 use super::rmw;
 use super::scheduler::{Leader, Role, Scheduler};
 use crate::driver::rbd::cluster::readiness::Reason;
@@ -22,7 +22,7 @@ use crate::driver::rbd::image::state::WriteContext;
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::host::{Buffer, Pool, Request};
 use crate::iov::GuestIov;
-use crate::range::{as_len, ByteRange, Exact};
+use crate::range::{ByteRange, Exact, as_len};
 
 /// A write of this many bytes is not merged with others: the copy would cost more than it saves.
 const MAX_MERGED: usize = 128 << 10;

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
-use crate::driver::rbd::error::{unless_gone, unless_object_or_pool_gone, Error};
+use crate::driver::rbd::error::{Error, unless_gone, unless_object_or_pool_gone};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::{calls, clones, names, replies};
 use crate::errno::Errno;
-use crate::host::{spawn_blocking, Request};
+use crate::host::{Request, spawn_blocking};
 
 /// How often the pools are listed while one of them is renamed or deleted each time.
 const MAX_LISTINGS: u32 = 10;

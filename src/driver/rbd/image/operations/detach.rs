@@ -5,7 +5,7 @@
 
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{is_object_or_pool_gone, unless_gone, unless_object_or_pool_gone, Error};
+use crate::driver::rbd::error::{Error, is_object_or_pool_gone, unless_gone, unless_object_or_pool_gone};
 use crate::driver::rbd::format::features::OpFeatures;
 use crate::driver::rbd::format::records::{ChildSpec, ParentSpec};
 use crate::driver::rbd::format::{calls, clones, names, replies};

@@ -10,11 +10,11 @@ use std::iter;
 
 use super::task::Task;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::error::{Error, unless_gone};
 use crate::driver::rbd::format::features::{Features, Flags};
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::format::notify::Message;
-use crate::driver::rbd::format::object_map::{ObjectMap, State, MAX_OBJECTS};
+use crate::driver::rbd::format::object_map::{MAX_OBJECTS, ObjectMap, State};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::{calls, mirror};
 use crate::driver::rbd::image::state::WriteContext;

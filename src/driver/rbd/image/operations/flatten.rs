@@ -8,9 +8,9 @@
 
 use super::detach::detach_child;
 use super::task::Task;
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::error::{Error, unless_gone};
 use crate::driver::rbd::format::clones;
-use crate::driver::rbd::format::encryption::{header_size, restore_magic, Probe, START_SIZE};
+use crate::driver::rbd::format::encryption::{Probe, START_SIZE, header_size, restore_magic};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::records::ParentSpec;

@@ -6,7 +6,7 @@
 
 use super::task::Task;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::error::{Error, unless_gone};
 use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::replies::Pairs;
 use crate::driver::rbd::format::{calls, mirror, replies};

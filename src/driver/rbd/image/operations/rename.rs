@@ -6,7 +6,7 @@
 use super::task::Task;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{is_refusal, unless_gone, Error};
+use crate::driver::rbd::error::{Error, is_refusal, unless_gone};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::{directory, names};
 use crate::driver::rbd::image::state::WriteContext;

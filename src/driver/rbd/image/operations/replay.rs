@@ -13,20 +13,20 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::task::{Progress, Task};
 use super::{resize, steps};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::run;
-use crate::driver::rbd::error::{is_full, is_refusal, Error};
+use crate::driver::rbd::error::{Error, is_full, is_refusal};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::journal::event::Event;
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::image::cache::Cache;
-use crate::driver::rbd::image::chain::{read_raw, Chain};
+use crate::driver::rbd::image::chain::{Chain, read_raw};
 use crate::driver::rbd::image::exclusive_lock::ExclusiveLock;
 use crate::driver::rbd::image::objects::{Extents, Objects, Stored};
 use crate::driver::rbd::image::refresh::Refresh;
@@ -35,7 +35,7 @@ use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, Mutex, RangeLock, Request};
+use crate::host::{Mutex, RangeLock, Request, spawn_blocking};
 use crate::invariant::OrBroken;
 use crate::range::ByteRange;
 

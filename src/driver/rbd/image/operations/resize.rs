@@ -19,7 +19,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::object_map::MAX_OBJECTS;
 use crate::driver::rbd::format::operation::Operation;
-use crate::driver::rbd::format::striping::{check_size, Layout, ObjectRange};
+use crate::driver::rbd::format::striping::{Layout, ObjectRange, check_size};
 use crate::driver::rbd::format::{calls, format1, lock};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
 use crate::driver::rbd::journal::OpRecord;

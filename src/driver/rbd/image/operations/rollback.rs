@@ -10,16 +10,16 @@ use super::task::Task;
 use super::{resize, snapshot};
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::encryption::{header_id, ID_SIZE};
+use crate::driver::rbd::format::encryption::{ID_SIZE, header_id};
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
-use crate::driver::rbd::image::chain::{read_start, Ancestry, ParentLink, Parents};
+use crate::driver::rbd::image::chain::{Ancestry, ParentLink, Parents, read_start};
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::refusal::FeatureError;
 use crate::errno::Errno;
-use crate::host::{run_parallel, Mutex};
+use crate::host::{Mutex, run_parallel};
 
 /// Gives the image the size and the objects of the snapshot with that name.
 // DIVERGES: the target of a migration is not rolled back before the migration is executed. librbd rolls it

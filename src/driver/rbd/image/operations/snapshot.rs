@@ -8,7 +8,7 @@ use super::detach::detach_child;
 use super::mirror;
 use super::task::Task;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{is_refusal, unless_gone, unless_object_or_pool_gone, Error};
+use crate::driver::rbd::error::{Error, is_refusal, unless_gone, unless_object_or_pool_gone};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::operation::{Operation, Quiesce, SnapshotName};

@@ -19,10 +19,10 @@ const MIN_SPARSE_SIZE: u64 = 4096;
 pub(super) async fn run(task: Task<'_>, operation: &Operation) -> Result<Option<ParentSpec>, Error> {
     match operation {
         Operation::SnapRemove(name) => {
-            return snapshot::remove_named(task, &mut *task.exclusive().await?, name).await
+            return snapshot::remove_named(task, &mut *task.exclusive().await?, name).await;
         }
         Operation::TrashRemove(id) => {
-            return snapshot::remove_from_trash(task, &mut *task.exclusive().await?, *id).await
+            return snapshot::remove_from_trash(task, &mut *task.exclusive().await?, *id).await;
         }
         Operation::Flatten => return flatten::run(task).await,
         Operation::Resize { size, allow_shrink } => resize::run(task, *size, *allow_shrink).await?,

@@ -65,11 +65,7 @@ impl Progress {
     }
 
     fn purpose(&self) -> Purpose {
-        if self.replay.is_some() {
-            Purpose::Replay
-        } else {
-            Purpose::Write
-        }
+        if self.replay.is_some() { Purpose::Replay } else { Purpose::Write }
     }
 
     pub(super) fn is_remote(&self) -> bool {
@@ -123,11 +119,7 @@ impl<'a> Task<'a> {
         let guard = guard.filter(|_| self.may_go_on()).ok_or(Errno::from_code(libc::ERESTART))?;
         let epoch = self.progress.epoch.get().unwrap_or_else(|| self.state.epoch());
         self.progress.epoch.set(Some(epoch));
-        if epoch == self.state.epoch() {
-            Ok(guard)
-        } else {
-            Err(Changed::Epoch.into())
-        }
+        if epoch == self.state.epoch() { Ok(guard) } else { Err(Changed::Epoch.into()) }
     }
 
     /// Has the journal, if there is one, record that an operation begins. See [`OpRecord::begin`].

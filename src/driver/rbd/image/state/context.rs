@@ -176,11 +176,7 @@ pub(crate) enum WhenFull {
 impl WhenFull {
     /// The choice for an operation that brings data.
     pub(crate) fn with_data(self) -> Self {
-        if self == Self::Try {
-            Self::Fail
-        } else {
-            self
-        }
+        if self == Self::Try { Self::Fail } else { self }
     }
 }
 

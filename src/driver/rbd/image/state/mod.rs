@@ -238,11 +238,7 @@ impl ImageState {
     }
 
     pub(crate) fn access(&self) -> Access {
-        if self.is_writable.load(Ordering::Acquire) {
-            Access::Write
-        } else {
-            Access::Read
-        }
+        if self.is_writable.load(Ordering::Acquire) { Access::Write } else { Access::Read }
     }
 
     pub(crate) fn set_access(&self, access: Access) {

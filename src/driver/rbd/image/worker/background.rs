@@ -11,10 +11,10 @@ use std::sync::Arc;
 use super::claim;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::Message;
-use crate::driver::rbd::image::objects::Unmark;
 use crate::driver::rbd::image::Image;
+use crate::driver::rbd::image::objects::Unmark;
 use crate::driver::rbd::jobs::{Job, RETRY};
-use crate::host::{block_on, spawn_thread, Condvar, Mutex, Request};
+use crate::host::{Condvar, Mutex, Request, block_on, spawn_thread};
 
 /// The threads of an image's background jobs.
 #[derive(Default)]

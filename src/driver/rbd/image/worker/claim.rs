@@ -12,14 +12,14 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use super::wait::{ACTIVATIONS, TIMEOUT};
-use crate::driver::rbd::error::{is_full, Error, Rival};
+use crate::driver::rbd::error::{Error, Rival, is_full};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::owner::policy::Motive;
 use crate::driver::rbd::refusal::Writing;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, Request};
+use crate::host::{Request, qemu};
 
 /// How long a hot-plug waits for the claim. The VM stands still meanwhile.
 const HOT_PLUG_TIMEOUT: Duration = Duration::from_millis(500);

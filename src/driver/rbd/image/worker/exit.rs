@@ -9,13 +9,13 @@
 //! that are being closed in the background.
 
 use std::mem;
-use std::sync::mpsc::{channel, Receiver, RecvTimeoutError, Sender, TryRecvError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::wait::TIMEOUT;
 use crate::driver::rbd::owner::Owner;
-use crate::host::{at_exit, qemu, ExitHandler, Mutex, Registration};
+use crate::host::{ExitHandler, Mutex, Registration, at_exit, qemu};
 
 /// How long the exit waits for the images that are being closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);

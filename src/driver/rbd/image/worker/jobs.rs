@@ -3,8 +3,8 @@
 
 //! The worker thread of an image. Source: RBD format document, sections 11.7 and 12.6.
 
-use std::sync::mpsc::{Receiver, Sender};
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,14 +12,14 @@ use super::background::Background;
 use super::claim;
 use crate::backend::rados::Ack;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::notify::{encode_response, Message};
-use crate::driver::rbd::image::cache::WriteBack;
+use crate::driver::rbd::format::notify::{Message, encode_response};
 use crate::driver::rbd::image::Image;
-use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
+use crate::driver::rbd::image::cache::WriteBack;
+use crate::driver::rbd::jobs::{Closing, Job, POLL, RETRY, Round};
 use crate::driver::rbd::owner::lock::GRACE;
 use crate::driver::rbd::owner::policy::Release;
 use crate::errno::ToErrno;
-use crate::host::{block_on, trim_heap, unwind, Request};
+use crate::host::{Request, block_on, trim_heap, unwind};
 
 /// The pause before a release of the lock looks again whether a replay has ended.
 const REPLAY_POLL: Duration = Duration::from_millis(20);

@@ -20,7 +20,7 @@ use crate::driver::rbd::image::Image;
 use crate::driver::rbd::owner::requests::{Admission, Ticket};
 use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, spawn_thread, Mutex};
+use crate::host::{Mutex, qemu, spawn_thread};
 
 /// How long the other clients have to acknowledge `AsyncComplete`, in milliseconds.
 const COMPLETE_TIMEOUT: u64 = 5000;
@@ -79,11 +79,7 @@ fn answer_for(image: &Image, operation: &Operation, error: &Error) -> Errno {
         Operation::Flatten => ancestry.parents.is_some() && ancestry.migration().is_none(),
         _ => false,
     };
-    if is_unfinished && errno == Errno::EINVAL {
-        Errno::EIO
-    } else {
-        errno
-    }
+    if is_unfinished && errno == Errno::EINVAL { Errno::EIO } else { errno }
 }
 
 fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {

@@ -31,21 +31,21 @@ mod watchdog;
 mod watcher;
 
 use std::mem;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc::{channel, sync_channel, RecvTimeoutError};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{RecvTimeoutError, channel, sync_channel};
 use std::time::Instant;
 
 use super::Image;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::error::{Error, is_full};
 use crate::driver::rbd::jobs::{Closing, Job, RETRY};
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::{self, Access, Writing};
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
-use crate::host::{spawn_thread, Request, Ticker};
+use crate::host::{Request, Ticker, spawn_thread};
 use jobs::Worker;
 use wait::{ACTIVATIONS, TIMEOUT};
 use watchdog::Watchdog;

@@ -7,14 +7,14 @@
 //! source only the last node waits, for the releases of all locks. On the target the first node triggers the
 //! reads of all headers.
 
-use std::sync::mpsc::{channel, Receiver, RecvTimeoutError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use super::wait::{ACTIVATIONS, ACTIVATION_WAIT, INACTIVATIONS};
+use super::wait::{ACTIVATION_WAIT, ACTIVATIONS, INACTIVATIONS};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::image::Image;
-use crate::host::{qemu, Mutex};
+use crate::host::{Mutex, qemu};
 
 /// The open image of a node.
 struct Node {

@@ -19,13 +19,13 @@
 
 use std::ffi::CStr;
 use std::iter;
-use std::sync::mpsc::{channel, Receiver, Sender, TryRecvError};
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use super::exit;
 use crate::backend::rados::{
-    probe_object, probe_space, Canceller, Effect, PoolHandle, Probe, Replica, Unanswered,
+    Canceller, Effect, PoolHandle, Probe, Replica, Unanswered, probe_object, probe_space,
 };
 use crate::driver::rbd::cluster::connect::{report_deleted_pools, text};
 use crate::driver::rbd::cluster::header::Header;
@@ -33,9 +33,9 @@ use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::placement::{self, Address, Answers};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::data::DataObjects;
+use crate::driver::rbd::image::Image;
 use crate::driver::rbd::image::chain::Parents;
 use crate::driver::rbd::image::state::ImageState;
-use crate::driver::rbd::image::Image;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::requests::{Cause, Io, Observation, SlowObjects, StallLog};
 use crate::errno::Errno;

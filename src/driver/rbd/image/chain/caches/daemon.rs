@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::backend::local;
-use crate::driver::rbd::format::object_cache::{self, Object, Reply, HEADER_SIZE};
+use crate::driver::rbd::format::object_cache::{self, HEADER_SIZE, Object, Reply};
 
 /// How long the daemon has for a question. It answers from memory.
 const TIMEOUT: Duration = Duration::from_millis(500);

@@ -35,7 +35,7 @@ impl Memory {
     pub(super) fn reserve(&'static self, bytes: u64) -> Option<Reservation> {
         let add = |used: u64| used.checked_add(bytes).filter(|used| *used <= LIMIT);
         self.0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .ok()
             .map(|_| Reservation { memory: self, bytes })
     }

@@ -62,10 +62,8 @@ impl ReadCaches {
                 return ret;
             }
         }
-        if is_guests {
-            if let Some(ret) = self.read_ahead.read(rq, source, range, to).await {
-                return ret;
-            }
+        if is_guests && let Some(ret) = self.read_ahead.read(rq, source, range, to).await {
+            return ret;
         }
         ret_of(source.data.read(rq, source.mode(range.length), range, to).await)
     }

@@ -38,7 +38,7 @@ impl Pace {
     /// Whether the last reads pay for an operation. If so, they don't pay for another one.
     pub(super) fn pay(&self) -> bool {
         let spend = |reads| (reads >= READS).then_some(0);
-        self.reads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
+        self.reads.try_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
     }
 }
 

@@ -13,11 +13,10 @@
 
 use std::collections::HashMap;
 use std::fmt::Display;
-use std::future::Future;
 use std::io::ErrorKind;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::daemon;
@@ -27,7 +26,7 @@ use crate::driver::rbd::format::object_cache::Object;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::stats::Count;
-use crate::host::{qemu, try_blocking, Mutex, RangeLock, Request};
+use crate::host::{Mutex, RangeLock, Request, qemu, try_blocking};
 use crate::iov::{ReadMemory, Span};
 
 /// The most objects that are remembered. Then all are forgotten.

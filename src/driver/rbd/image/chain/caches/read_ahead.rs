@@ -32,9 +32,9 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::owner::Owner;
 use crate::errno::Errno;
 use crate::host::stats::Count;
-use crate::host::{clock, Buffer, Mutex, Request};
+use crate::host::{Buffer, Mutex, Request, clock};
 use crate::iov::{ReadMemory, Span};
-use crate::range::{as_len, Exact};
+use crate::range::{Exact, as_len};
 
 /// The read-ahead of a node.
 #[derive(Debug, Default)]
@@ -123,11 +123,11 @@ impl ReadAhead {
                 Ok(bytes) => bytes.get(as_len(piece.range.start)..).unwrap_or_default(),
                 // After an older fetch a flatten may have created the object.
                 Err(errno) if errno == Errno::ENOENT && piece.is_own_fetch => {
-                    return Some(errno.to_ret().into())
+                    return Some(errno.to_ret().into());
                 }
                 // A second attempt would double the user's timeout.
                 Err(errno) if errno.code() == libc::ETIMEDOUT && piece.is_own_fetch => {
-                    return Some(errno.to_ret().into())
+                    return Some(errno.to_ret().into());
                 }
                 // The error may concern only bytes that the guest does not read.
                 Err(_) => return None,

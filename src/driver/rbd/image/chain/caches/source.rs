@@ -89,11 +89,7 @@ impl<'a> Source<'a> {
     /// The size of the blocks for this read.
     pub(super) fn block_size(&self) -> u64 {
         let usual = self.config.read_ahead_block;
-        if self.is_scan {
-            scan::block_size(usual, self.data.layout().object_size())
-        } else {
-            usual
-        }
+        if self.is_scan { scan::block_size(usual, self.data.layout().object_size()) } else { usual }
     }
 
     /// Whether the read-ahead may serve a read of `length` bytes. A whole block of a scan gains nothing.

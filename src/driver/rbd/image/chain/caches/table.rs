@@ -292,7 +292,7 @@ impl Table {
 
     /// Forgets the blocks that nobody has used for some calls. Returns their memory, for the caller to drop
     /// without the table's mutex.
-    pub(super) fn age(&mut self) -> impl Sized {
+    pub(super) fn age(&mut self) -> impl Sized + use<> {
         let mut freed = Vec::new();
         self.entries.retain(|_, entry| {
             entry.age = entry.age.saturating_add(1);
