@@ -263,6 +263,27 @@ TEST(rbd_returning_export_does_not_write_beside_a_vm_that_has_started_meanwhile)
     close_two(&daemon, &vm);
 }
 
+/* A mirror job takes the permission to write away for a moment when it ends. */
+TEST(rbd_returning_export_stays_refused_after_a_mirror_job)
+{
+    BlockDriverState daemon = { 0 }, vm = { 0 };
+
+    mapped_image();
+    ceph_block(start_writer(&daemon, SHARED));
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    start_writer(&vm, ALONE);
+    CHECK_INT(rbd_write_at(&vm, 0, BLOCK, 2), 0);
+    CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -ESHUTDOWN);
+    reopen(&daemon);
+    CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -EROFS);
+    rbd.close(&vm);
+    rbd.set_perm(&daemon, 0, SHARED);
+    CHECK_INT(rbd_attach(&daemon, SHARED), 0);
+    CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -EROFS);
+    rbd_close(&daemon);
+    warnings_keep(0);
+}
+
 TEST(rbd_returning_roll_call_of_a_shared_writer_does_not_admit_a_device)
 {
     BlockDriverState first = { 0 }, second = { 0 };

@@ -444,7 +444,10 @@ impl Policy {
             _ if self.has_been_inactive() => false,
             (Writing::None, ..) => true,
             _ if self.facts.is_exclusive => false,
-            (_, Writing::None, Writing::Shared) => matches!(self.admission, Admission::Refused(_)),
+            // A writer that was overtaken stays refused: after a mirror job it looks like a new export.
+            (_, Writing::None, Writing::Shared) => {
+                matches!(self.admission, Admission::Refused(_)) && !self.has_lapsed
+            }
             _ => writing > before && self.committed == self.strongest && !self.has_written,
         };
         self.begun.take_if(|_| self.committed == Writing::None);
