@@ -17,7 +17,7 @@ pub const OUTVOTES: &str =
 
 /// The steps of the driver.
 impl World<'_> {
-    pub(super) fn unreconciled(&self) -> impl Iterator<Item = usize> {
+    pub(super) fn unreconciled(&self) -> impl Iterator<Item = usize> + use<> {
         let ranges = self.ledger.unreconciled().clone();
         (0..self.setup.sectors).filter(move |sector| ranges.overlaps(range(*sector)))
     }
