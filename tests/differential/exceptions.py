@@ -189,10 +189,10 @@ def read_ahead(e):
 def whole_versions(e: Evidence) -> bool:
     """Each snapshot of a migration's source has at most one version of each object."""
     kinds = [one.step.kind for one in e.ours.outcomes.values()]
-    if e.rule != "bytes sent" or "rbd_migration" not in kinds:
+    if e.rule not in ("bytes sent", "bytes received") or "rbd_migration" not in kinds:
         return False
     snapshots = e.disk["snapshot"] + kinds[: kinds.index("rbd_migration")].count("rbd_snapshot")
-    return bool(excess_traffic(e.c, e.ours, "sent") <= snapshots * e.size)
+    return bool(excess_traffic(e.c, e.ours, e.rule.removeprefix("bytes ")) <= snapshots * e.size)
 
 
 def copy_on_read_lock(e):
