@@ -74,8 +74,7 @@ pub struct File {
     fd: Mutex<NonNull<glfs_fd>>,
     /// The earlier values of `fd`, which calls in flight may still use.
     retired: Mutex<Vec<NonNull<glfs_fd>>>,
-    /// Duplicates of the first `fd`.
-    seekers: Option<Seekers>,
+    seekers: Seekers,
     /// The flags of `open(2)` for another descriptor.
     flags: i32,
     position: Position,
@@ -117,9 +116,7 @@ impl File {
             // The log gets its warning now, and not with the first flush.
             missed::needs_record(connection.volume()?);
         }
-        let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path, flags);
-        // SAFETY: `fd` is valid (type invariant).
-        file.seekers = Some(unsafe { Seekers::new(connection.volume()?, file.fd()) }?);
+        let file = Self::new(connection.volume()?.open(path, flags)?, connection, path, flags);
         if connection.was_idle() {
             file.check_unchanged()?;
         }
@@ -139,8 +136,7 @@ impl File {
         Ok(())
     }
 
-    /// Creates a file with the flags of `open(2)` and mode 0600. [`File::seek`] doesn't work on it. Blocks on
-    /// the network.
+    /// Creates a file with the flags of `open(2)` and mode 0600. Blocks on the network.
     ///
     /// # Errors
     /// The server's.
@@ -156,7 +152,7 @@ impl File {
         Self {
             fd: Mutex::new(fd),
             retired: Mutex::default(),
-            seekers: None,
+            seekers: Seekers::default(),
             flags: flags & (libc::O_ACCMODE | libc::O_DIRECT),
             position: Position::new(),
             known_length: AtomicI64::new(0),
@@ -370,7 +366,7 @@ impl File {
     ///
     /// # Errors
     /// `ENXIO` if there is no data from `offset` on; `ESTALE` if the client searches the old copy of a file
-    /// that a rebalance has moved; `ENOTSUP` for a file from [`File::create`]; else the server's.
+    /// that a rebalance has moved; else the server's.
     // DIVERGES: on a descriptor of its own. The C driver seeks on the descriptor that it reads and writes
     // with, so a request that completes meanwhile replaces the result with its own end offset.
     // Test: `block_status_of_a_hole_ends_where_data_begins_whatever_ends_meanwhile`.
@@ -442,10 +438,11 @@ impl File {
             Target::Data => libc::SEEK_DATA,
             Target::Hole => libc::SEEK_HOLE,
         };
-        let seekers = self.seekers.as_ref().ok_or(Error { op: LSEEK, errno: Errno::ENOTSUP })?;
         let volume = self.connection.volume()?;
         // SAFETY: `Seekers::with` lends a valid descriptor.
-        seekers.with(volume, |fd| volume.call(LSEEK, || unsafe { glfs_lseek(fd.as_ptr(), offset, whence) }))
+        let seek = |fd: NonNull<_>| volume.call(LSEEK, || unsafe { glfs_lseek(fd.as_ptr(), offset, whence) });
+        // SAFETY: `fd` is valid (type invariant).
+        unsafe { self.seekers.with(volume, self.fd(), seek) }
     }
 
     /// The current time and count of changes.
@@ -874,7 +871,7 @@ impl Unblock for File {
 impl Drop for File {
     fn drop(&mut self) {
         let spares = self.state.spares.remove(true).into_iter().map(|spare| spare.fd);
-        let mut seekers = self.seekers.take().map(Seekers::into_descriptors).unwrap_or_default();
+        let mut seekers = std::mem::take(&mut self.seekers).into_descriptors();
         let mut retired = std::mem::take(&mut *self.retired.lock());
         if !retired.is_empty() {
             retired.append(&mut seekers);

@@ -13,35 +13,31 @@ use super::volume::Volume;
 use crate::host::Mutex;
 use crate::sys::gfapi::{glfs_dup, glfs_fd};
 
-/// The duplicates of one descriptor. Any thread.
+/// The duplicates of a file's descriptor. A file that is never searched has none, as each close can take a
+/// round trip. Any thread.
 ///
 /// # Invariants
 /// All descriptors are valid until [`Seekers::into_descriptors`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Seekers {
-    first: NonNull<glfs_fd>,
     idle: Mutex<Vec<NonNull<glfs_fd>>>,
 }
 
 impl Seekers {
+    /// Runs `search` with a valid duplicate of `fd` whose position nobody else moves meanwhile.
+    ///
     /// # Safety
     /// `fd` is a valid descriptor of `volume`.
-    pub(super) unsafe fn new(volume: &Volume, fd: NonNull<glfs_fd>) -> Result<Self, Error> {
-        // SAFETY: the caller's promise.
-        let first = unsafe { duplicate(volume, fd) }?;
-        // INVARIANT: the descriptor is new, and nobody else has it.
-        Ok(Self { first, idle: Mutex::new(vec![first]) })
-    }
-
-    /// Runs `search` with a valid descriptor whose position nobody else moves meanwhile.
-    pub(super) fn with<T>(
+    pub(super) unsafe fn with<T>(
         &self,
         volume: &Volume,
+        fd: NonNull<glfs_fd>,
         search: impl FnOnce(NonNull<glfs_fd>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let idle = self.idle.lock().pop();
-        // SAFETY: `first` is valid (type invariant).
-        let fd = idle.map_or_else(|| unsafe { duplicate(volume, self.first) }, Ok)?;
+        // SAFETY: the caller's promise.
+        let duplicate = || volume.descriptor("glfs_dup", || unsafe { glfs_dup(fd.as_ptr()) });
+        let fd = idle.map_or_else(duplicate, Ok)?;
         let result = search(fd);
         // It stays open as long as the file: a close makes the client drop the writes that it can't send.
         self.idle.lock().push(fd);
@@ -52,11 +48,4 @@ impl Seekers {
     pub(super) fn into_descriptors(self) -> Vec<NonNull<glfs_fd>> {
         std::mem::take(&mut *self.idle.lock())
     }
-}
-
-/// # Safety
-/// `fd` is a valid descriptor of `volume`.
-unsafe fn duplicate(volume: &Volume, fd: NonNull<glfs_fd>) -> Result<NonNull<glfs_fd>, Error> {
-    // SAFETY: the caller's promise.
-    volume.descriptor("glfs_dup", || unsafe { glfs_dup(fd.as_ptr()) })
 }

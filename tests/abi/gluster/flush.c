@@ -182,8 +182,12 @@ TEST(writes_that_are_lost_when_a_node_is_closed_are_reported)
 {
     BlockDriverState bs = { .name = "disk0" };
     QEMUIOVector *qiov = qiov_flat(512);
+    int64_t pnum, map;
+    BlockDriverState *file;
 
     node_with_image(&bs, 4096);
+    /* The search takes a second descriptor. */
+    CHECK(gluster.co_block_status(&bs, QBR_WANT_ZERO, 0, 512, &pnum, &map, &file) >= 0);
     CHECK_INT(do_write(&bs, 0, qiov), 0);
     fake_fail_some(FAKE_CLOSE, 1, 1, EDQUOT);
     gluster.close(&bs);
@@ -430,23 +434,17 @@ TEST(a_request_that_waits_behind_failed_writes_leaves_the_node_usable)
 /* The file was opened, and is closed again. */
 TEST(a_flush_fails_if_a_failed_open_of_the_image_has_heard_of_lost_writes)
 {
-    static const enum fake_call steps[] = { FAKE_DUP, FAKE_FSTAT };
-    unsigned i;
+    BlockDriverState writer = { .name = "disk0" }, other = { .name = "disk1" };
+    QEMUIOVector *qiov = qiov_flat(512);
 
-    fake_image(IMAGE, 4096);
-    for (i = 0; i < 2; i++) {
-        BlockDriverState writer = { .name = "disk0" }, other = { .name = "disk1" };
-        QEMUIOVector *qiov = qiov_flat(512);
-
-        node_open_ok(&writer, IMAGE_URI, QBR_O_RDWR);
-        CHECK_INT(do_write(&writer, 0, qiov), 0);
-        fake_fail_some(steps[i], 0, 1, ENOMEM);
-        fake_fail_some(FAKE_CLOSE, 0, 1, ENOSPC);
-        CHECK_INT(node_open(&other, IMAGE_URI, 0, NULL), -ENOMEM);
-        CHECK_INT(do_flush(&writer), -ENOSPC);
-        gluster.close(&writer);
-        qiov_free(qiov);
-    }
+    node_with_image(&writer, 4096);
+    CHECK_INT(do_write(&writer, 0, qiov), 0);
+    fake_fail_some(FAKE_FSTAT, 0, 1, ENOMEM);
+    fake_fail_some(FAKE_CLOSE, 0, 1, ENOSPC);
+    CHECK_INT(node_open(&other, IMAGE_URI, 0, NULL), -ENOMEM);
+    CHECK_INT(do_flush(&writer), -ENOSPC);
+    gluster.close(&writer);
+    qiov_free(qiov);
 }
 
 static void wait_for(void *semaphore)
@@ -570,8 +568,8 @@ TEST(a_close_beside_a_flush_of_the_same_image_reports_what_that_hears)
     flush = request_start(loop_default(), (struct request) { .op = OP_FLUSH, .bs = &reader });
     fake_wait_for_held(1);
     CHECK_INT(pthread_create(&thread, NULL, close_node, &writer), 0);
-    /* Both descriptors, and neither has heard of anything. */
-    fake_wait_for(FAKE_CLOSE, closed + 2);
+    /* The close has heard of nothing. */
+    fake_wait_for(FAKE_CLOSE, closed + 1);
     fake_next_error(FAKE_FSYNC, ENOSPC);
     CHECK(fake_release(0));
     CHECK_INT(request_finish(flush), -ENOSPC);

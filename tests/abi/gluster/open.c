@@ -313,12 +313,13 @@ TEST(a_file_that_cannot_be_examined_is_closed_again)
     CHECK_INT(fake_count(FAKE_CLOSE), fake_count(FAKE_OPEN) + fake_count(FAKE_DUP));
 }
 
-TEST(a_file_without_a_descriptor_to_search_with_is_closed_again)
+TEST(a_file_that_is_never_searched_takes_one_close)
 {
-    fake_image(IMAGE, 512);
-    fake_fail(FAKE_DUP, ENOMEM);
-    check_fails(IMAGE_URI, QBR_O_RDWR, -ENOMEM, "");
-    CHECK_INT(fake_count(FAKE_CLOSE), fake_count(FAKE_OPEN));
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 512);
+    gluster.close(&bs);
+    CHECK_INT(fake_count(FAKE_CLOSE), 1);
 }
 
 static void check_auto_read_only(int reason)

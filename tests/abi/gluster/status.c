@@ -441,6 +441,17 @@ TEST(block_status_of_a_server_that_fails_is_data)
     gluster.close(&bs);
 }
 
+TEST(block_status_without_a_descriptor_to_search_with_is_data)
+{
+    BlockDriverState bs = { 0 };
+
+    open_with_hole(&bs);
+    fake_fail_some(FAKE_DUP, 0, 1, ENOMEM);
+    check_status(&bs, QBR_WANT_ZERO, 0, 8192, DATA, 8192);
+    check_status(&bs, QBR_WANT_ZERO, 0, 65536, ZERO, 4 * FAKE_PIECE);
+    gluster.close(&bs);
+}
+
 TEST(block_status_with_direct_access_is_in_whole_sectors)
 {
     BlockDriverState bs = { 0 };
