@@ -468,13 +468,20 @@ impl File {
     /// Fetches the attributes on another thread, unless they are recent. Waits at most [`REFRESH_TIMEOUT`],
     /// and not at all while an earlier refresh is in flight.
     fn refresh(self: &Arc<Self>) {
-        let last = *self.allocated.lock();
-        if !last.is_some_and(|(_, began)| began.is_recent(self.now())) {
+        if self.recent_length().is_none() {
             // After an error the old values stay, and the next call tries again.
             let stat = |file: &Self| drop(file.stat());
             let done = spawn_helper(&self.state, &Arc::downgrade(self), |state| &state.is_refreshed, stat);
             done.recv_timeout(REFRESH_TIMEOUT).unwrap_or_default();
         }
+    }
+
+    /// The length that the bricks have reported within the last second, unless this process has changed the
+    /// file since then. Does not contact a brick.
+    #[must_use]
+    pub fn recent_length(&self) -> Option<i64> {
+        let (_, began) = (*self.allocated.lock())?;
+        began.is_recent(self.now()).then(|| self.known_length())
     }
 
     /// The length in bytes, for an open, an activation or a resize. Also refreshes [`File::allocated`].

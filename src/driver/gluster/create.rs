@@ -79,8 +79,7 @@ pub async fn create(rq: &Request, create: Create) -> Result<(), Error> {
 fn create_now(create: &Create) -> Result<(), Error> {
     let create_file = |connection: &Connection| create_file(connection, create);
     let (connection, (file, is_new)) = through_connection(&create.options, true, create_file)?;
-    let result = file
-        .length()
+    let result = if is_new { Ok(0) } else { file.length() }
         .map_err(Error::from)
         // DIVERGES: a new image reads as zeroes, and the adapter says so. `O_TRUNC` empties only the first
         // shard, so the C driver keeps the others' data, and has QEMU fill each hole.

@@ -141,10 +141,12 @@ pub(super) fn through_connection<T>(
 /// Opens the file, and asks for its length. That also caches the size on disk, for `File::allocated`.
 fn open_file(connection: &Connection, options: &Options, access: Access) -> Result<Arc<File>, Error> {
     let file = File::open(connection, &options.path, access.flags());
+    // On an idle connection the open itself has asked.
+    let length = |file: &File| file.recent_length().map_or_else(|| file.length(), Ok);
     // DIVERGES: an open includes the first call on the file. The translator open-behind delays the open's
     // error until then, so the C driver ignores `auto-read-only`, and fails each request.
     // Test: `auto_read_only_opens_an_image_of_another_user`.
-    file.and_then(|file| file.length().map(|_| file)).map_err(|source| Error::Open {
+    file.and_then(|file| length(&file).map(|_| file)).map_err(|source| Error::Open {
         volume: options.volume.to_string_lossy().into_owned(),
         path: options.path.to_string_lossy().into_owned(),
         source,

@@ -45,6 +45,8 @@ pub struct Gluster {
     /// Whether the last write had FUA. Discards have no FUA flag, and a guest without a write cache never
     /// flushes them. So the node syncs each discard while this is set.
     pub(super) is_write_through: AtomicBool,
+    /// Whether QEMU has yet to ask for the length that the open has found.
+    pub(super) is_just_opened: AtomicBool,
     pub(super) searches: Searches,
     /// How many writes of zeroes are in flight.
     pub(super) zero_requests: AtomicUsize,
@@ -84,6 +86,7 @@ impl Gluster {
             alignment,
             access,
             is_write_through: AtomicBool::new(false),
+            is_just_opened: AtomicBool::new(true),
             searches: Searches::new(),
             zero_requests: AtomicUsize::new(0),
             is_loss_reported: AtomicBool::new(false),

@@ -4,6 +4,7 @@
 //! Length, size on disk, block status and activation. No query of the monitor waits long for a server.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::error::Error;
 use super::state::Gluster;
@@ -29,6 +30,11 @@ impl Gluster {
     /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn length(&self, rq: &Request) -> Result<i64, Error> {
         self.check_usable()?;
+        if self.is_just_opened.swap(false, Ordering::Relaxed)
+            && let Some(length) = self.file.recent_length()
+        {
+            return Ok(length);
+        }
         let length = async || {
             let file = Arc::clone(&self.file);
             Ok(spawn_blocking(rq, move || file.length()).await??)
@@ -41,6 +47,7 @@ impl Gluster {
     /// # Errors
     /// The server's.
     pub async fn activate(&self, rq: &Request) -> Result<(), Error> {
+        self.is_just_opened.store(false, Ordering::Relaxed);
         self.searches.forget();
         // No search from before the activation may end after it.
         let _position = self.file.lock_position(rq).await?;

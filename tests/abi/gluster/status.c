@@ -673,6 +673,37 @@ TEST(getlength_works_in_a_coroutine_and_in_the_main_loop)
     gluster.close(&bs);
 }
 
+TEST(only_the_first_length_is_that_of_the_open)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK_INT(gluster.getlength(&bs), 4096);
+    CHECK_INT(fake_count(FAKE_FSTAT), 1);
+    CHECK_INT(gluster.getlength(&bs), 4096);
+    CHECK_INT(fake_count(FAKE_FSTAT), 2);
+    gluster.close(&bs);
+}
+
+/* QEMU 7.2 doesn't ask for the length after a reopen. */
+TEST(length_of_the_open_ends_with_an_activation_or_a_resize)
+{
+    static const enum op ops[] = { OP_INVALIDATE, OP_TRUNCATE };
+
+    fake_image(IMAGE, 4096);
+    for (unsigned i = 0; i < 2; i++) {
+        BlockDriverState bs = { 0 };
+        unsigned asked;
+
+        node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
+        request_run((struct request) { .op = ops[i], .bs = &bs, .offset = 8192 });
+        asked = fake_count(FAKE_FSTAT);
+        CHECK_INT(gluster.getlength(&bs), ops[i] == OP_TRUNCATE ? 8192 : 4096);
+        CHECK(fake_count(FAKE_FSTAT) > asked);
+        gluster.close(&bs);
+    }
+}
+
 TEST(length_status_and_resize_need_no_new_thread)
 {
     BlockDriverState bs = { 0 };
