@@ -142,7 +142,16 @@ impl File {
     /// The server's.
     pub fn create(connection: &Connection, path: &CStr, flags: i32) -> Result<Arc<Self>, Error> {
         connection.mark_changed()?;
-        Ok(Self::new(connection.volume()?.create(path, flags)?, connection, path, flags).listed())
+        let volume = connection.volume()?;
+        let fd = volume.create(path, flags)?;
+        path.clone_into(&mut volume.last_created.lock());
+        Ok(Self::new(fd, connection, path, flags).listed())
+    }
+
+    /// Whether this file is the last one that its client has created.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.connection.volume().is_ok_and(|volume| *volume.last_created.lock() == self.state.path)
     }
 
     /// Wraps a new descriptor of `connection`'s.

@@ -97,6 +97,8 @@ pub(super) struct Volume {
     is_changed: AtomicBool,
     /// The last version that this client has seen of each file, by path.
     pub(super) versions: Mutex<BTreeMap<CString, Version>>,
+    /// The path of the last file that this client has created.
+    pub(super) last_created: Mutex<CString>,
     /// Whether its replicate translator has our fix; unset until `missed.rs` has asked.
     pub(super) records_missed_writes: OnceLock<bool>,
 }
@@ -120,6 +122,7 @@ impl Volume {
             last_look: LastLook::default(),
             is_changed: AtomicBool::new(false),
             versions: Mutex::default(),
+            last_created: Mutex::default(),
             records_missed_writes: OnceLock::new(),
         };
         NonNull::new(fs).map(volume).ok_or_else(|| Error::last("glfs_new"))

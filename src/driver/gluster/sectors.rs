@@ -12,7 +12,7 @@ use std::ffi::{CStr, CString};
 use super::resize::{SECTOR, is_whole};
 use crate::backend::gfapi::{File, Target};
 use crate::errno::{Errno, ToErrno};
-use crate::host::random;
+use crate::host::{qemu, random};
 
 /// The other sector size that disks have.
 const LARGE_SECTOR: u32 = 4096;
@@ -22,6 +22,11 @@ const LARGE_SECTOR: u32 = 4096;
 // Test: `limits_of_direct_access_follow_the_sectors_of_the_bricks`.
 pub(super) fn direct_alignment(file: &File, path: &CStr, is_writable: bool) -> u32 {
     let elsewhere = || {
+        // No other host writes to the target that a conversion has just created. So the alignment that suits
+        // all bricks does no harm, and the search and the temporary file would take 20 round trips.
+        if file.is_new() && qemu::is_qemu_img() {
+            return Some(LARGE_SECTOR);
+        }
         let data = file.seek(0, Target::Data).ok();
         data.and_then(|data| probe(file, data)).or_else(|| is_writable.then(|| probe_beside(file, path))?)
     };

@@ -44,6 +44,34 @@ TEST(create_makes_an_image_of_exactly_the_size)
     check_image(1001);
 }
 
+static void check_direct_open(const char *options, unsigned alignment, unsigned temporary_files)
+{
+    BlockDriverState bs = { 0 };
+    unsigned files = fake_count(FAKE_CREAT);
+
+    node_open_ok(&bs, options, QBR_O_RDWR | QBR_O_NOCACHE);
+    gluster.refresh_limits(&bs, NULL);
+    CHECK_INT(bs.limits.request_alignment, alignment);
+    CHECK_INT(fake_count(FAKE_CREAT), files + temporary_files);
+    gluster.close(&bs);
+}
+
+TEST(only_the_new_image_of_qemu_img_takes_large_sectors_without_a_probe)
+{
+    fake_holes_take_any_read();
+    fake_sector(512);
+    CHECK_INT(create_opts(URI, "size=#8192", NULL), 0);
+    check_direct_open(IMAGE_URI, 512, 1);
+
+    is_qemu_img = true;
+    CHECK_INT(create_opts(URI, "size=#8704", NULL), 0);
+    check_direct_open(IMAGE_URI, 512, 0);
+    CHECK_INT(create_opts(URI, "size=#8192", NULL), 0);
+    check_direct_open(IMAGE_URI, 4096, 0);
+    fake_image("other", 8192);
+    check_direct_open("filename=gluster://host/vol/other", 512, 1);
+}
+
 TEST(create_opts_makes_an_image_of_whole_sectors)
 {
     CHECK_INT(create_opts(URI, "size=#1001", NULL), 0);
