@@ -40,38 +40,43 @@ pub struct ReadMode {
 ///
 /// # Invariants
 /// The pointer is valid until drop.
-struct SparseRead(NonNull<qbr_sparse_read>);
+struct SparseRead {
+    raw: NonNull<qbr_sparse_read>,
+    length: usize,
+    holes: Arc<Holes>,
+}
 
 // SAFETY: it is plain memory.
 unsafe impl Send for SparseRead {}
 
 impl SparseRead {
     /// `None` if the read is not to be sparse, or librados has no sparse reads.
-    fn new(mode: ReadMode, holes: &Holes) -> Option<Self> {
+    fn new(mode: ReadMode, length: usize, holes: &Arc<Holes>) -> Option<Self> {
         // SAFETY: no precondition.
-        (mode.is_sparse && holes.should_look())
-            .then(|| unsafe { qbr_sparse_read_new() })
-            .and_then(NonNull::new)
-            .map(Self)
+        let raw =
+            NonNull::new((mode.is_sparse && holes.should_look()).then(|| unsafe { qbr_sparse_read_new() })?)?;
+        holes.begin(length);
+        Some(Self { raw, length, holes: Arc::clone(holes) })
     }
 
     /// Copies the result of a read from `offset` on that has succeeded. Returns the number of bytes.
-    fn copy(&self, offset: u64, to: Span<'_>, holes: &Holes) -> Result<usize, Errno> {
+    fn copy(&self, offset: u64, to: Span<'_>) -> Result<usize, Errno> {
         let (mut received, length) = (0, to.length());
         // SAFETY: all pointers are valid, and the function keeps to the length.
         let ret = unsafe {
-            qbr_sparse_read_copy(self.0.as_ptr(), offset, to.as_ptr().cast(), length, &raw mut received)
+            qbr_sparse_read_copy(self.raw.as_ptr(), offset, to.as_ptr().cast(), length, &raw mut received)
         };
-        holes.record(length, received);
+        self.holes.record(length, received);
         usize::try_from(Errno::check(ret)?).map_err(|_| Errno::EIO)
     }
 }
 
 impl Drop for SparseRead {
     fn drop(&mut self) {
+        self.holes.end(self.length);
         // SAFETY: the pointer is valid (type invariant). The callback owns `self`, so the library has
         // finished with it.
-        unsafe { qbr_sparse_read_free(self.0.as_ptr()) }
+        unsafe { qbr_sparse_read_free(self.raw.as_ptr()) }
     }
 }
 
@@ -85,7 +90,7 @@ impl PoolHandle {
         to: Span<'_>,
         offset: u64,
     ) -> Operation {
-        let sparse = SparseRead::new(mode, &self.holes);
+        let sparse = SparseRead::new(mode, to.length(), &self.holes);
         if sparse.is_none() && mode.replica == Replica::Primary && !mode.is_compound || to.length() == 0 {
             return self.read(rq, object, to, offset);
         }
@@ -125,7 +130,7 @@ impl PoolHandle {
                 result.and_then(|count| if count <= length { Ok((buffer, count)) } else { Err(Errno::EIO) }),
             );
         };
-        let sparse = SparseRead::new(mode, &self.holes);
+        let sparse = SparseRead::new(mode, length, &self.holes);
         // SAFETY: as above.
         unsafe { self.submit_read(mode.replica, sparse, object, (to, offset), Some(canceller), ended) }
     }
@@ -146,11 +151,10 @@ impl PoolHandle {
     ) -> Result<(), Errno> {
         if let Some(sparse) = sparse {
             // SAFETY: the caller's promise.
-            let (read, to) = (sparse.0.as_ptr(), unsafe { to.detach() });
-            let (length, flags, holes) = (to.span().length(), replica.flags(), Arc::clone(&self.holes));
-            let ended = move |result: Result<(), Errno>| {
-                ended(result.and_then(|()| sparse.copy(offset, to.span(), &holes)))
-            };
+            let (read, to) = (sparse.raw.as_ptr(), unsafe { to.detach() });
+            let (length, flags) = (to.span().length(), replica.flags());
+            let ended =
+                move |result: Result<(), Errno>| ended(result.and_then(|()| sparse.copy(offset, to.span())));
             // SAFETY: the handle is valid, the name is copied, and `ended` keeps the read until the library
             // has called back.
             let call = move |io, object, completion| unsafe {
