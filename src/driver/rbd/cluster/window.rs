@@ -14,8 +14,8 @@ pub(crate) const WINDOW: usize = 32;
 /// objects of the usual size.
 pub(crate) const BATCH: usize = 512;
 
-/// How many slots of a window cost nothing to set up. Nearly all requests need no more.
-const FIRST: usize = 2;
+/// How many slots of a window need no allocation. Nearly all requests need no more.
+const FIRST: usize = 4;
 
 /// An item, which says what an operation is about, and the operation once it is started.
 type Slot<T, O> = Option<(T, Option<O>)>;
@@ -28,16 +28,17 @@ impl<O: Future<Output = Result<i64, Errno>> + Unpin> InFlight for O {}
 /// Operations that are in flight together.
 pub(crate) struct Window<T, O = Operation> {
     first: [Slot<T, O>; FIRST],
-    rest: Option<[Slot<T, O>; WINDOW - FIRST]>,
+    /// On the heap: a future is copied several times on its coroutine's stack, whose pages QEMU keeps.
+    rest: Vec<Slot<T, O>>,
 }
 
 impl<T, O: InFlight> Window<T, O> {
     pub(crate) fn new() -> Self {
-        Self { first: [None, None], rest: None }
+        Self { first: [const { None }; FIRST], rest: Vec::new() }
     }
 
     fn slots(&mut self) -> impl Iterator<Item = &mut Slot<T, O>> {
-        self.first.iter_mut().chain(self.rest.as_mut().map_or(&mut [][..], |rest| &mut rest[..]))
+        self.first.iter_mut().chain(&mut self.rest)
     }
 
     /// Takes as many items from `next` as there is room for. False if there was none.
@@ -46,13 +47,8 @@ impl<T, O: InFlight> Window<T, O> {
             let Some(item) = next() else { return index > 0 };
             *slot = Some((item, None));
         }
-        for index in 0..WINDOW - FIRST {
-            let Some(item) = next() else { break };
-            if let Some(slot) = self.rest.get_or_insert_with(|| std::array::from_fn(|_| None)).get_mut(index)
-            {
-                *slot = Some((item, None));
-            }
-        }
+        self.rest.clear();
+        self.rest.extend(std::iter::from_fn(next).take(WINDOW - FIRST).map(|item| Some((item, None))));
         true
     }
 
