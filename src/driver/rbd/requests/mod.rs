@@ -49,9 +49,14 @@ impl Requests {
         self.traffic.count(io);
     }
 
-    /// See [`Traffic::has_burst_ended`].
-    pub(crate) fn has_burst_ended(&self) -> bool {
-        self.traffic.has_burst_ended()
+    /// See [`Traffic::is_trim_due`].
+    pub(crate) fn is_trim_due(&self) -> bool {
+        self.traffic.is_trim_due()
+    }
+
+    /// See [`Traffic::needs_trim`].
+    pub(crate) fn needs_trim(&self) -> bool {
+        self.traffic.needs_trim()
     }
 
     /// Waits until the limits allow a request of `node`, which `tracked` stands for.

@@ -61,10 +61,10 @@ impl Worker {
                 drop(unwind::catch(|| self.image.remove_queued_orphans()));
                 self.cancel_operations();
                 // A job closes its target right after the burst.
-                let had_burst = (0..2).any(|_| self.image.state.requests().has_burst_ended());
+                let needs_trim = self.image.state.requests().needs_trim();
                 drop(self);
                 drop(closing);
-                if had_burst {
+                if needs_trim {
                     trim_heap();
                 }
                 return;
@@ -213,7 +213,7 @@ impl Worker {
         let (state, queue) = (&self.image.state, &self.image.state.owner().jobs);
         queue.add_after(Job::Poll, POLL);
         self.image.chain.read_ahead().free_unused();
-        if state.requests().has_burst_ended() {
+        if state.requests().is_trim_due() {
             trim_heap();
         }
         claim::poll(&self.image);
