@@ -3,11 +3,10 @@
 
 import contextlib
 import os
-import random
 
 from lib import jobs
 from lib.harness import cases, check, check_equal, test
-from lib.jobs import KIB, MIB
+from lib.jobs import KIB
 from lib.qmp import Daemon
 
 from .test_writes import small_volume
@@ -40,8 +39,7 @@ def is_quick(t, job):
 
 def fails(t, job):
     """The brick lacks 32 KiB of the space that the job needs."""
-    with open(t.path("disk"), "wb") as disk:
-        disk.write(random.Random(job).randbytes(3 * MIB + 64 * KIB))
+    jobs.draw_short(t.path("disk"), job)
     with small_volume(t) as (small, filler):
         needed = new_run(t, t.cell, small, "tiny").cost(jobs.JOBS[job]).allocated
         with open(filler, "wb", buffering=0) as file:
@@ -52,11 +50,17 @@ def fails(t, job):
         new_run(t, t.cell, small, "tiny").check_fails(jobs.JOBS[job])
 
 
+def export_fails(t, job):
+    jobs.draw_short(t.path("disk"), job)
+    new_run(t, t.cell, t.gluster, "plain").check_export_fails(jobs.JOBS[job])
+
+
 cases("gluster/jobs", [(f"{job} copies each byte", is_right, job) for job in jobs.JOBS])
 cases("gluster/jobs", [(f"{job} takes a fraction of the round trips", is_quick, job) for job in GAINS])
 cases(
     "gluster/jobs", [(f"{job} fails if its last write does", fails, job) for job in jobs.IMPORTS], alone=True
 )
+cases("gluster/jobs", [(f"{job} fails if its last write does", export_fails, job) for job in jobs.EXPORTS])
 
 
 @test()

@@ -12,7 +12,7 @@ import time
 import uuid
 
 from .cell import Tree
-from .harness import check, check_equal
+from .harness import Skip, check, check_equal
 from .qmp import Daemon
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
@@ -60,6 +60,12 @@ DISKS = {
     "dense-small": (dense, 64 * MIB),
     "dense-large": (dense, 512 * MIB),
 }
+
+
+def draw_short(path, seed):
+    """Writes a disk whose last write begins at 3 MiB."""
+    with open(path, "wb") as file:
+        file.write(random.Random(seed).randbytes(3 * MIB + 64 * KIB))
 
 
 def draw(path, name, seed):
@@ -139,8 +145,6 @@ class Run:
         self.work, self.name = os.path.dirname(disk), f"job-{os.getpid()}-{next(_numbers)}"
         self.url, self.local = store.url(self.name), os.path.join(self.work, self.name)
         self._counts, self._seconds = f"{self.local}.counts", 0
-        with open(self._counts, "wb") as file:
-            file.write(bytes(16))
         self.distance = {
             "LD_PRELOAD": Tree.get(judge.suite).library("latency"),
             "LATENCY_US": str(int(round_trip * 1e6)),
@@ -150,6 +154,8 @@ class Run:
 
     def cost(self, job):
         """Runs the job, and checks its result."""
+        with open(self._counts, "wb") as file:
+            file.write(bytes(16))
         try:
             target = job(self)
             with open(self._counts, "rb") as file:
@@ -165,12 +171,27 @@ class Run:
                 if name.partition(".")[0] == self.name:
                     os.remove(os.path.join(self.work, name))
 
-    def check_fails(self, job):
+    def check_fails(self, job, reason=""):
         try:
             self.cost(job)
-        except JobFailed:
-            return
+        except JobFailed as error:
+            return check(reason in str(error), error)
         check(False, "the job has succeeded")
+
+    def check_export_fails(self, job):
+        """Runs the job twice. The second time, the target's file system lacks 32 KiB of the space that the
+        job needs."""
+        size, folder = self.cost(job).allocated - 32 * KIB, os.path.join(self.work, "full")
+        os.mkdir(folder)
+        mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "full", folder]
+        if subprocess.run(mount, check=False).returncode:
+            raise Skip("no small file system can be mounted here")
+        try:
+            # A tree has mounts of its own, and reaches ours only by this path.
+            self.local = f"/proc/{os.getpid()}/root{folder}/{self.name}"
+            self.check_fails(job, "No space left on device")
+        finally:
+            subprocess.run(["umount", "--lazy", folder], check=True)
 
     def prepare(self, *args):
         """Runs the judge's qemu-img."""
@@ -384,11 +405,9 @@ EXPORTS = {
     "convert-out-compressed": convert_out("-c", form="qcow2"),
     "convert-out-direct": convert_out("-T", "none"),
     "dd-out": dd_out,
-    "compare": compare,
-    "measure": measure,
     "mirror-out": copy_out("blockdev-mirror"),
     "backup-out": copy_out("blockdev-backup"),
     "stream-out": stream_out,
     "nbdcopy-out": nbdcopy_out,
 }
-JOBS = IMPORTS | EXPORTS
+JOBS = IMPORTS | EXPORTS | {"compare": compare, "measure": measure}

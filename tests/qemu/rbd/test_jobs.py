@@ -3,7 +3,6 @@
 
 import contextlib
 import os
-import random
 
 from lib import jobs
 from lib.costs import traffic
@@ -39,8 +38,7 @@ def is_quick(t, job):
 
 def fails(t, job):
     """The OSDs refuse to make an object longer than 3 MiB, which only the last MiB of data needs."""
-    with open(t.path("disk"), "wb") as disk:
-        disk.write(random.Random(job).randbytes(3 * MIB + 65536))
+    jobs.draw_short(t.path("disk"), job)
     with contextlib.ExitStack() as stack:
         ceph = plain(t)
         configure(stack, ceph, "osd", "osd_max_object_size", 3 * MIB)
@@ -49,9 +47,15 @@ def fails(t, job):
         new_run(t, t.cell).check_fails(jobs.JOBS[job])
 
 
+def export_fails(t, job):
+    jobs.draw_short(t.path("disk"), job)
+    new_run(t, t.cell).check_export_fails(jobs.JOBS[job])
+
+
 cases("rbd/jobs", [(f"{job} copies each byte", is_right, job) for job in jobs.JOBS])
 cases("rbd/jobs", [(f"{job} takes a fraction of the round trips of librbd", is_quick, job) for job in GAINS])
 cases("rbd/jobs", [(f"{job} fails if its last write does", fails, job) for job in jobs.IMPORTS], alone=True)
+cases("rbd/jobs", [(f"{job} fails if its last write does", export_fails, job) for job in jobs.EXPORTS])
 
 
 @test(alone=True)
@@ -75,23 +79,15 @@ def status_beside_a_vm_moves_the_map_once(t):
 
 @test(alone=True)
 def memory_of_a_backup_is_given_back(t):
+    """We may keep 10 MiB more than the C driver. That one keeps 3 to 48 MiB, by chance, so it counts as 0."""
     make(t, "a", 256 * MIB, wanted=DEFAULT)
     fill(t, some_bytes(MIB) * 256)
-
-    @contextlib.contextmanager
-    def growth_after_a_backup(cell):
-        with open(t.path("backup"), "wb") as target, Daemon(cell, t.work) as daemon:
-            target.truncate(256 * MIB)
-            daemon.add(node(t))
-            daemon.add(jobs.Run.file(target.name, "target"))
-            before = daemon.memory("VmRSS")
-            jobs.block_job(daemon, "blockdev-backup", device="r", target="target", sync="full")
-            yield lambda: 1024 * (daemon.memory("VmRSS") - before)
-            check_equal(daemon.quit(), 0)
-        os.remove(target.name)
-
-    with growth_after_a_backup(c_cell(t)) as growth:
-        limit = growth() + 10 * MIB
-    with growth_after_a_backup(t.cell) as growth:
-        wait_for(lambda: growth() <= limit, 30, "the end of the growth")
-        t.note(f"{growth() / MIB:.0f} MiB stay, and {limit / MIB - 10:.0f} with the C driver")
+    with open(t.path("backup"), "wb") as target, Daemon(t.cell, t.work) as daemon:
+        target.truncate(256 * MIB)
+        daemon.add(node(t))
+        daemon.add(jobs.Run.file(target.name, "target"))
+        before = daemon.resident()
+        jobs.block_job(daemon, "blockdev-backup", device="r", target="target", sync="full")
+        wait_for(lambda: daemon.resident() - before <= 10 * 1024, 30, "the end of the growth")
+        t.note(f"{(daemon.resident() - before) / 1024:.1f} MiB stay")
+        check_equal(daemon.quit(), 0)
