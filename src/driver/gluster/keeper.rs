@@ -109,7 +109,7 @@ impl Keeper {
         let work = move || {
             if let Some(unflushed) = this.unflushed.upgrade() {
                 let is_due = || unflushed.kept.is_flush_due();
-                drop(block_on(async |rq| while is_due() && unflushed.free(rq).await == Ok(true) {}));
+                drop(block_on(async |rq| while unflushed.free(rq, is_due).await == Ok(true) {}));
             }
             this.state.lock().is_making_room = false;
         };

@@ -21,7 +21,7 @@ use super::zeroes::Zerofills;
 use crate::backend::gfapi::{Change, Doubt, File, LastWriter, Source, Standing};
 use crate::errno::Errno;
 use crate::host::stats::Stats;
-use crate::host::{Kept, KeptWrite, Request, spawn_blocking};
+use crate::host::{Kept, KeptWrite, Request, RwLock, spawn_blocking};
 use crate::range::ByteRange;
 
 /// How many copies are sent or compared at a time.
@@ -41,6 +41,8 @@ pub(super) struct Unflushed {
     pub(super) file: Arc<File>,
     pub(super) kept: Kept<Kind>,
     zerofills: Zerofills,
+    /// Held during [`Unflushed::free`].
+    freeing: RwLock<()>,
     /// The image, for messages.
     path: String,
     stats: Stats,
@@ -48,7 +50,14 @@ pub(super) struct Unflushed {
 
 impl Unflushed {
     pub(super) fn new(file: Arc<File>, path: String, stats: Stats) -> Self {
-        Self { file, kept: Kept::default(), zerofills: Zerofills::default(), path, stats }
+        Self {
+            file,
+            kept: Kept::default(),
+            zerofills: Zerofills::default(),
+            freeing: RwLock::new(()),
+            path,
+            stats,
+        }
     }
 
     /// Sends a change once.
@@ -97,8 +106,13 @@ impl Unflushed {
         self.cover(self.file.commit(rq, change)).await
     }
 
-    /// Frees the copies: by an fsync if they may be sent again. Returns false if the file is in doubt.
-    pub(super) async fn free(&self, rq: &Request) -> Result<bool, Errno> {
+    /// Frees the copies: by an fsync if they may be sent again. Callers take turns, as an earlier one may
+    /// free enough. Returns false if nothing `is_needed` by then, or if the file is in doubt.
+    pub(super) async fn free(&self, rq: &Request, is_needed: impl Fn() -> bool) -> Result<bool, Errno> {
+        let _turn = self.freeing.write(rq).await?;
+        if !is_needed() {
+            return Ok(false);
+        }
         if self.file.may_resend() {
             return self.cover(self.file.fsync(rq)).await;
         }

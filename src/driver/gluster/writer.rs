@@ -139,9 +139,7 @@ impl Writer {
             } else {
                 // Only the room of the writes that have ended can be freed.
                 drop(kept.exclude_changes(rq).await?);
-                if !kept.has_room() {
-                    Box::pin(unflushed.free(rq)).await?;
-                }
+                Box::pin(unflushed.free(rq, || !kept.has_room())).await?;
             }
             unflushed.recover(rq).await?;
         }

@@ -437,8 +437,10 @@ TEST(guest_that_never_flushes_waits_at_the_bound_of_the_copies)
     }
     write = request_start(loop_default(),
                           (struct request){ .op = OP_WRITE, .bs = &bs, .bytes = LENGTH, .qiov = qiov });
-    fake_wait_for(FAKE_FSYNC, 2);
+    clock_pass(1);
     CHECK_INT(fake_count(FAKE_PWRITEV), 64);
+    /* The write waits for the fsync in the background, and adds none. */
+    CHECK_INT(fake_count(FAKE_FSYNC), 1);
     fake_open_gate(FAKE_FSYNC);
     CHECK_INT(request_finish(write), 0);
     gluster.close(&bs);
