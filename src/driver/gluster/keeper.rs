@@ -89,7 +89,11 @@ impl Keeper {
             (state.is_urgent, state.is_running) = (false, unflushed.is_some() && idle_ticks < IDLE_TICKS);
             let is_running = state.is_running;
             drop(state);
-            let (true, Some(unflushed)) = (is_running, unflushed) else { return };
+            let Some(unflushed) = unflushed else { return };
+            if !is_running {
+                // Not at each flush: a busy guest would pay for the page faults again and again.
+                return unflushed.kept.trim();
+            }
             risk_ticks = if is_at_risk { (risk_ticks % RISK_TICKS).saturating_add(1) } else { 0 };
             if is_at_risk {
                 let is_old = risk_ticks == RISK_TICKS;

@@ -29,8 +29,6 @@ pub(super) struct Writer {
     keeps: bool,
     /// Whether QEMU's permissions allow other writers. Those of tools and exports do, below a raw image.
     is_shared: AtomicBool,
-    /// Whether the copies have taken so much memory that it should be freed.
-    has_grown: AtomicBool,
 }
 
 impl Writer {
@@ -39,8 +37,7 @@ impl Writer {
             file.look_for_outages();
         }
         let unflushed = Arc::new(Unflushed::new(file, path, stats));
-        let (is_shared, has_grown) = (AtomicBool::new(true), AtomicBool::new(false));
-        Self { keeper: Keeper::new(&unflushed), unflushed, keeps, is_shared, has_grown }
+        Self { keeper: Keeper::new(&unflushed), unflushed, keeps, is_shared: AtomicBool::new(true) }
     }
 
     pub(super) fn is_shared(&self) -> bool {
@@ -82,13 +79,12 @@ impl Writer {
             unflushed.send(rq, kind, piece, Source::Copy(room.data.as_slice())).await?;
             file.acknowledge(&change)?;
             if kept.add(&room, piece, kind) {
-                self.has_grown.store(true, Ordering::Relaxed);
                 self.keeper.make_room();
             }
             self.keeper.add_change(unflushed);
         }
         if is_durable {
-            self.sync(rq).await?;
+            self.flush(rq).await?;
         }
         Ok(())
     }
@@ -145,17 +141,8 @@ impl Writer {
         }
     }
 
-    /// Makes everything that was acknowledged durable, for the guest.
+    /// Makes everything that was acknowledged durable.
     pub(super) async fn flush(&self, rq: &Request) -> Result<(), Errno> {
-        self.sync(rq).await?;
-        if self.has_grown.load(Ordering::Relaxed) {
-            self.unflushed.kept.trim();
-            self.has_grown.store(self.unflushed.kept.has_memory(), Ordering::Relaxed);
-        }
-        Ok(())
-    }
-
-    async fn sync(&self, rq: &Request) -> Result<(), Errno> {
         let unflushed = &*self.unflushed;
         loop {
             let before = unflushed.recover(rq).await?;

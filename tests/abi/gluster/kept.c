@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "../request.h"
+#include "../host/memory.h"
 #include "../host/thread.h"
 
 enum { LENGTH = 1 << 20, ZEROES = 1 << 17 };
@@ -445,6 +446,24 @@ TEST(guest_that_never_flushes_waits_at_the_bound_of_the_copies)
     CHECK_INT(request_finish(write), 0);
     gluster.close(&bs);
     qiov_free(qiov);
+}
+
+TEST(memory_of_the_copies_outlasts_a_flush_and_is_freed_when_the_node_is_idle)
+{
+    BlockDriverState bs = { 0 };
+    size_t before;
+
+    node_with_image(&bs, LENGTH);
+    before = memory_mapped();
+    for (unsigned i = 0; i < 20; i++) {
+        write_byte(&bs, 0, LENGTH, 'a', 0);
+    }
+    clock_pass(0);
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK(memory_mapped() > before);
+    clock_pass(6);
+    CHECK_INT(memory_mapped(), before);
+    gluster.close(&bs);
 }
 
 TEST(node_that_sends_nothing_again_frees_its_copies_without_an_fsync)
