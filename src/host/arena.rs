@@ -93,6 +93,10 @@ impl Arena {
         let Some((index, Block(memory))) = free else { return Ok(false) };
         if Arc::get_mut(memory).is_none_or(|memory| memory.bytes() == 0) {
             *memory = Arc::new(Memory::new(Self::BLOCK)?);
+            // A node that writes little uses only the beginning of the first block.
+            if index > 0 {
+                memory.prefer_huge_pages();
+            }
         }
         // INVARIANT: the block has no extent.
         (self.current, self.used) = (index, 0);

@@ -52,6 +52,12 @@ impl Memory {
         NonNull::new(base.cast()).map(|base| Self { base, bytes }).ok_or(Errno::ENOMEM)
     }
 
+    /// Asks the kernel for huge pages, so that filling the memory takes few page faults.
+    pub(super) fn prefer_huge_pages(&self) {
+        // SAFETY: this value owns the mapping (type invariant), and the advice changes no byte.
+        unsafe { libc::madvise(self.base.as_ptr().cast(), self.bytes, libc::MADV_HUGEPAGE) };
+    }
+
     /// The first byte.
     pub(super) fn base(&self) -> NonNull<u8> {
         self.base
