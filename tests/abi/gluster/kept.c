@@ -362,6 +362,22 @@ TEST(fsync_that_succeeds_while_a_brick_is_down_counts)
     CHECK(!exit_status_is_failed);
 }
 
+/* The driver can't tell this from an fsync that has reached the brick after its return. */
+TEST(fsync_that_outlasts_the_absence_of_a_brick_does_not_count)
+{
+    BlockDriverState bs = { 0 };
+
+    open_as(&bs, true);
+    fake_close_gate(FAKE_FSYNC);
+    fake_disconnect();
+    clock_pass(3);
+    CHECK_INT(fake_count(FAKE_FSYNC), 1);
+    reconnect();
+    fake_open_gate(FAKE_FSYNC);
+    clock_pass(0);
+    check_sends_nothing(&bs);
+}
+
 TEST(fsync_that_succeeds_just_after_the_brick_has_returned_does_not_count)
 {
     BlockDriverState bs = { 0 };

@@ -63,7 +63,7 @@ class Image:
 
     def files(self):
         volume = self._vm.volume
-        return [Path(self._vm.t.brick(self.name, volume.name, brick)) for brick in volume.bricks]
+        return [Path(self._vm.t.brick(self.name, volume.name, brick)) for brick in volume.data_bricks]
 
     def succeeds(self, *request, **more):
         return call(self._disk, Request(*request, **more))[0] == 0
@@ -133,7 +133,7 @@ cases(
             guest_reads_all_that_was_acknowledged_before_a_power_cut,
             kind,
         )
-        for kind in ("plain", "replica3", "disperse")
+        for kind in ("plain", "replica3", "arbiter", "disperse")
     ],
     alone=True,
 )
