@@ -57,7 +57,10 @@ def delays(operations, seconds):
 SLOW_HEAL = delays("rchecksum", 0.15) | {
     "cluster.data-self-heal-algorithm": "diff",
     "cluster.self-heal-window-size": "1",
+    # The images of all VMs heal at once. By default a brick has one thread for the heal daemon.
     "cluster.shd-max-threads": "32",
+    "performance.least-prio-threads": "32",
+    "performance.io-thread-count": "64",
 }
 
 
@@ -229,11 +232,12 @@ def failure_during_the_heal(t, kind, settings, fail):
                 f"at most {guest.slowest:.1f} s{', ended' * guest.has_ended}"
                 f"{', was healed already' * (guest not in healing)} {guest.losses[:1] or ''}"
             )
-    ours = [guest for guest in guests if not guest.name.startswith("c-")]
-    check(healing, "the heal has ended before the second failure")
-    check_equal({guest.name: guest.losses[:3] for guest in ours if guest.losses}, {})
-    if fail is not kill_all_bricks and (kind, fail) != ("arbiter", kill_source):
-        check_equal({guest.name: guest.errors for guest in ours if guest.errors}, {})
+        # While the VMs run, a failure shows their last events.
+        ours = [guest for guest in guests if not guest.name.startswith("c-")]
+        check(healing, "the heal has ended before the second failure")
+        check_equal({guest.name: guest.losses[:3] for guest in ours if guest.losses}, {})
+        if fail is not kill_all_bricks and (kind, fail) != ("arbiter", kill_source):
+            check_equal({guest.name: guest.errors for guest in ours if guest.errors}, {})
 
 
 FAILURES = {
