@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""What zeroes.py and kept.py share: both drivers on a Gluster of their own, whose bricks are on a disk."""
+"""What zeroes.py and kept.py share: both drivers on a Gluster of their own."""
 
 # The tests' library has no annotations.
 # mypy: allow-untyped-calls
@@ -9,13 +9,14 @@ import argparse
 import contextlib
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from typing import Any
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tests", "qemu"))
 
-from lib.cell import Cell, Tree, in_own_network, kill_all
+from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all
 from lib.gluster import Gluster
 from lib.harness import check
 
@@ -41,8 +42,10 @@ def arguments() -> argparse.Namespace:
 
 
 @contextlib.contextmanager
-def gluster_with(args: argparse.Namespace, name: str, volumes: set[str]) -> Iterator[tuple[Any, Any]]:
-    """Yields a Gluster with these volumes, and the cell of each driver."""
+def gluster_with(
+    args: argparse.Namespace, name: str, volumes: set[str], in_memory: bool = False
+) -> Iterator[tuple[Any, Any]]:
+    """Yields a Gluster with these volumes, and the cell of each driver. `in_memory`: bricks on tmpfs."""
     in_own_network()
     ours = Cell({"bookworm": "debian12", "trixie": "debian13"}[args.suite])
     ours.folder = os.path.abspath(args.modules)
@@ -51,7 +54,11 @@ def gluster_with(args: argparse.Namespace, name: str, volumes: set[str]) -> Iter
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     try:
-        gluster.start()
+        gluster.destroy()
+        if in_memory:
+            bricks = os.path.join(BUILD, "servers", "gluster", name, "bricks")
+            subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "-omode=755", "bricks", bricks], check=True)
+        gluster.start(is_prepared=True)
         for volume in sorted(volumes):
             kind, settings = VOLUMES[volume]
             gluster.volume(volume, kind)

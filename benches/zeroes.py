@@ -141,6 +141,8 @@ def main():
                 # A create truncates the last image.
                 done = ours.run("qemu-img", "create", "-f", "raw", gluster.url(cell[0], IMAGE), str(size))
                 check(done.status == 0, done)
+                # No run pays for that truncate.
+                os.sync()
                 results[name][subject].append(measure(gluster, drivers[subject], *cell))
     head = ["zeroes", "seconds: c", "rust", "rust/c", "operations: c", "rust", "rust/c"]
     text = summary(head, rows(results), results)
