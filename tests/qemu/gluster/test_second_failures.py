@@ -57,10 +57,7 @@ def delays(operations, seconds):
 SLOW_HEAL = delays("rchecksum", 0.15) | {
     "cluster.data-self-heal-algorithm": "diff",
     "cluster.self-heal-window-size": "1",
-    # The images of all VMs heal at once. By default a brick has one thread for the heal daemon.
     "cluster.shd-max-threads": "32",
-    "performance.least-prio-threads": "32",
-    "performance.io-thread-count": "64",
 }
 
 
