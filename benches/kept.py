@@ -27,7 +27,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from pairs import Results, arguments, gluster_with
-from run import turned
 from stats import middle, publish, ratio_text, ratios, summary
 
 IMAGE, DISK = "kept.qcow2", 512 << 20
@@ -75,7 +74,7 @@ def measure_all(args: argparse.Namespace, stack: contextlib.ExitStack, bricks: s
         servers = stack.enter_context(gluster_with(args, f"bench-kept-{bricks}", volumes, bricks == "memory"))
         gluster, drivers = servers
         for number, (name, cell) in itertools.product(range(args.rounds), wanted.items()):
-            for subject in turned(SUBJECTS[bricks], number):
+            for subject in sorted(SUBJECTS[bricks], reverse=number % 2 == 1):
                 results[name][subject].append({"seconds": measure(gluster, drivers, subject, *cell)})
     return results
 
