@@ -2,7 +2,6 @@
 """Whole jobs: their results, their round trips beside QEMU's driver, and a failure of their last write."""
 
 import contextlib
-import os
 
 from lib import jobs
 from lib.costs import traffic
