@@ -5,7 +5,7 @@
 //! copy: a paused VM may be about to start on another host.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::unflushed::Unflushed;
 use crate::errno::Errno;
@@ -37,6 +37,8 @@ struct State {
     /// Whether the next round begins at once.
     is_urgent: bool,
     is_closed: bool,
+    /// When the copies last took much memory, until that memory is freed.
+    last_burst: Option<Instant>,
 }
 
 impl Keeper {
@@ -103,9 +105,19 @@ impl Keeper {
         }
     }
 
+    /// Reports a flush. It frees the memory of a past burst, as a guest that writes a log is never idle.
+    pub(super) fn add_flush(&self, unflushed: &Unflushed) {
+        let mut state = self.state.lock();
+        if state.last_burst.is_some_and(|burst| burst.elapsed() >= TICK.saturating_mul(IDLE_TICKS)) {
+            unflushed.kept.trim();
+            state.last_burst.take_if(|_| !unflushed.kept.has_memory());
+        }
+    }
+
     /// Frees copies on another thread, so that a guest which doesn't flush rarely finds the memory full.
     pub(super) fn make_room(self: &Arc<Self>) {
         let mut state = self.state.lock();
+        state.last_burst = Some(Instant::now());
         if state.is_making_room {
             return;
         }

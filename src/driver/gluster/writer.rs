@@ -147,7 +147,10 @@ impl Writer {
         loop {
             let before = unflushed.recover(rq).await?;
             match unflushed.cover(unflushed.file.fsync(rq)).await {
-                Ok(true) => return Ok(()),
+                Ok(true) => {
+                    self.keeper.add_flush(unflushed);
+                    return Ok(());
+                }
                 Ok(false) => {}
                 // After a failure of the fsync itself, the copies are sent again at most once.
                 Err(errno) if unflushed.file.standing(rq).await.is_ok_and(|now| !now.continues(before)) => {

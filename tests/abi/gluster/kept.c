@@ -482,6 +482,26 @@ TEST(memory_of_the_copies_outlasts_a_flush_and_is_freed_when_the_node_is_idle)
     gluster.close(&bs);
 }
 
+TEST(memory_of_a_burst_is_freed_while_the_guest_writes_a_little)
+{
+    BlockDriverState bs = { 0 };
+    size_t in_burst;
+
+    node_with_image(&bs, LENGTH);
+    for (unsigned i = 0; i < 20; i++) {
+        write_byte(&bs, 0, LENGTH, 'a', 0);
+    }
+    clock_pass(0);
+    in_burst = memory_mapped();
+    for (unsigned i = 0; i < 7; i++) {
+        write_byte(&bs, 0, 512, 'b', 0);
+        CHECK_INT(do_flush(&bs), 0);
+        clock_pass(1);
+    }
+    CHECK(memory_mapped() < in_burst);
+    gluster.close(&bs);
+}
+
 TEST(node_that_sends_nothing_again_frees_its_copies_without_an_fsync)
 {
     BlockDriverState bs = { 0 };
