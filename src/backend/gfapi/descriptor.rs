@@ -5,12 +5,13 @@
 
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::connection::Connection;
 use super::error::Error;
 use super::state::State;
+use crate::host::run_parallel;
 use crate::sys::gfapi::{glfs_close, glfs_fd, glfs_fstat};
 
 /// Opens the file of `state` once more; `None` if its path leads to another file, or to none. Blocks.
@@ -44,6 +45,8 @@ pub(super) unsafe fn fstat(connection: &Connection, fd: NonNull<glfs_fd>) -> Res
 
 /// Closes all descriptors, even if one close fails. Returns the first error. Blocks.
 ///
+/// Each close can take a round trip, so they are concurrent.
+///
 /// # Safety
 /// The descriptors are valid, and are not used again.
 pub(super) unsafe fn close(
@@ -68,10 +71,17 @@ pub(super) unsafe fn close_unrecorded(
     connection: &Connection,
     descriptors: impl Iterator<Item = NonNull<glfs_fd>>,
 ) -> Result<(), Error> {
-    let (volume, mut result) = (connection.volume()?, Ok(()));
-    for fd in descriptors {
-        // SAFETY: the caller's promise.
-        result = result.and(volume.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) }).map(drop));
-    }
-    result
+    let volume = connection.volume()?;
+    let open: Vec<_> = descriptors.map(|fd| AtomicPtr::new(fd.as_ptr())).collect();
+    let failure = OnceLock::new();
+    run_parallel("qbr-gluster-end", open.len(), || {
+        let taken = open.iter().filter_map(|fd| NonNull::new(fd.swap(ptr::null_mut(), Ordering::Relaxed)));
+        for fd in taken {
+            // SAFETY: the caller's promise, and only this thread has taken the descriptor.
+            if let Err(error) = volume.call("glfs_close", || unsafe { glfs_close(fd.as_ptr()) }) {
+                failure.get_or_init(|| error);
+            }
+        }
+    });
+    failure.into_inner().map_or(Ok(()), Err)
 }

@@ -547,6 +547,29 @@ static void walk_until_silence(BlockDriverState *bs)
     }
 }
 
+/* Opens the gate once two closes wait at it. */
+static void *answer_two_closes(void *unused)
+{
+    fake_wait_for(FAKE_CLOSE, 2);
+    fake_open_gate(FAKE_CLOSE);
+    return unused;
+}
+
+/* Each close takes a round trip. */
+TEST(close_after_a_search_closes_its_descriptors_together)
+{
+    BlockDriverState bs = { 0 };
+    pthread_t thread;
+
+    open_aged(&bs);
+    walk(&bs, 0, 1);
+    fake_close_gate(FAKE_CLOSE);
+    CHECK_INT(pthread_create(&thread, NULL, answer_two_closes, NULL), 0);
+    gluster.close(&bs);
+    CHECK_INT(fake_open_files(), 0);
+    pthread_join(thread, NULL);
+}
+
 /* The fake library takes a search behind the end for a violation. */
 TEST(shrink_waits_for_the_searches_ahead)
 {
