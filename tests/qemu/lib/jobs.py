@@ -54,7 +54,7 @@ def dense(path, size, chance):
 
 DISKS = {
     "fresh-small": (fresh, GIB),
-    "fresh-large": (fresh, 20 * GIB),
+    "fresh-large": (fresh, 8 * GIB),
     "aged-small": (aged, GIB),
     "aged-large": (aged, 8 * GIB),
     "dense-small": (dense, 64 * MIB),
