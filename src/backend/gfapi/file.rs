@@ -380,16 +380,31 @@ impl File {
     // with, so a request that completes meanwhile replaces the result with its own end offset.
     // Test: `block_status_of_a_hole_ends_where_data_begins_whatever_ends_meanwhile`.
     pub fn seek(&self, offset: i64, target: Target) -> Result<i64, Error> {
+        self.check_before_end(offset)?;
+        match target {
+            Target::Data => self.search_data(offset),
+            Target::Hole => self.search(offset, target),
+        }
+    }
+
+    /// As [`File::seek`], for a caller that relies on no hole. So no hole is confirmed: at the end of a file
+    /// that takes a round trip for each replica.
+    ///
+    /// # Errors
+    /// As for [`File::seek`], but `ENXIO` may be wrong.
+    pub fn seek_unconfirmed(&self, offset: i64, target: Target) -> Result<i64, Error> {
+        self.check_before_end(offset)?;
+        self.search(offset, target)
+    }
+
+    fn check_before_end(&self, offset: i64) -> Result<(), Error> {
         // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the
         // client forget which bricks are good, and a concurrent write is lost. The C driver searches there
         // when it opens an image. Test: `block_status_behind_the_end_is_zero_and_searches_nothing`.
         if offset >= self.known_length() && offset >= self.stat()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
-        match target {
-            Target::Data => self.search_data(offset),
-            Target::Hole => self.search(offset, target),
-        }
+        Ok(())
     }
 
     /// Searches for data from `offset` on, which is before the end of the file. The result "no data" is

@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::walk::{Extent, Probe, Query, Walk};
-use crate::backend::gfapi::{File, Target};
+use crate::backend::gfapi::{Error, File, Target};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Condvar, Mutex, Request, RwLock, block_on, spawn_blocking, spawn_thread};
 use crate::range::ByteRange;
@@ -128,16 +128,17 @@ impl Shared {
         };
         let search = async |rq: &Request, probe: Probe| {
             let file = Arc::clone(file);
-            let found = spawn_blocking(rq, move || seek(&file, probe.offset, probe.target)).await;
+            let seek = move || found(file.seek_unconfirmed(probe.offset, probe.target), probe.target);
+            let found = spawn_blocking(rq, seek).await;
             self.state.lock().walk.record_probe(number, probe, found.unwrap_or(None));
         };
         !rq.join_all(probes.into_iter(), search).await.is_empty()
     }
 }
 
-/// The offset of the next `target`; [`i64::MAX`] if no data follows, and `None` after an error. Blocks.
-fn seek(file: &File, offset: i64, target: Target) -> Option<i64> {
-    match file.seek(offset, target) {
+/// The offset of the next `target`; [`i64::MAX`] if no data follows, and `None` after an error.
+fn found(result: Result<i64, Error>, target: Target) -> Option<i64> {
+    match result {
         Err(error) if error.errno() == Errno::ENXIO && target == Target::Data => Some(i64::MAX),
         result => result.ok(),
     }
@@ -148,9 +149,10 @@ fn seek(file: &File, offset: i64, target: Target) -> Option<i64> {
 /// `known_data` says that there was data at `offset` a moment ago, which saves one seek. If the data is gone,
 /// the seek for a hole shows it.
 fn find_extent(file: &File, offset: i64, known_data: bool) -> Option<Extent> {
+    let seek = |target| found(file.seek(offset, target), target);
     // The server may report both data and a hole at `offset`.
-    let data = || seek(file, offset, Target::Hole).filter(|hole| *hole > offset).map(Extent::Data);
-    known_data.then(data).flatten().or_else(|| match seek(file, offset, Target::Data)? {
+    let data = || seek(Target::Hole).filter(|hole| *hole > offset).map(Extent::Data);
+    known_data.then(data).flatten().or_else(|| match seek(Target::Data)? {
         start if start > offset => Some(Extent::Hole(start)),
         start if start == offset => data(),
         // Old servers can answer with an offset before the one asked for.

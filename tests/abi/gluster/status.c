@@ -547,6 +547,22 @@ static void walk_until_silence(BlockDriverState *bs)
     }
 }
 
+/* A search in the last hole takes a round trip for each replica, and a close waits for it. */
+TEST(searches_ahead_do_not_confirm_the_last_hole)
+{
+    BlockDriverState bs = { 0 };
+    /* Two for each extent of the walk, and one round ahead. */
+    const unsigned searches = 2 * 2 + 4;
+
+    fake_image(IMAGE, EXTENTS * EXTENT);
+    fake_image_fill(IMAGE, HOLE, FAKE_PIECE);
+    fake_image_fill(IMAGE, EXTENT + HOLE, FAKE_PIECE);
+    node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
+    walk(&bs, 0, 2);
+    CHECK_INT(fake_count(FAKE_LSEEK), searches);
+    gluster.close(&bs);
+}
+
 /* Opens the gate once two closes wait at it. */
 static void *answer_two_closes(void *unused)
 {
