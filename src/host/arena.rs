@@ -57,6 +57,11 @@ impl Arena {
         Self { blocks: Vec::new(), max_blocks: limit / Self::BLOCK, current: 0, used: 0 }
     }
 
+    /// Changes the limit. Memory beyond a lower one stays until [`Arena::trim`].
+    pub fn set_limit(&mut self, limit: usize) {
+        self.max_blocks = limit / Self::BLOCK;
+    }
+
     /// How much of the limit an extent of `bytes` bytes takes.
     #[inline]
     #[must_use]

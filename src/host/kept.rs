@@ -86,6 +86,11 @@ impl<K: Copy + Send> Kept<K> {
         vacant.map(|vacant| Ok(Room { data: vacant.fill(source)?, _change: change })).transpose()
     }
 
+    /// Replaces [`KEPT_LIMIT`] for this node. A flush stays due as early.
+    pub fn set_limit(&self, limit: usize) {
+        self.state.lock().arena.set_limit(limit);
+    }
+
     /// Whether a write of any size gets room.
     pub fn has_room(&self) -> bool {
         self.state.lock().arena.has_room()

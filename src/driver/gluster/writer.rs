@@ -13,12 +13,15 @@ use super::unflushed::{Kind, Unflushed};
 use crate::backend::gfapi::{Change, File, Source};
 use crate::errno::Errno;
 use crate::host::stats::Stats;
-use crate::host::{Request, Room};
+use crate::host::{KEPT_LIMIT, Request, Room};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
 /// The most bytes of one kept write: [`Arena::BLOCK`](crate::host::Arena::BLOCK).
 const PIECE: i64 = 4 << 20;
+/// The memory for the copies of a shared node, such as the target of a job: a backup alone has
+/// [`KEPT_LIMIT`] in flight. These copies wait for no disk, so other writers use little of it.
+const SHARED_LIMIT: usize = 2 * KEPT_LIMIT;
 
 /// Makes a node's changes, and lets no other request miss one.
 #[derive(Debug)]
@@ -52,6 +55,7 @@ impl Writer {
             file.settle(SystemTime::now());
         }
         file.set_resendable(self.keeps && !is_shared);
+        self.unflushed.kept.set_limit(if is_shared { SHARED_LIMIT } else { KEPT_LIMIT });
     }
 
     /// Changes a range, which is not empty. `data` is for [`Kind::Data`].

@@ -464,6 +464,29 @@ TEST(guest_that_never_flushes_waits_at_the_bound_of_the_copies)
     qiov_free(qiov);
 }
 
+/* A backup has 64 MiB in flight, and would otherwise pause for each answer of the bricks. */
+TEST(shared_node_has_room_for_twice_as_many_copies)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(LENGTH);
+    struct request *write;
+
+    node_with_image(&bs, LENGTH);
+    share(&bs, true);
+    fake_close_gate(FAKE_FSTAT);
+    for (unsigned i = 0; i < 128; i++) {
+        CHECK_INT(do_write(&bs, 0, qiov), 0);
+    }
+    write = request_start(loop_default(),
+                          (struct request){ .op = OP_WRITE, .bs = &bs, .bytes = LENGTH, .qiov = qiov });
+    clock_pass(1);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 128);
+    fake_open_gate(FAKE_FSTAT);
+    CHECK_INT(request_finish(write), 0);
+    gluster.close(&bs);
+    qiov_free(qiov);
+}
+
 TEST(memory_of_the_copies_outlasts_a_flush_and_is_freed_when_the_node_is_idle)
 {
     BlockDriverState bs = { 0 };
