@@ -353,6 +353,15 @@ TEST(rbd_key_is_used_and_never_shown)
     check_hidden(options, EPERM);
 }
 
+/* The fake connects with any key, as Ceph 20 tries to. */
+TEST(rbd_open_refuses_a_secret_that_cannot_be_a_key)
+{
+    secret_add("word", "d29vbA==");
+    secret_add("cut", "AQDsecretsecret");
+    rbd_open_fails(IMAGE_OPTIONS ",key-secret=word", 0, EINVAL, "secret 'word' holds no key");
+    rbd_open_fails(IMAGE_OPTIONS ",key-secret=cut", 0, EINVAL, "secret 'cut' holds no key");
+}
+
 TEST(rbd_secret_that_is_not_there_is_qemus_own_error)
 {
     ceph_image(IMAGE, OBJECT, ORDER, 0);

@@ -62,6 +62,20 @@ pub(super) fn check_secret(options: &Options, key: &CStr) -> Result<(), Error> {
     }
 }
 
+/// Whether the client is to use a key that can't be one. Ceph 20 would try to connect without it, until its
+/// timeout; earlier versions answer `EINVAL`.
+pub(super) fn has_false_key(cluster: &Cluster) -> bool {
+    /// The letters of the shortest key in base64, without the padding.
+    const SHORTEST: usize = 38;
+    let setting = |name| cluster.get(name).unwrap_or_default().to_string_lossy().into_owned();
+    let key = setting(c"key");
+    // A key begins with its type, which is a small number. The type 0 has no secret.
+    let may_be_key = |key: &str| key.starts_with("AAA") || key.starts_with('A') && key.len() >= SHORTEST;
+    let methods = [c"auth_supported", c"auth_client_required"].map(setting);
+    let uses_key = methods.iter().find(|list| !list.is_empty()).is_some_and(|list| list.contains("cephx"));
+    uses_key && !key.is_empty() && !may_be_key(key.trim_start())
+}
+
 /// The likely cause why a client can't connect, if its files or its key are one.
 pub(super) fn of_connect(cluster: &Cluster, options: &Options, errno: Errno) -> Option<String> {
     let setting = |name| cluster.get(name).filter(|value| !value.is_empty());
@@ -80,9 +94,14 @@ pub(super) fn of_connect(cluster: &Cluster, options: &Options, errno: Errno) -> 
     }
     let keyrings = files::in_list(setting(c"keyring").filter(|_| key.is_none())?.to_bytes());
     match files::first_readable(&keyrings) {
-        Some(path) => {
-            (errno == Errno::EIO).then(|| format!("the keyring '{}': {UNPARSABLE}", path.display()))
-        }
+        Some(path) => match errno {
+            Errno::EIO => Some(format!("the keyring '{}': {UNPARSABLE}", path.display())),
+            // Ceph 20 has one answer for both.
+            Errno::ENOENT => {
+                Some(format!("the keyring '{}' has no key of this user, or {UNPARSABLE}", path.display()))
+            }
+            _ => None,
+        },
         None => files::first_unreadable(&keyrings)
             .map(|(path, errno)| format!("the keyring '{}' can't be read: {errno}", path.display())),
     }

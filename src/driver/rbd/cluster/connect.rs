@@ -48,7 +48,8 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
 pub(super) fn connect_configured(mut cluster: Cluster, options: &Options) -> Result<Cluster, Error> {
     check_limits(&cluster)?;
     leave_out_unknown_monitors(&cluster, options)?;
-    cluster.connect().map_err(|errno| Error::Connect {
+    let connected = if causes::has_false_key(&cluster) { Err(Errno::EINVAL) } else { cluster.connect() };
+    connected.map_err(|errno| Error::Connect {
         user: user_name(options.user.as_deref()),
         errno,
         cause: causes::of_connect(&cluster, options, errno),
