@@ -963,7 +963,8 @@ static void reopen(void)
 /* Gives a node its writer, who may only read for a while. */
 static void begin_boot(struct node *node)
 {
-    rbd.set_perm(&node->bs, QBR_PERM_WRITE, 0);
+    /* Otherwise a client that has lost its watch would be refused. */
+    rbd.set_perm(&node->bs, QBR_PERM_WRITE, clients > 1 ? QBR_PERM_WRITE : 0);
     node->boot_reads = chaos_one_in(3) ? 0 : 10 << chaos_below(7);
 }
 
