@@ -419,6 +419,9 @@ class Updates:
 
     def update_of_gluster_is_followed(self):
         """Only Debian can sign another build of Gluster, so here the package's translator is hidden."""
+        # Without Gluster's client no translator is missing.
+        self.tree.apt("install", "glusterfs-common")
+        self.wait_for_service()
         (packaged,) = glob.glob(self.tree.path(f"{OURS}/*/qbr-replicate-*.so"))
         os.rename(packaged, f"{packaged}.hidden")
         status, found = self.status()
