@@ -32,7 +32,9 @@ def is_quick(t, job):
         new_run(t, cell, t.gluster, "replica3", ROUND_TRIP).cost(jobs.JOBS[job]) for cell in (t.stock, t.cell)
     )
     t.note(f"{ours.rounds} round trips, and {theirs.rounds} with the C driver")
-    check(theirs.rounds >= GAINS[job] * ours.rounds, f"{ours}, and {theirs} with the C driver")
+    # A read that ends during a seek can make the C driver take all the rest for data, and read the holes.
+    gain = max(theirs.rounds / ours.rounds, theirs.bytes / ours.bytes)
+    check(gain >= GAINS[job], f"{ours}, and {theirs} with the C driver")
     if job in jobs.IMPORTS:
         check(ours.allocated <= 1.2 * os.stat(t.path("disk")).st_blocks * 512, ours)
 
