@@ -74,7 +74,7 @@ pub(super) unsafe fn close_unrecorded(
     let volume = connection.volume()?;
     let open: Vec<_> = descriptors.map(|fd| AtomicPtr::new(fd.as_ptr())).collect();
     let failure = OnceLock::new();
-    run_parallel("qbr-gluster-end", open.len(), || {
+    run_parallel("qbr-gluster-close", open.len(), || {
         let taken = open.iter().filter_map(|fd| NonNull::new(fd.swap(ptr::null_mut(), Ordering::Relaxed)));
         for fd in taken {
             // SAFETY: the caller's promise, and only this thread has taken the descriptor.

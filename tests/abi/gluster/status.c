@@ -586,6 +586,19 @@ TEST(close_after_a_search_closes_its_descriptors_together)
     pthread_join(thread, NULL);
 }
 
+TEST(close_without_a_thread_to_spare_closes_all_descriptors)
+{
+    BlockDriverState bs = { 0 };
+
+    open_aged(&bs);
+    walk(&bs, 0, 1);
+    threads_run_out(true);
+    gluster.close(&bs);
+    CHECK(threads_refused() > 0);
+    CHECK_INT(fake_open_files(), 0);
+    threads_run_out(false);
+}
+
 /* The fake library takes a search behind the end for a violation. */
 TEST(shrink_waits_for_the_searches_ahead)
 {
