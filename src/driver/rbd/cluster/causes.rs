@@ -64,6 +64,8 @@ pub(super) fn check_secret(options: &Options, key: &CStr) -> Result<(), Error> {
 
 /// Whether the client is to use a key that can't be one. Ceph 20 would try to connect without it, until its
 /// timeout; earlier versions answer `EINVAL`.
+// DIVERGES: such a key is refused at once. With Ceph 20 the C driver waits for that timeout, or connects
+// without authentication. Test: `rbd_open_refuses_a_secret_that_cannot_be_a_key`.
 pub(super) fn has_false_key(cluster: &Cluster) -> bool {
     /// The letters of the shortest key in base64, without the padding.
     const SHORTEST: usize = 38;
