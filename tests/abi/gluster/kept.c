@@ -439,6 +439,21 @@ TEST(write_of_another_host_to_a_shared_image_survives_a_change_of_the_volume)
     CHECK(!exit_status_is_failed);
 }
 
+/* Checks that @count writes succeed, and that the next one waits. Returns that one. */
+static struct request *fill_the_copies(BlockDriverState *bs, QEMUIOVector *qiov, unsigned count)
+{
+    struct request *write;
+
+    for (unsigned i = 0; i < count; i++) {
+        CHECK_INT(do_write(bs, 0, qiov), 0);
+    }
+    write = request_start(loop_default(),
+                          (struct request){ .op = OP_WRITE, .bs = bs, .bytes = LENGTH, .qiov = qiov });
+    clock_pass(1);
+    CHECK_INT(fake_count(FAKE_PWRITEV), count);
+    return write;
+}
+
 TEST(guest_that_never_flushes_waits_at_the_bound_of_the_copies)
 {
     BlockDriverState bs = { 0 };
@@ -449,13 +464,7 @@ TEST(guest_that_never_flushes_waits_at_the_bound_of_the_copies)
     node_with_image(&bs, LENGTH);
     share(&bs, false);
     fake_close_gate(FAKE_FSYNC);
-    for (unsigned i = 0; i < 64; i++) {
-        CHECK_INT(do_write(&bs, 0, qiov), 0);
-    }
-    write = request_start(loop_default(),
-                          (struct request){ .op = OP_WRITE, .bs = &bs, .bytes = LENGTH, .qiov = qiov });
-    clock_pass(1);
-    CHECK_INT(fake_count(FAKE_PWRITEV), 64);
+    write = fill_the_copies(&bs, qiov, 64);
     /* The write waits for the fsync in the background, and adds none. */
     CHECK_INT(fake_count(FAKE_FSYNC), 1);
     fake_open_gate(FAKE_FSYNC);
@@ -474,13 +483,7 @@ TEST(shared_node_has_room_for_twice_as_many_copies)
     node_with_image(&bs, LENGTH);
     share(&bs, true);
     fake_close_gate(FAKE_FSTAT);
-    for (unsigned i = 0; i < 128; i++) {
-        CHECK_INT(do_write(&bs, 0, qiov), 0);
-    }
-    write = request_start(loop_default(),
-                          (struct request){ .op = OP_WRITE, .bs = &bs, .bytes = LENGTH, .qiov = qiov });
-    clock_pass(1);
-    CHECK_INT(fake_count(FAKE_PWRITEV), 128);
+    write = fill_the_copies(&bs, qiov, 128);
     fake_open_gate(FAKE_FSTAT);
     CHECK_INT(request_finish(write), 0);
     gluster.close(&bs);
