@@ -28,13 +28,16 @@ def is_right(t, job):
 
 def is_quick(t, job):
     jobs.draw(t.path("disk"), "aged-small", job)
-    theirs, ours = (
-        new_run(t, cell, t.gluster, "replica3", ROUND_TRIP).cost(jobs.JOBS[job]) for cell in (t.stock, t.cell)
+    costs = (
+        new_run(t, cell, t.gluster, "replica3", ROUND_TRIP).cost(jobs.JOBS[job])
+        for cell in (t.cell, t.stock, t.stock, t.stock)
     )
+    ours = next(costs)
+    # A read that ends during a seek can make the C driver read the holes too, which is another job.
+    theirs = next((cost for cost in costs if cost.bytes < ours.bytes + 100 * jobs.MIB), None)
+    check(theirs, "the C driver has read the holes three times")
     t.note(f"{ours.rounds} round trips, and {theirs.rounds} with the C driver")
-    # A read that ends during a seek can make the C driver take all the rest for data, and read the holes.
-    gain = max(theirs.rounds / ours.rounds, theirs.bytes / ours.bytes)
-    check(gain >= GAINS[job], f"{ours}, and {theirs} with the C driver")
+    check(theirs.rounds >= GAINS[job] * ours.rounds, f"{ours}, and {theirs} with the C driver")
     if job in jobs.IMPORTS:
         check(ours.allocated <= 1.2 * os.stat(t.path("disk")).st_blocks * 512, ours)
 
