@@ -1561,6 +1561,7 @@ TEST(member_that_was_replaced_is_foreign_on_an_old_command_line)
     write_durably(&voters, 0);
     quorum.close(&voters.bs);
     CHECK_CONTAINS(try_open(&voters, AB ONE), "may have had newer data");
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "add it to the children if it has replaced one of them");
     OPEN(&voters, AB "children.2=blank," ONE);
     CHECK_TEXT(states(&voters), "disk0:foreign:524288 disk1:in-sync:0 blank:in-sync:0 ");
     CHECK(reads_news(&voters, 0));

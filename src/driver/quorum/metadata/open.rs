@@ -260,7 +260,9 @@ async fn create(metadata: &Metadata, rq: &Request, size: i64, chunk: i64, sessio
 fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
     let label = |child: &ChildId| mirror.replica_by_id(*child).map(Replica::label).unwrap_or_default();
     let list = |members: &[Uuid]| members.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ");
-    let choose = "or name the child whose data is to count with 'qemu-block-rs quorum choose'";
+    let choose = "name the child whose data is to count with 'qemu-block-rs quorum choose'";
+    // A command line from before a replacement lacks a member that works, and a choice would drop its data.
+    let unless_replaced = "or add it to the children if it has replaced one of them; only if it is lost,";
     let reason = match refusal {
         Refusal::Version(child, version) => {
             format!("{} has a superblock of version {version}, which this driver doesn't know", label(child))
@@ -286,7 +288,7 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
         }
         Refusal::SplitBrain(one, other) => {
             format!(
-                "split brain: {} and {} were written apart from each other; leave one out, {choose}",
+                "split brain: {} and {} were written apart from each other; leave one out, or {choose}",
                 label(one),
                 label(other)
             )
@@ -294,14 +296,14 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
         Refusal::MayBeNewer(members) => {
             format!(
                 "a member that is missing or was exchanged may have had newer data ({}); bring it back, \
-                 {choose}",
+                 {unless_replaced} {choose}",
                 list(members)
             )
         }
         Refusal::NoSource(members) => {
             format!(
                 "all members with the newest data are missing, exchanged or too short ({}); bring one back, \
-                 {choose}",
+                 {unless_replaced} {choose}",
                 list(members)
             )
         }
