@@ -147,7 +147,8 @@ endforeach
 
 # The gluster driver looks for it beside its module. scripts/modules.sh builds it by itself, with a cache.
 translator = files('packaging/gluster/make-translator', 'packaging/gluster/make-patch',
-                   'packaging/gluster/missed-writes.c', 'packaging/gluster/client-hooks.c')
+                   'packaging/gluster/missed-writes.c', 'packaging/gluster/client-hooks.c',
+                   'packaging/gluster/disperse-hooks.c')
 if 'gluster' in drivers and get_option('gluster_source') != ''
   custom_target('translator',
                 output: run_command(translator[0], '--name', check: true).stdout().strip(),

@@ -8,6 +8,9 @@
 
 #include <glusterfs/xlator.h>
 
+/* In disperse-hooks.c. */
+void qbr_hook_dispersed_sets(void);
+
 /* The calls of Gluster's translator protocol/client, which sends requests to one brick. */
 static fop_writev_t send_write;
 static fop_zerofill_t send_zerofill;
@@ -114,5 +117,6 @@ int qbr_hook_clients(void (*report)(uint64_t inode_number))
     send_zerofill = api->fops->zerofill;
     __atomic_store_n(&api->fops->writev, writev_counting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->zerofill, zerofill, __ATOMIC_RELEASE);
+    qbr_hook_dispersed_sets();
     return 1;
 }

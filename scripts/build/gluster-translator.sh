@@ -30,7 +30,7 @@ fi
 
 take_lock gluster-translator
 name=$("$FIX/make-translator" --name)
-key=$({ "$FIX/make-patch" "$src" && cat "$FIX"/{make-translator,client-hooks.c} && echo "$name"; } |
+key=$({ "$FIX/make-patch" "$src" && cat "$FIX"/{make-translator,*-hooks.c} && echo "$name"; } |
     sha256sum)
 if [[ ! -f $CACHE/$name || ! -f $CACHE/key || $(< "$CACHE/key") != "$key" ]]; then
     step "compiling Gluster's replicate translator with our fix"

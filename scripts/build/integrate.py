@@ -331,7 +331,7 @@ if glusterfs.found()
                 output: run_command(qbr_make_translator, '--name', check: true).stdout().strip(),
                 command: [qbr_make_translator, {quote(source)}, '@OUTDIR@'],
                 depend_files: [{quote(FIX + "/make-patch")}, {quote(FIX + "/missed-writes.c")},
-                               {quote(FIX + "/client-hooks.c")}],
+                               {quote(FIX + "/client-hooks.c")}, {quote(FIX + "/disperse-hooks.c")}],
                 install: true, install_dir: enable_modules ? qemu_moddir : get_option('bindir'))
 endif
 """

@@ -8,7 +8,8 @@
 //! internal structures, so the file's name has the library's build ID.
 //!
 //! The file also has hooks for volumes of any type (`client-hooks.c`). They let concurrent zerofills share a
-//! descriptor, and report the other clients of a file that is written.
+//! descriptor, and report the other clients of a file that is written. On a dispersed volume they keep the
+//! lookups of a shard apart from its creation (`disperse-hooks.c`).
 
 use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};

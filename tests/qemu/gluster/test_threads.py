@@ -9,8 +9,8 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from lib.cell import BUILD, spawn
-from lib.gluster import Gluster
+from lib.cell import BUILD
+from lib.gluster import Gluster, slow_calls
 from lib.harness import Failure, Skip, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import NO_HOLE, ZEROES, Client
@@ -74,19 +74,6 @@ def four_iothreads_on_one_image_agree_with_a_model(t):
         t.note(f"C driver: {fault_under_load(t, t.stock, 'c') or 'no fault'}")
 
 
-@contextlib.contextmanager
-def slow_seeks(pid):
-    """Each seek of the process returns 2 ms late."""
-    delay = "-e", "trace=lseek", "-e", "inject=lseek:delay_exit=2000"
-    with spawn(["strace", "-f", "-o", os.devnull, *delay, "-p", str(pid)], stderr=subprocess.PIPE) as strace:
-        try:
-            if b"attached" not in (line := strace.stderr.readline()):
-                raise Skip(f"a brick can't be traced: {line.decode().strip()}")
-            yield
-        finally:
-            strace.terminate()
-
-
 @test(alone=True)
 def zeroes_of_four_iothreads_leave_the_right_bytes_on_every_brick(t):
     with (
@@ -139,7 +126,8 @@ def concurrent_zeroes_leave_the_right_bytes_on_tmpfs(t):
     with on_tmpfs(t) as (own, _), Volume(own, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
         volume.create()
         daemon.add(volume.node())
-        with Client(t.work, daemon.export()) as client, slow_seeks(own.gluster.brick_pids(volume.name)[0]):
+        brick = own.gluster.brick_pids(volume.name)[0]
+        with Client(t.work, daemon.export()) as client, slow_calls(brick, "lseek", 2):
             for _ in range(3):
                 client.write(0, b"x" * 2 * piece * count)
                 for number in range(count):

@@ -8,10 +8,23 @@ import re
 import subprocess
 import threading
 
-from .cell import TOP
-from .harness import Environment, check_server
+from .cell import TOP, spawn
+from .harness import Environment, Skip, check_server
 
 SCRIPT = os.path.join(TOP, "scripts", "servers", "gluster.sh")
+
+
+@contextlib.contextmanager
+def slow_calls(pid, calls, milliseconds):
+    """These system calls of a brick return late. `calls`: their names, with commas."""
+    delay = "-e", f"trace={calls}", "-e", f"inject={calls}:delay_exit={milliseconds * 1000}"
+    with spawn(["strace", "-f", "-o", os.devnull, *delay, "-p", str(pid)], stderr=subprocess.PIPE) as strace:
+        try:
+            if b"attached" not in (line := strace.stderr.readline()):
+                raise Skip(f"a brick can't be traced: {line.decode().strip()}")
+            yield
+        finally:
+            strace.terminate()
 
 
 class Gluster:

@@ -1,0 +1,190 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* Keeps the lookups of a shard apart from its creation on a dispersed volume. make-translator links this file
+ * into our translator.
+ *
+ * Each request for a new shard looks the shard up, and offers a random GFID. A brick that has created the
+ * shard, but not yet set its GFID, takes the offer: posix_gfid_heal() tells a fresh file by an attribute that
+ * is set even later. That brick then misses all writes to the shard. The replicate translator withholds the
+ * offer, and the disperse translator doesn't. */
+
+#include <dlfcn.h>
+#include <pthread.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include <glusterfs/call-stub.h>
+#include <glusterfs/hashfn.h>
+#include <glusterfs/xlator.h>
+
+/* One request can look up thousands of shards at once. */
+#define QUEUES 1024
+
+/* A lookup or mknod that waits or is in flight, with the callback and the cookie of its frame. */
+struct call {
+    struct call *next;
+    /* NULL once the call is in flight. */
+    call_stub_t *stub;
+    xlator_t *set;
+    gf_boolean_t creates;
+    ret_fn_t callback;
+    void *cookie;
+    char name[];
+};
+
+/* The calls of Gluster's translator cluster/disperse. */
+static fop_lookup_t send_lookup;
+static fop_mknod_t send_mknod;
+
+static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+/* By the hash of the name, each in the order of arrival. */
+static struct call *queues[QUEUES];
+
+static struct call **queue_of(const char *name)
+{
+    return &queues[SuperFastHash(name, strlen(name)) % QUEUES];
+}
+
+static gf_boolean_t must_wait(const struct call *earlier, const struct call *call)
+{
+    for (; earlier != call; earlier = earlier->next) {
+        if ((earlier->creates || call->creates) && earlier->set == call->set &&
+            strcmp(earlier->name, call->name) == 0) {
+            return _gf_true;
+        }
+    }
+    return _gf_false;
+}
+
+/* Takes the stub of the first call that may be sent, if there is one. */
+static call_stub_t *take_ready(struct call **queue)
+{
+    call_stub_t *stub = NULL;
+
+    pthread_mutex_lock(&lock);
+    for (struct call *call = *queue; call && !stub; call = call->next) {
+        if (call->stub && !must_wait(*queue, call)) {
+            stub = call->stub;
+            call->stub = NULL;
+        }
+    }
+    pthread_mutex_unlock(&lock);
+    return stub;
+}
+
+static void send_ready(struct call **queue)
+{
+    call_stub_t *stub;
+
+    while ((stub = take_ready(queue))) {
+        call_resume(stub);
+    }
+}
+
+/* Takes over `stub`, and makes its frame unwind to `ended`. Returns false if memory is short. */
+static gf_boolean_t begin(call_stub_t *stub, xlator_t *set, const char *name, ret_fn_t ended)
+{
+    struct call *call = stub ? malloc(sizeof(*call) + strlen(name) + 1) : NULL;
+    struct call **queue = queue_of(name), **last = queue;
+
+    if (!call) {
+        if (stub) {
+            call_stub_destroy(stub);
+        }
+        return _gf_false;
+    }
+    *call = (struct call){ .stub = stub,
+                           .set = set,
+                           .creates = stub->fop == GF_FOP_MKNOD,
+                           .callback = stub->frame->ret,
+                           .cookie = stub->frame->cookie };
+    strcpy(call->name, name);
+    stub->frame->ret = ended;
+    stub->frame->cookie = call;
+    pthread_mutex_lock(&lock);
+    while (*last) {
+        last = &(*last)->next;
+    }
+    *last = call;
+    pthread_mutex_unlock(&lock);
+    send_ready(queue);
+    return _gf_true;
+}
+
+/* Frees the call in `*cookie`, and sends those that have waited for it. Returns the frame's own callback, and
+ * its cookie in `*cookie`. */
+static ret_fn_t end(void **cookie)
+{
+    struct call *call = *cookie, **queue = queue_of(call->name), **link = queue;
+    ret_fn_t callback = call->callback;
+
+    *cookie = call->cookie;
+    pthread_mutex_lock(&lock);
+    while (*link != call) {
+        link = &(*link)->next;
+    }
+    *link = call->next;
+    pthread_mutex_unlock(&lock);
+    free(call);
+    send_ready(queue);
+    return callback;
+}
+
+static int32_t looked_up(call_frame_t *parent, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
+                         inode_t *inode, struct iatt *stat, dict_t *xdata, struct iatt *directory)
+{
+    fop_lookup_cbk_t callback = (fop_lookup_cbk_t)end(&cookie);
+
+    return callback(parent, cookie, this, op_ret, op_errno, inode, stat, xdata, directory);
+}
+
+static int32_t lookup(call_frame_t *frame, xlator_t *this, loc_t *loc, dict_t *xdata)
+{
+    /* A lookup by GFID offers none. */
+    if (!loc->name) {
+        return send_lookup(frame, this, loc, xdata);
+    }
+    if (!begin(fop_lookup_stub(frame, send_lookup, loc, xdata), this, loc->name, (ret_fn_t)looked_up)) {
+        STACK_UNWIND_STRICT(lookup, frame, -1, ENOMEM, NULL, NULL, NULL, NULL);
+    }
+    return 0;
+}
+
+static int32_t created(call_frame_t *parent, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
+                       inode_t *inode, struct iatt *stat, struct iatt *before, struct iatt *after,
+                       dict_t *xdata)
+{
+    fop_mknod_cbk_t callback = (fop_mknod_cbk_t)end(&cookie);
+
+    return callback(parent, cookie, this, op_ret, op_errno, inode, stat, before, after, xdata);
+}
+
+static int32_t create(call_frame_t *frame, xlator_t *this, loc_t *loc, mode_t mode, dev_t device,
+                      mode_t umask, dict_t *xdata)
+{
+    if (!loc->name) {
+        return send_mknod(frame, this, loc, mode, device, umask, xdata);
+    }
+    if (!begin(fop_mknod_stub(frame, send_mknod, loc, mode, device, umask, xdata), this, loc->name,
+               (ret_fn_t)created)) {
+        STACK_UNWIND_STRICT(mknod, frame, -1, ENOMEM, NULL, NULL, NULL, NULL, NULL);
+    }
+    return 0;
+}
+
+/* DIVERGES: concurrent first requests for a shard reach all bricks. With the C driver a brick may miss them,
+ * and the shard has no redundancy until a heal.
+ * Test: `write_during_the_creation_of_its_shard_reaches_all_bricks`. */
+void qbr_hook_dispersed_sets(void)
+{
+    /* The handle stays open, so libglusterfs gets the same object. Without it no dispersed volume opens. */
+    void *disperse = dlopen(TRANSLATORS "/cluster/disperse.so", RTLD_NOW);
+    xlator_api_t *api = disperse ? dlsym(disperse, "xlator_api") : NULL;
+
+    if (api) {
+        send_lookup = api->fops->lookup;
+        send_mknod = api->fops->mknod;
+        __atomic_store_n(&api->fops->lookup, lookup, __ATOMIC_RELEASE);
+        __atomic_store_n(&api->fops->mknod, create, __ATOMIC_RELEASE);
+    }
+}
