@@ -72,13 +72,22 @@ static call_stub_t *take_ready(struct call **queue)
     return stub;
 }
 
+/* In an outage each call ends inside call_resume(). The outermost loop then sends the next call, as a long
+ * queue would overflow the stack. */
 static void send_ready(struct call **queue)
 {
+    static __thread struct call **sending;
+    struct call **outer = sending;
     call_stub_t *stub;
 
+    if (queue == outer) {
+        return;
+    }
+    sending = queue;
     while ((stub = take_ready(queue))) {
         call_resume(stub);
     }
+    sending = outer;
 }
 
 /* Takes over `stub`, and makes its frame unwind to `ended`. Returns false if memory is short. */
