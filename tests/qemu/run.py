@@ -15,8 +15,9 @@ programs with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (progr
 Drivers: gluster, quorum, rbd, replication; default: all. --topic: the tests of DRIVER/test_NAME.py. --core:
 the tests of `make check`. --own: the tests that no other cell runs. --part: only the tests of
 DRIVER/test_software.py, only the other tests that are marked `alone`, or only the rest. Runs that differ in
-cell, driver or these three options have their own servers, and can run side by side. --servers: the Debian
-tree of the servers (bookworm, trixie or trixie-forky); default: that of the programs, or of this machine.
+cell, driver, first topic or these three options have their own servers, and can run side by side. --servers:
+the Debian tree of the servers (bookworm, trixie or trixie-forky); default: that of the programs, or of this
+machine.
 
 Root runs the tests in a network namespace of their own. Servers that --keep leaves stay in that namespace:
 `nsenter --target PID --net` enters it.
@@ -194,6 +195,7 @@ def main():
                 args.part,
                 args.core and "core",
                 args.own and "own",
+                args.topic and os.path.basename(args.topic[0]),
             ),
         )
     )
