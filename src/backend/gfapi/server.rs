@@ -81,8 +81,8 @@ impl Server {
 fn uncut(address: &CStr) -> CString {
     // libgfapi has no call that tells its version, and this function is new in Gluster 11.
     // SAFETY: the name is a C string, and the result is only compared.
-    let is_cut = !unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"glfs_openat".as_ptr()) }.is_null();
-    if is_cut && address.to_bytes().contains(&b':') {
+    let is_cut = || !unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"glfs_openat".as_ptr()) }.is_null();
+    if address.to_bytes().contains(&b':') && is_cut() {
         return CString::new([address.to_bytes(), b":"].concat()).unwrap_or_default();
     }
     address.to_owned()
