@@ -1,7 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Asks the bricks for two things that libgfapi has no argument for. make-translator links this file into our
- * translator, which only the driver's process loads. It applies to volumes of any type. */
+/* Asks the bricks for two things that libgfapi has no argument for, and reports new graphs. make-translator
+ * links this file into our translator, which only the driver's process loads. It applies to volumes of any
+ * type. */
 
 #include <dlfcn.h>
 #include <stdlib.h>
@@ -14,7 +15,9 @@ void qbr_hook_dispersed_sets(void);
 /* The calls of Gluster's translator protocol/client, which sends requests to one brick. */
 static fop_writev_t send_write;
 static fop_zerofill_t send_zerofill;
+static event_notify_fn_t notify_client;
 static void (*report_other_client)(uint64_t inode_number);
+static void (*report_new_graph)(uint64_t fs);
 
 /* A copy of `xdata` with one more key; the replicas of a request share `xdata`. */
 static dict_t *with_key(dict_t *xdata, char *key)
@@ -101,13 +104,44 @@ static int32_t writev_counting(call_frame_t *frame, xlator_t *this, fd_t *fd, st
     return 0;
 }
 
+/* At this event the translator begins to connect to its brick. Its graph is already the newest. */
+static int32_t notify_reporting(xlator_t *this, int32_t event, void *data, ...)
+{
+    xlator_t *api = this->ctx->root;
+
+    if (event == GF_EVENT_PARENT_UP && api) {
+        report_new_graph((uintptr_t)api->private);
+    }
+    return notify_client(this, event, data);
+}
+
+static xlator_api_t *client_api(void)
+{
+    /* The handle stays open, so libglusterfs gets the same object. */
+    void *client = dlopen(TRANSLATORS "/protocol/client.so", RTLD_NOW);
+
+    return client ? dlsym(client, "xlator_api") : NULL;
+}
+
+/* As qbr_hook_clients(). `report` gets the address of a glfs_t, before a new graph of it is connected. */
+int qbr_hook_graphs(void (*report)(uint64_t fs))
+{
+    xlator_api_t *api = client_api();
+
+    if (!api) {
+        return 0;
+    }
+    report_new_graph = report;
+    notify_client = api->notify;
+    __atomic_store_n(&api->notify, notify_reporting, __ATOMIC_RELEASE);
+    return 1;
+}
+
 /* Hooks all clients of the process; call it once. `report` is called on Gluster's threads, for each write to
  * a file that another client has open. Returns whether the hooks are in place. */
 int qbr_hook_clients(void (*report)(uint64_t inode_number))
 {
-    /* The handle stays open, so libglusterfs gets the same object. */
-    void *client = dlopen(TRANSLATORS "/protocol/client.so", RTLD_NOW);
-    xlator_api_t *api = client ? dlsym(client, "xlator_api") : NULL;
+    xlator_api_t *api = client_api();
 
     if (!api) {
         return 0;

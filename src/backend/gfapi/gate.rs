@@ -10,14 +10,20 @@
 //!   crashes.
 //! - A write that is in flight can be acknowledged by the old graph, which is then shut down.
 //!
-//! The client shows the new volfile before the new graph is connected. So each call first compares the
-//! volfile. From a change until the switch, all calls are synchronous, and take turns.
+//! So each call first looks for a change. From a change until the switch, all calls are synchronous, and take
+//! turns.
+//!
+//! The client starts a graph first, and shows its volfile afterwards. On a busy host the graph may be
+//! connected by then. So a hook of our translator reports each start, too.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use super::error::Error;
 use super::graph::Graph;
 use super::meta::Meta;
+use crate::errno::Errno;
 use crate::host::{Condvar, Mutex};
 
 /// The longest wait for a turn. The call in flight may need another call to end (see `watch.rs`). A call to a
@@ -39,6 +45,19 @@ struct Submitted {
 
 static SUBMITTED: Mutex<Submitted> = Mutex::new(Submitted { calls: Vec::new(), waiters: 0 });
 static COMPLETED: Condvar = Condvar::new();
+
+/// The clients that have started a graph which their gate doesn't know of, by [`Meta::id`].
+static STARTED: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
+
+/// Records that a client is about to connect a new graph. Runs on the library's threads.
+pub(super) extern "C" fn report_new_graph(client: u64) {
+    STARTED.lock().insert(client);
+}
+
+/// Whether the client has reported a graph since the last call of this function.
+pub(super) fn take_new_graph(meta: Meta) -> bool {
+    STARTED.lock().remove(&meta.id())
+}
 
 /// The way into one client. Any thread.
 #[derive(Debug)]
@@ -79,11 +98,22 @@ impl Gate {
         Self { state: Mutex::default(), turn_ended: Condvar::new() }
     }
 
-    /// Records the first graph of a client that has just connected.
-    pub(super) fn open(&self, meta: Meta) {
-        let mut volfile = Vec::new();
+    /// Records the first graph of a client that has just connected. Waits for the volfile, without which the
+    /// volume would seem to have no shards, replicas or times.
+    pub(super) fn open(&self, meta: Meta) -> Result<(), Error> {
+        let (mut volfile, began) = (Vec::new(), Instant::now());
         meta.copy_volfile(&mut volfile);
+        while volfile.is_empty() {
+            if began.elapsed() >= PATIENCE {
+                return Err(Error { op: "glfs_get_volfile", errno: Errno::ETIMEDOUT });
+            }
+            #[expect(clippy::disallowed_methods, reason = "the library tells nobody when it has done")]
+            std::thread::sleep(Duration::from_millis(1));
+            meta.copy_volfile(&mut volfile);
+        }
+        take_new_graph(meta);
         self.settle(Graph::new(meta.newest_graph().unwrap_or_default(), &volfile), volfile);
+        Ok(())
     }
 
     /// The graph that the client is known to use.
@@ -101,7 +131,7 @@ impl Gate {
         let mut state = self.state.lock();
         if !state.is_changing {
             meta.copy_volfile(&mut state.newest_volfile);
-            state.is_changing = state.newest_volfile != state.volfile;
+            state.is_changing = take_new_graph(meta) || state.newest_volfile != state.volfile;
         }
         state
     }
@@ -168,7 +198,8 @@ impl Gate {
 
     /// Ends the change if the client uses its newest graph. A change of options needs no new graph.
     fn look_for_switch(&self, meta: Meta) {
-        // The volfile comes first: the client shows a volfile only after it has built the graph.
+        // The volfile comes first: the client shows a volfile only after it has built the graph. If the
+        // volfile is late, the graph has the previous description until the next look.
         let mut volfile = Vec::new();
         meta.copy_volfile(&mut volfile);
         let Ok(name) = meta.newest_graph() else { return };

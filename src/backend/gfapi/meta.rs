@@ -24,6 +24,11 @@ impl Meta {
         Self(fs)
     }
 
+    /// The address of the client, by which the translator's hooks name it.
+    pub(super) fn id(self) -> u64 {
+        u64::try_from(self.0.addr().get()).unwrap_or_default()
+    }
+
     /// Fills `text` with the newest volfile that the client has received. Never switches the graph.
     pub(super) fn copy_volfile(self, text: &mut Vec<u8>) {
         loop {

@@ -8,8 +8,8 @@
 //! internal structures, so the file's name has the library's build ID.
 //!
 //! The file also has hooks for volumes of any type (`client-hooks.c`). They let concurrent zerofills share a
-//! descriptor, and report the other clients of a file that is written. On a dispersed volume they keep the
-//! lookups of a shard apart from its creation (`disperse-hooks.c`).
+//! descriptor, and report new graphs and the other clients of a file that is written. On a dispersed volume
+//! they keep the lookups of a shard apart from its creation (`disperse-hooks.c`).
 
 use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::gate::report_new_graph;
 use super::state::report_other_client;
 use crate::host::Mutex;
 
@@ -72,7 +73,9 @@ fn open(path: PathBuf) -> Result<(), String> {
     let translator = unsafe { libc::dlopen(path.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
     if !translator.is_null() {
         // SAFETY: the handle is new, and is never closed.
-        HAS_HOOKS.store(unsafe { hook_clients(translator) }, Ordering::Release);
+        let hook = |name, report| unsafe { hook(translator, name, report) };
+        hook(c"qbr_hook_graphs", report_new_graph);
+        HAS_HOOKS.store(hook(c"qbr_hook_clients", report_other_client), Ordering::Release);
         return Ok(());
     }
     // SAFETY: the call has no preconditions.
@@ -81,19 +84,19 @@ fn open(path: PathBuf) -> Result<(), String> {
     Err(unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned())
 }
 
-/// Returns whether the hooks are in place.
+/// Calls the function `name` of `client-hooks.c`. Returns whether its hooks are in place.
 ///
 /// # Safety
-/// `translator` is a handle of `dlopen`, which stays open, and is passed only once.
-unsafe fn hook_clients(translator: *mut c_void) -> bool {
+/// `translator` is a handle of `dlopen`, which stays open. Each name is passed only once.
+unsafe fn hook(translator: *mut c_void, name: &CStr, report: extern "C" fn(u64)) -> bool {
     type Hook = unsafe extern "C" fn(extern "C" fn(u64)) -> c_int;
     // SAFETY: the caller's promise; the name is a C string.
-    let symbol = unsafe { libc::dlsym(translator, c"qbr_hook_clients".as_ptr()) };
+    let symbol = unsafe { libc::dlsym(translator, name.as_ptr()) };
     #[expect(clippy::disallowed_methods, reason = "no cast leads to a pointer to a function")]
     // SAFETY: `client-hooks.c` defines the function with that type, and null becomes `None`.
     let hook = unsafe { std::mem::transmute::<*mut c_void, Option<Hook>>(symbol) };
     // SAFETY: it is called once. The callback stays valid, as QEMU never unloads a module.
-    hook.is_some_and(|hook| unsafe { hook(report_other_client) } != 0)
+    hook.is_some_and(|hook| unsafe { hook(report) } != 0)
 }
 
 /// The program, or one of its shared objects.

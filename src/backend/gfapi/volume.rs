@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::error::Error;
 use super::frames;
-use super::gate::Gate;
+use super::gate::{Gate, take_new_graph};
 use super::graph::Graph;
 use super::meta::Meta;
 use super::server::{Family, Server};
@@ -170,8 +170,7 @@ impl Volume {
             let errno = Errno::last_or(Errno::EINVAL);
             return Err(Error { op: "glfs_init", errno });
         }
-        self.gate.open(self.meta());
-        Ok(())
+        self.gate.open(self.meta())
     }
 
     fn meta(&self) -> Meta {
@@ -312,6 +311,7 @@ impl Volume {
 
     /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.
     pub(super) fn fini(self) {
+        take_new_graph(self.meta());
         // During `glfs_fini` the client would log the disconnection of its bricks as an error. The log level
         // applies only to this client.
         // SAFETY: `fs` is valid (type invariant).

@@ -12,22 +12,29 @@ from lib.virtio import FLUSH, READ, WRITE, Disk, QueueGuest, Request
 
 from .test_outage import call
 from .test_reboots import SIZE, Volume
+from .test_returns import with_late_volfiles
 
 # A tenth of the reads take 300 ms on the brick.
 SLOW_READS = {"debug.delay-gen": "posix", "delay-gen.enable": "read", "delay-gen.delay-duration": "300000"}
 
 
 def changes(t, volume):
-    """Yields commands that each give the clients a new graph."""
+    """Yields commands that each give the clients one or more new graphs."""
     first = Path(t.gluster.bricks(volume.name)[0])
     old, new, *added = (f"private-brick:{first.with_name(str(number))}" for number in (0, 9, 3, 4, 5))
     yield "replace-brick", volume.name, old, new, "commit", "force"
     yield "add-brick", volume.name, *added, "force"
+    yield from toggles(volume)
+
+
+def toggles(volume):
+    """Yields commands that each give the clients one new graph."""
     for number in range(int(os.environ.get("QBR_CHANGES", "6")) - 2):
         yield "set", volume.name, "performance.open-behind", ("off", "on")[number % 2]
 
 
-def survive_changes(t, options):
+def survive_changes(t, options, is_late=False):
+    cell = with_late_volfiles(t) if is_late else t.cell
     log = Path(t.path("client.log"))
 
     def switches():
@@ -37,8 +44,11 @@ def survive_changes(t, options):
         before = switches()
         t.gluster.cli("volume", *change)
         wait_for(lambda: switches() > before or daemon.process.poll(), 90, "the switch", LONG_PAUSE)
+        if is_late:
+            # A volfile that showed during the next change would warn the driver in time.
+            wait_for(lambda: daemon.output().count("late volfile") >= switches(), 30, "the volfile")
 
-    with Volume(t, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
+    with Volume(t, "replica3") as volume, Daemon(cell, t.work) as daemon:
         t.gluster.cli("volume", "set", volume.name, *(word for pair in options.items() for word in pair))
         t.gluster.cli("volume", "stop", volume.name, "force")
         t.gluster.volume(volume.name, "replica3")
@@ -47,7 +57,7 @@ def survive_changes(t, options):
         model = Model(SIZE, os.environ.get("QBR_SEED", "1"))
         with Client(t.work, daemon.export()) as client:
             with Load(model, client, depth=16):
-                for change in changes(t, volume):
+                for change in toggles(volume) if is_late else changes(t, volume):
                     switch(change)
             client.flush()
             model.check_all(client)
@@ -58,6 +68,11 @@ def survive_changes(t, options):
 @test(alone=True)
 def busy_guest_survives_changes_of_its_volume(t):
     survive_changes(t, SLOW_READS)
+
+
+@test(alone=True)
+def busy_guest_survives_graphs_that_connect_before_their_volfiles_show(t):
+    survive_changes(t, SLOW_READS | {"delay-gen.delay-percentage": "100"}, is_late=True)
 
 
 @test(alone=True)

@@ -13,13 +13,14 @@ from lib.qmp import Daemon
 from lib.virtio import FLUSH, WRITE, Disk, QueueGuest, Request
 
 from .test_outage import call
+from .test_returns import with_late_volfiles
 from .test_writes import PIECE, small_volume
 
 
 @contextlib.contextmanager
-def failed_flush(t):
+def failed_flush(t, cell):
     """A flush has failed on a full volume, which has space again."""
-    with small_volume(t) as (small, filler), QueueGuest(t.cell, t.work, 0) as guest:
+    with small_volume(t) as (small, filler), QueueGuest(cell, t.work, 0) as guest:
         t.img("create", "-q", "-f", "raw", small.url("tiny", t.image()), "8M")
         guest.add({"driver": "raw", "node-name": "g", "file": small.node("tiny", t.image(), "file")})
         disk = Disk(guest, 0, "g", 1, 8, (), {"write-cache": "on", "werror": "report"})
@@ -44,13 +45,19 @@ def failed_flush(t):
 
 @test(alone=True)
 def guest_continues_after_its_copies_have_met_a_full_volume(t):
-    with failed_flush(t) as (_, guest, disk):
+    with failed_flush(t, t.cell) as (_, guest, disk):
+        check(call(disk, Request(FLUSH, 0, 512))[0] == 0, guest.output())
+
+
+@test(alone=True)
+def guest_continues_if_its_client_has_connected_before_the_volfile_showed(t):
+    with failed_flush(t, with_late_volfiles(t)) as (_, guest, disk):
         check(call(disk, Request(FLUSH, 0, 512))[0] == 0, guest.output())
 
 
 @test(alone=True)
 def copies_that_have_met_a_full_volume_do_not_overwrite_a_successor(t):
-    with failed_flush(t) as (small, guest, _), Daemon(t.stock, t.work) as other:
+    with failed_flush(t, t.cell) as (small, guest, _), Daemon(t.stock, t.work) as other:
         other.add(small.node("tiny", t.image()))
         with Client(t.work, other.export()) as client:
             client.write(0, b"o" * PIECE)

@@ -141,9 +141,9 @@ def counter(path, name):
     return struct.unpack_from(">I", os.getxattr(path, name))[0] if name in os.listxattr(path) else 0
 
 
-def preloading(t, cell, name, setting):
+def preloading(t, cell, name, *settings):
     library = Tree.get(t.stock.suite).library(name)
-    return cell.behind("env", f"LD_PRELOAD={library} {cell.loader() or ''}", setting)
+    return cell.behind("env", f"LD_PRELOAD={library} {cell.loader() or ''}", *settings)
 
 
 def far_away(round_trip_us, t, cell):
@@ -152,6 +152,10 @@ def far_away(round_trip_us, t, cell):
 
 def can_be_cut_off(t, cell):
     return preloading(t, cell, "unreachable", f"UNREACHABLE={t.path(CUT_OFF)}")
+
+
+def with_late_volfiles(t):
+    return preloading(t, t.cell, "late-volfile")
 
 
 def nearby(_, cell):
