@@ -109,7 +109,7 @@ static int32_t notify_reporting(xlator_t *this, int32_t event, void *data, ...)
 {
     xlator_t *api = this->ctx->root;
 
-    if (event == GF_EVENT_PARENT_UP && api) {
+    if (event == GF_EVENT_PARENT_UP && this->graph->id > 0 && api) {
         report_new_graph((uintptr_t)api->private);
     }
     return notify_client(this, event, data);
@@ -123,7 +123,8 @@ static xlator_api_t *client_api(void)
     return client ? dlsym(client, "xlator_api") : NULL;
 }
 
-/* As qbr_hook_clients(). `report` gets the address of a glfs_t, before a new graph of it is connected. */
+/* As qbr_hook_clients(). `report` gets the address of a glfs_t, before a graph other than its first is
+ * connected. */
 int qbr_hook_graphs(void (*report)(uint64_t fs))
 {
     xlator_api_t *api = client_api();

@@ -49,7 +49,7 @@ static COMPLETED: Condvar = Condvar::new();
 /// The clients that have started a graph which their gate doesn't know of, by [`Meta::id`].
 static STARTED: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
 
-/// Records that a client is about to connect a new graph. Runs on the library's threads.
+/// Records that a client is about to connect a graph other than its first. Runs on the library's threads.
 pub(super) extern "C" fn report_new_graph(client: u64) {
     STARTED.lock().insert(client);
 }
@@ -111,8 +111,10 @@ impl Gate {
             std::thread::sleep(Duration::from_millis(1));
             meta.copy_volfile(&mut volfile);
         }
-        take_new_graph(meta);
-        self.settle(Graph::new(meta.newest_graph().unwrap_or_default(), &volfile), volfile);
+        // If a second graph has started, the name is not that of the graph in use. Without a name, calls take
+        // turns until the switch, and no brick counts as connected.
+        let name = meta.newest_graph().ok().filter(|_| !STARTED.lock().contains(&meta.id()));
+        self.settle(Graph::new(name.unwrap_or_default(), &volfile), volfile);
         Ok(())
     }
 

@@ -7,14 +7,14 @@ const DEFAULT_SHARD_SIZE: i64 = 64 << 20;
 const MIN_SHARD_SIZE: i64 = 4 << 20;
 
 /// One graph of a client.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Graph {
     /// The name of its directory in `/.meta/graphs`.
     pub(super) name: String,
     translators: Vec<Translator>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Translator {
     name: String,
     kind: String,

@@ -76,10 +76,15 @@ impl LastLook {
             .bricks()
             .filter_map(|brick| Some((brick.to_owned(), session(meta, &graph, brick)?)))
             .collect();
+        self.record(graph, names, began)
+    }
+
+    fn record(&self, graph: Arc<Graph>, names: BTreeMap<String, String>, began: Instant) -> Arc<Sessions> {
         let mut last = self.0.lock();
         let sessions = match &*last {
             Some((old, time)) if *time > began => return Arc::clone(old),
-            Some((old, _)) if old.graph.name == graph.name && old.names == names => Arc::clone(old),
+            // A late volfile changes the description of a graph, but not its name.
+            Some((old, _)) if old.graph == graph && old.names == names => Arc::clone(old),
             Some((old, _)) => Arc::new(Sessions::new(old.number.saturating_add(1), graph, names)),
             None => Arc::new(Sessions::new(0, graph, names)),
         };
@@ -121,6 +126,18 @@ mod tests {
         for (before, now) in [("aaa", "bbb"), ("aaa", "ab-"), ("aaa", "b--"), ("aa-", "abb")] {
             assert!(sessions(now).follows_outage(&sessions(before)), "{before} {now}");
         }
+    }
+
+    #[test]
+    fn removed_brick_is_not_down_once_the_volfile_shows() {
+        let last = LastLook::default();
+        let is_set_down = |bricks: &[&str]| {
+            let volfile: Vec<_> =
+                bricks.iter().map(|name| format!("volume {name}\ntype protocol/client\n")).collect();
+            let graph = Arc::new(Graph::new(String::new(), volfile.concat().as_bytes()));
+            last.record(graph, [("0".to_owned(), "a".to_owned())].into(), Instant::now()).is_set_down
+        };
+        assert_eq!([is_set_down(&["0", "1"]), is_set_down(&["0"])], [true, false]);
     }
 
     #[test]

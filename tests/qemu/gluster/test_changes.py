@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A volume changes under a busy guest, so the client switches to a new graph."""
 
+import contextlib
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
@@ -12,10 +14,11 @@ from lib.virtio import FLUSH, READ, WRITE, Disk, QueueGuest, Request
 
 from .test_outage import call
 from .test_reboots import SIZE, Volume
-from .test_returns import with_late_volfiles
+from .test_returns import preloading, with_late_volfiles
 
 # A tenth of the reads take 300 ms on the brick.
 SLOW_READS = {"debug.delay-gen": "posix", "delay-gen.enable": "read", "delay-gen.delay-duration": "300000"}
+ALL_READS_SLOW = SLOW_READS | {"delay-gen.delay-percentage": "100"}
 
 
 def changes(t, volume):
@@ -31,6 +34,27 @@ def toggles(volume):
     """Yields commands that each give the clients one new graph."""
     for number in range(int(os.environ.get("QBR_CHANGES", "6")) - 2):
         yield "set", volume.name, "performance.open-behind", ("off", "on")[number % 2]
+
+
+def create(t, volume, kind, options):
+    """The image, on a volume whose bricks have started with these options."""
+    t.gluster.cli("volume", "set", volume.name, *(word for pair in options.items() for word in pair))
+    t.gluster.cli("volume", "stop", volume.name, "force")
+    t.gluster.volume(volume.name, kind)
+    volume.create()
+
+
+@contextlib.contextmanager
+def busy_guest(t, daemon):
+    """Requests during the block. Then the image is checked, and the daemon quits."""
+    model = Model(SIZE, os.environ.get("QBR_SEED", "1"))
+    with Client(t.work, daemon.export()) as client:
+        with Load(model, client, depth=16):
+            yield
+        client.flush()
+        model.check_all(client)
+    t.note(f"requests: {model.counts}")
+    check(daemon.quit(90) == 0, daemon.output())
 
 
 def survive_changes(t, options, is_late=False):
@@ -49,20 +73,12 @@ def survive_changes(t, options, is_late=False):
             wait_for(lambda: daemon.output().count("late volfile") >= switches(), 30, "the volfile")
 
     with Volume(t, "replica3") as volume, Daemon(cell, t.work) as daemon:
-        t.gluster.cli("volume", "set", volume.name, *(word for pair in options.items() for word in pair))
-        t.gluster.cli("volume", "stop", volume.name, "force")
-        t.gluster.volume(volume.name, "replica3")
-        volume.create()
+        create(t, volume, "replica3", options)
         daemon.add(volume.node() | {"debug": 7, "logfile": str(log)})
-        model = Model(SIZE, os.environ.get("QBR_SEED", "1"))
-        with Client(t.work, daemon.export()) as client:
-            with Load(model, client, depth=16):
-                for change in toggles(volume) if is_late else changes(t, volume):
-                    switch(change)
-            client.flush()
-            model.check_all(client)
-        t.note(f"{switches() - 1} switches; requests: {model.counts}")
-        check(daemon.quit(90) == 0, daemon.output())
+        with busy_guest(t, daemon):
+            for change in toggles(volume) if is_late else changes(t, volume):
+                switch(change)
+        t.note(f"{switches() - 1} switches")
 
 
 @test(alone=True)
@@ -72,7 +88,29 @@ def busy_guest_survives_changes_of_its_volume(t):
 
 @test(alone=True)
 def busy_guest_survives_graphs_that_connect_before_their_volfiles_show(t):
-    survive_changes(t, SLOW_READS | {"delay-gen.delay-percentage": "100"}, is_late=True)
+    survive_changes(t, ALL_READS_SLOW, is_late=True)
+
+
+@test(alone=True)
+def busy_guest_survives_a_graph_that_has_started_during_the_open(t):
+    log, held, cut_off = (Path(t.path(name)) for name in ("client.log", "held", "cut-off"))
+    cell = preloading(t, t.cell, "held-init unreachable", f"HELD_INIT={held}", f"UNREACHABLE={cut_off}")
+
+    def wait_for_second(text):
+        wait_for(lambda: log.read_text(errors="replace").count(text) >= 2, 60, text, LONG_PAUSE)
+
+    with ThreadPoolExecutor() as pool, Volume(t, "plain") as volume, Daemon(cell, t.work) as daemon:
+        create(t, volume, "plain", ALL_READS_SLOW)
+        added = pool.submit(daemon.add, volume.node() | {"debug": 7, "logfile": str(log)})
+        wait_for(held.exists, 60, "the connection")
+        cut_off.touch()
+        t.gluster.cli("volume", *next(toggles(volume)))
+        wait_for_second("parent translators are ready")
+        held.unlink()
+        added.result()
+        with busy_guest(t, daemon):
+            cut_off.unlink()
+            wait_for_second("switched to graph")
 
 
 @test(alone=True)

@@ -141,9 +141,9 @@ def counter(path, name):
     return struct.unpack_from(">I", os.getxattr(path, name))[0] if name in os.listxattr(path) else 0
 
 
-def preloading(t, cell, name, *settings):
-    library = Tree.get(t.stock.suite).library(name)
-    return cell.behind("env", f"LD_PRELOAD={library} {cell.loader() or ''}", *settings)
+def preloading(t, cell, names, *settings):
+    libraries = " ".join(map(Tree.get(t.stock.suite).library, names.split()))
+    return cell.behind("env", f"LD_PRELOAD={libraries} {cell.loader() or ''}", *settings)
 
 
 def far_away(round_trip_us, t, cell):
