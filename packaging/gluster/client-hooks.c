@@ -15,6 +15,7 @@ void qbr_hook_dispersed_sets(void);
 /* The calls of Gluster's translator protocol/client, which sends requests to one brick. */
 static fop_writev_t send_write;
 static fop_zerofill_t send_zerofill;
+static int32_t (*init_client)(xlator_t *this);
 static event_notify_fn_t notify_client;
 static void (*report_other_client)(uint64_t inode_number);
 static void (*report_new_graph)(uint64_t fs);
@@ -104,13 +105,27 @@ static int32_t writev_counting(call_frame_t *frame, xlator_t *this, fd_t *fd, st
     return 0;
 }
 
-/* At this event the translator begins to connect to its brick. Its graph is already the newest. */
-static int32_t notify_reporting(xlator_t *this, int32_t event, void *data, ...)
+static void report_graph_of(xlator_t *this)
 {
     xlator_t *api = this->ctx->root;
 
-    if (event == GF_EVENT_PARENT_UP && this->graph->id > 0 && api) {
+    if (this->graph->id > 0 && api) {
         report_new_graph((uintptr_t)api->private);
+    }
+}
+
+/* The graph is not yet the newest. So without a report, the newest graph is the client's first. */
+static int32_t init_reporting(xlator_t *this)
+{
+    report_graph_of(this);
+    return init_client(this);
+}
+
+/* At this event the translator begins to connect to its brick. Its graph is already the newest. */
+static int32_t notify_reporting(xlator_t *this, int32_t event, void *data, ...)
+{
+    if (event == GF_EVENT_PARENT_UP) {
+        report_graph_of(this);
     }
     return notify_client(this, event, data);
 }
@@ -123,8 +138,8 @@ static xlator_api_t *client_api(void)
     return client ? dlsym(client, "xlator_api") : NULL;
 }
 
-/* As qbr_hook_clients(). `report` gets the address of a glfs_t, before a graph other than its first is
- * connected. */
+/* As qbr_hook_clients(). `report` gets the address of a glfs_t, before a graph other than its first
+ * becomes the newest, and again before that graph is connected. */
 int qbr_hook_graphs(void (*report)(uint64_t fs))
 {
     xlator_api_t *api = client_api();
@@ -133,7 +148,9 @@ int qbr_hook_graphs(void (*report)(uint64_t fs))
         return 0;
     }
     report_new_graph = report;
+    init_client = api->init;
     notify_client = api->notify;
+    __atomic_store_n(&api->init, init_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->notify, notify_reporting, __ATOMIC_RELEASE);
     return 1;
 }

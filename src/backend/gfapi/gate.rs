@@ -27,7 +27,7 @@ use crate::errno::Errno;
 use crate::host::{Condvar, Mutex};
 
 /// The longest wait for a turn. The call in flight may need another call to end (see `watch.rs`). A call to a
-/// silent brick ends earlier, after `network.ping-timeout`.
+/// silent brick ends earlier, after `network.ping-timeout`. It also limits the wait for the first volfile.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The time for the library to release its descriptor, which it does after the callback has returned.

@@ -14,11 +14,13 @@ from lib.virtio import FLUSH, READ, WRITE, Disk, QueueGuest, Request
 
 from .test_outage import call
 from .test_reboots import SIZE, Volume
-from .test_returns import preloading, with_late_volfiles
+from .test_returns import CUT_OFF, preloading, with_late_volfiles
 
 # A tenth of the reads take 300 ms on the brick.
 SLOW_READS = {"debug.delay-gen": "posix", "delay-gen.enable": "read", "delay-gen.delay-duration": "300000"}
 ALL_READS_SLOW = SLOW_READS | {"delay-gen.delay-percentage": "100"}
+# Of reads, writes, zeroes, trims and flushes. A crash needs asynchronous calls in flight at the switch.
+MOSTLY_READS = 20, 1, 0, 0, 0
 
 
 def changes(t, volume):
@@ -45,9 +47,10 @@ def create(t, volume, kind, options):
 
 
 @contextlib.contextmanager
-def busy_guest(t, daemon):
+def busy_guest(t, daemon, weights=None):
     """Requests during the block. Then the image is checked, and the daemon quits."""
     model = Model(SIZE, os.environ.get("QBR_SEED", "1"))
+    model.weights = weights or model.weights
     with Client(t.work, daemon.export()) as client:
         with Load(model, client, depth=16):
             yield
@@ -91,13 +94,21 @@ def busy_guest_survives_graphs_that_connect_before_their_volfiles_show(t):
     survive_changes(t, ALL_READS_SLOW, is_late=True)
 
 
-@test(alone=True)
-def busy_guest_survives_a_graph_that_has_started_during_the_open(t):
-    log, held, cut_off = (Path(t.path(name)) for name in ("client.log", "held", "cut-off"))
-    cell = preloading(t, t.cell, "held-init unreachable", f"HELD_INIT={held}", f"UNREACHABLE={cut_off}")
+def survive_graph_of_the_open(t, starts_after_the_open):
+    log, held, held_graph, cut_off = (Path(t.path(name)) for name in ("client.log", "init", "graph", CUT_OFF))
+    settings = f"HELD_INIT={held}", f"HELD_GRAPH={held_graph}", f"UNREACHABLE={cut_off}"
+    cell = preloading(t, t.cell, "held-init held-graph unreachable", *settings)
 
     def wait_for_second(text):
         wait_for(lambda: log.read_text(errors="replace").count(text) >= 2, 60, text, LONG_PAUSE)
+
+    def start_graph():
+        held_graph.unlink()
+        wait_for_second("parent translators are ready")
+
+    def end_open():
+        held.unlink()
+        added.result()
 
     with ThreadPoolExecutor() as pool, Volume(t, "plain") as volume, Daemon(cell, t.work) as daemon:
         create(t, volume, "plain", ALL_READS_SLOW)
@@ -105,12 +116,22 @@ def busy_guest_survives_a_graph_that_has_started_during_the_open(t):
         wait_for(held.exists, 60, "the connection")
         cut_off.touch()
         t.gluster.cli("volume", *next(toggles(volume)))
-        wait_for_second("parent translators are ready")
-        held.unlink()
-        added.result()
-        with busy_guest(t, daemon):
+        wait_for(held_graph.exists, 60, "the second graph")
+        for step in (end_open, start_graph) if starts_after_the_open else (start_graph, end_open):
+            step()
+        with busy_guest(t, daemon, MOSTLY_READS):
             cut_off.unlink()
             wait_for_second("switched to graph")
+
+
+@test(alone=True)
+def busy_guest_survives_a_graph_that_has_started_during_the_open(t):
+    survive_graph_of_the_open(t, starts_after_the_open=False)
+
+
+@test(alone=True)
+def busy_guest_survives_a_graph_that_has_become_the_newest_during_the_open(t):
+    survive_graph_of_the_open(t, starts_after_the_open=True)
 
 
 @test(alone=True)
