@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::gate::report_new_graph;
 use super::state::report_other_client;
-use crate::host::Mutex;
+use crate::host::{Mutex, qemu};
 
 /// Where `qemu-block-rs-auto` puts translators, below the directory of libglusterfs.
 const REBUILT: &str = "qemu-block-rs/gluster";
@@ -74,7 +74,13 @@ fn open(path: PathBuf) -> Result<(), String> {
     if !translator.is_null() {
         // SAFETY: the handle is new, and is never closed.
         let hook = |name, report| unsafe { hook(translator, name, report) };
-        hook(c"qbr_hook_graphs", report_new_graph);
+        if !hook(c"qbr_hook_graphs", report_new_graph) {
+            qemu::report_warning(&format!(
+                "gluster: a change of a volume may crash this process, as {} reports no new graphs; build it \
+                 again",
+                path.to_string_lossy()
+            ));
+        }
         HAS_HOOKS.store(hook(c"qbr_hook_clients", report_other_client), Ordering::Release);
         return Ok(());
     }

@@ -565,6 +565,14 @@ def log_names_the_missing_translator(t):
         check(not warnings or re.search("partly protected.*there is no qbr-replicate-", done.err), done)
 
 
+def log_names_a_translator_that_reports_no_graphs(t):
+    cell = without_translator(t)
+    for path in Path(t.cell.folder).glob("qbr-replicate-*.so"):
+        Path(cell.folder, path.name).write_bytes(path.read_bytes().replace(b"_hook_graphs", b"_hook_absent"))
+    done = cell.run("qemu-img", "create", "-q", "-f", "raw", t.url(volume="plain"), "1M")
+    check(done.status == 0 and re.search(r"qbr-replicate-\w+\.so reports no new graphs", done.err), done)
+
+
 def truncated_image_stays_short(t):
     """A shard is allocated again only if the file still has it."""
     with Volume(t, "replica3") as volume:
@@ -682,6 +690,7 @@ cases(
     "gluster/returns",
     [
         ("log names the missing translator", log_names_the_missing_translator),
+        ("log names a translator that reports no graphs", log_names_a_translator_that_reports_no_graphs),
         ("without the translator a truncated image stays short", truncated_image_stays_short),
         *(
             (f"writes cost as much as with the C driver: {title}", writes_cost_the_same, *row)
