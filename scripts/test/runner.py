@@ -48,6 +48,8 @@ SECONDS = r"(?: \([0-9.]+ s\b[^()]*\))?"
 PANIC = re.compile(r"^thread .* panicked at .*\n(?!on purpose$|injected by a test$).*", re.MULTILINE)
 # Seconds without a message until the running steps are shown.
 PROGRESS = 30
+# Seconds over which the idle time is measured.
+IDLE_INTERVAL = 15
 
 # `state` is ok, failed, skipped (this machine can't run the step) or unfinished (it needs a step that failed,
 # or the run was interrupted). Then numbers of tests, seconds, and the digest of the step's inputs.
@@ -246,12 +248,21 @@ def clock(seconds):
     return f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
 
 
-class Run:
-    """Starts steps in the order of the table, each when what it needs has ended and the running steps leave a
-    processor idle."""
+def idle_seconds() -> float:
+    """The idle time of this process's processors since the boot."""
+    names = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    with open("/proc/stat", encoding="ascii") as file:
+        return sum(int(row[4]) for row in map(str.split, file) if row[0] in names) / os.sysconf("SC_CLK_TCK")
 
-    def __init__(self, steps, records, processors):
-        self.waiting, self.records, self.processors = list(steps), records, processors
+
+class Run:
+    """Starts steps in the order of the table, each when what it needs has ended and the table says that the
+    running steps leave a processor idle. Up to `limit` processors, a step also starts if half a processor has
+    been idle in fact."""
+
+    def __init__(self, steps, records, processors, limit=0):
+        self.waiting, self.records, self.processors, self.limit = list(steps), records, processors, limit
+        self.last_look = time.monotonic(), idle_seconds()
         # The tests with real servers.
         self.served = {
             step.name for step in steps if step.tiers and any(name.startswith("tree-") for name in step.needs)
@@ -280,11 +291,13 @@ class Run:
         try:
             self._start_ready()
             while self.running:
-                event = signal.sigtimedwait(events, max(0, self.last_message + PROGRESS - time.monotonic()))
-                if not event:
-                    self.say(f"running: {', '.join(self._progress(*one) for one in self.running.values())}")
-                elif event.si_signo != signal.SIGCHLD:
+                due = self.last_message + PROGRESS
+                timeout = min(due, self.last_look[0] + IDLE_INTERVAL) - time.monotonic()
+                event = signal.sigtimedwait(events, max(0, timeout))
+                if event and event.si_signo != signal.SIGCHLD:
                     return event.si_signo
+                if not event and time.monotonic() >= due:
+                    self.say(f"running: {', '.join(self._progress(*one) for one in self.running.values())}")
                 for ended in self._reap():
                     self._finish(*ended)
                 self._start_ready()
@@ -298,7 +311,16 @@ class Run:
         tests = sum(count(self.records.log(step.name)))
         return f"{step.name} ({clock(time.monotonic() - begin)}{f', {tests} tests' if tests else ''})"
 
+    def _has_been_idle(self) -> bool:
+        """Whether half a processor was idle in an interval that has just ended."""
+        began, idle = self.last_look
+        if time.monotonic() < began + IDLE_INTERVAL:
+            return False
+        self.last_look = time.monotonic(), idle_seconds()
+        return self.last_look[1] - idle >= (self.last_look[0] - began) / 2
+
     def _start_ready(self):
+        room = max(self.processors, self.limit if self._has_been_idle() else 0)
         for step in list(self.waiting):
             if any(name not in self.results for name in step.needs + step.wants):
                 continue
@@ -308,10 +330,11 @@ class Run:
             elif lacking:
                 self.say(f"{step.name}: not run: it needs {lacking}")
                 self._set(step, Result("unfinished", skipped=1))
-            elif sum(other.processors for other, _ in self.running.values()) < self.processors:
+            elif sum(other.processors for other, _ in self.running.values()) < room:
                 self.say(f"{step.name} ...")
                 pid = os.fork() or supervise(step.command, self.records.log_path(step.name))
                 self.running[pid] = step, time.monotonic()
+                room, self.last_look = self.processors, (time.monotonic(), idle_seconds())
             else:
                 continue
             self.waiting.remove(step)
@@ -452,7 +475,10 @@ def main():
             )
         )
         return 0
-    run = Run(choose(steps, tier, driver, patterns, records.results), records, len(os.sched_getaffinity(0)))
+    processors = len(os.sched_getaffinity(0))
+    # The long steps of this tier wait for minutes at a time, which their averages don't show.
+    limit = 2 * processors if tier == "check-all" else 0
+    run = Run(choose(steps, tier, driver, patterns, records.results), records, processors, limit)
     if driver or patterns:
         run.say(f"only a part of make {tier}: {' '.join(step.name for step in run.waiting if step.tiers)}")
     else:

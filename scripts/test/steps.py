@@ -67,7 +67,7 @@ Step = collections.namedtuple(
 
 def steps(driver, host):
     """All steps, each behind those that it needs. Earlier ones start first, so the cheap ones report failures
-    early.
+    early. The longest follow them, as they would leave a processor idle at the end.
 
     `driver`: the one driver to test, or None. `host`: the private tree of this host's release.
     """
@@ -77,10 +77,10 @@ def steps(driver, host):
         *linters(),
         *quick(driver),
         *builds(host),
+        *cells(host),
+        *packages(),
         *core(host),
         *others(driver, host),
-        *packages(),
-        *cells(host),
     ]
 
 

@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 import unittest.mock
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -21,11 +22,11 @@ import runner  # noqa: E402
 from steps import QUICK, SETUP, Step, steps  # noqa: E402
 
 
-def run(folder, *table, processors=2):
+def run(folder, *table, processors=2, limit=0):
     """Run these steps; whether the run succeeds, its output, and the results as the next run reads them."""
     said = io.StringIO()
     with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
-        one = runner.Run(table, runner.Records(folder), processors)
+        one = runner.Run(table, runner.Records(folder), processors, limit)
         succeeded = one.run() is None and one.summarize()
     return succeeded, said.getvalue(), runner.Records(folder).results
 
@@ -96,6 +97,23 @@ def steps_run_side_by_side_while_a_processor_is_idle(folder):
 def step_waits_while_all_processors_are_busy(folder):
     _, said, _ = run(folder, Step("a", QUICK, 2, "echo 'ok - a'"), Step("b", QUICK, 1, "echo 'ok - b'"))
     assert said.index("a: 1 passed") < said.index("b ..."), said
+
+
+def step_starts_beside_one_that_leaves_the_processors_idle(folder):
+    os.mkfifo(fifo := f"{folder}/fifo")
+    reader, writer = f"timeout 30 cat {fifo}", f"echo 'ok - met' | timeout 30 tee {fifo}"
+    table = Step("a", QUICK, 2, reader), Step("b", QUICK, 1, writer)
+    with unittest.mock.patch.multiple(runner, IDLE_INTERVAL=0.05, idle_seconds=time.monotonic):
+        succeeded, said, _ = run(folder, *table, limit=3)
+    assert succeeded, said
+
+
+def step_waits_at_the_limit_or_if_no_processor_is_idle(folder):
+    table = Step("a", QUICK, 2, "sleep 0.5; echo 'ok - a'"), Step("b", QUICK, 1, "echo 'ok - b'")
+    for idle_seconds, limit in ((time.monotonic, 2), (lambda: 0, 3)):
+        with unittest.mock.patch.multiple(runner, IDLE_INTERVAL=0.05, idle_seconds=idle_seconds):
+            _, said, _ = run(folder, *table, limit=limit)
+        assert said.index("a: 1 passed") < said.index("b ..."), said
 
 
 def long_step_is_shown_while_it_runs(folder):
@@ -220,13 +238,13 @@ def named_steps_bring_only_what_they_need(_):
         "tree-trixie",
         "source-10.0",
         "build@debian13",
-        "differential-gluster@debian13",
         "gluster-alone@debian13",
         "gluster@debian13",
         "gluster-software@debian13",
         "gluster-returns@debian13",
         "gluster-deb-trixie",
         "gluster-fix@debian13",
+        "differential-gluster@debian13",
     ], names
 
 
@@ -251,6 +269,8 @@ TESTS = [
     reason_for_a_skipped_setup_is_given_for_all_that_need_it,
     steps_run_side_by_side_while_a_processor_is_idle,
     step_waits_while_all_processors_are_busy,
+    step_starts_beside_one_that_leaves_the_processors_idle,
+    step_waits_at_the_limit_or_if_no_processor_is_idle,
     long_step_is_shown_while_it_runs,
     processor_time_of_a_detached_server_counts,
     twenty_slowest_tests_are_kept,
