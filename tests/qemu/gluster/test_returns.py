@@ -614,18 +614,20 @@ def operations_of_writes(t, volume, cell, name, stride):
         with Client(t.work, daemon.export()) as client:
             client.read(0, BLOCK)
             before = t.gluster.operations(volume.name)
-            for number in range(512):
-                client.write(number % 256 * stride, os.urandom(BLOCK))
-                if number % 8 == 7:
-                    client.flush()
             last = [None]
 
             def has_settled():
                 last.append(t.gluster.operations(volume.name))
                 return last[-1] == last[-2]
 
-            # The client releases a lock a second after its last write.
-            wait_for(has_settled, 60, "the end of the operations", 1.5)
+            for _ in range(2):
+                for number in range(256):
+                    client.write(number * stride, os.urandom(BLOCK))
+                    if number % 8 == 7:
+                        client.flush()
+                # The client releases a lock a second after its last write. Without the wait, the host's speed
+                # would decide how many shards are still locked in the second round.
+                wait_for(has_settled, 60, "the end of the operations", 1.5)
     return last[-1] - before
 
 
