@@ -5,7 +5,7 @@
 # (Inside a QEMU tree this file plays no part: scripts/build/integrate.py adds the drivers to QEMU's own meson.build.)
 
 project('qemu-block-rs', 'c',
-        version: '0.7.5',
+        version: '0.8.0',
         license: 'GPL-2.0-or-later',
         meson_version: '>=1.0.1',
         # Optimisation and warnings of the adapters are those that QEMU compiles its own drivers with.
