@@ -67,9 +67,6 @@ need_packages binutils $(qemu_packages "$number") $(blkio_packages "$number") $(
 src=$("$QBR_TOP/scripts/build/qemu-source.sh" "${QEMU_SOURCE:-installed}")
 [[ $version == *" $(< "$src/VERSION") "* || $version == *" $(< "$src/VERSION")" ]] ||
     die "$src is QEMU $(< "$src/VERSION"), but the installed one is: $version"
-# meson checks this too, but a warning would stay in its log.
-python3 "$QBR_TOP/scripts/build/review-qemu.py" --check "$src" "${DRIVERS[@]}" ||
-    die "the drivers don't fit this QEMU"
 headers=$("$QBR_TOP/scripts/build/qemu-headers.sh" --release-config --pkgversion "$pkgversion" "$src")
 
 if [[ -z ${QBR_ARCHIVE:-} ]]; then

@@ -116,13 +116,10 @@ END
 
 # build VERSION [DEBIAN_SUITE]
 build() {
-    local qemu=$1 kit=("$OUT"/libqemu-block-rs-dev_*.deb "$OUT"/qemu-block-rs-auto_*.deb) package source \
-        findings
+    local qemu=$1 kit=("$OUT"/libqemu-block-rs-dev_*.deb "$OUT"/qemu-block-rs-auto_*.deb) package source
     step "modules for QEMU $qemu"
     [[ $(installed_qemu Version) == "$qemu" ]] || install_qemu "$@"
     source=$("$QBR_TOP/scripts/build/qemu-source.sh" installed)
-    findings=$("$QBR_TOP/scripts/build/review-qemu.py" "$source")
-    [[ -z $findings ]] || die "QEMU $qemu needs a newer qemu-block-rs: ${findings//$'\n'/; }"
     # The tree of a cross build has these from the start.
     # shellcheck disable=SC2046
     [[ $ARCHITECTURE != "$(dpkg --print-architecture)" ]] ||

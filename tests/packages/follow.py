@@ -15,7 +15,6 @@ import hashlib
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -495,17 +494,12 @@ class Updates:
             self.reinstall()
             self.expect("qemu", "No space left on device")
 
-    def update_to_a_qemu_with_other_rules_leaves_its_driver(self):
-        """Only Debian can sign a changed source, so here the checksum that it is compared with is changed."""
-        name = self.tree.path("/usr/share/qemu-block-rs/scripts/build/review-qemu.json")
-        shutil.copy(name, f"{name}.kept")
-        with open(name, encoding="utf-8") as file:
-            known = json.load(file)
-        known["functions"]["11.1"]["tracked_request_begin"] = "0"
-        with open(name, "w", encoding="utf-8") as file:
-            json.dump(known, file)
+    def update_to_an_untested_qemu_leaves_its_driver(self):
+        """Only Debian can sign another version, so here the adapters forget this one."""
+        name = self.tree.path("/usr/share/qemu-block-rs/adapter/qbr-compat.h")
+        subprocess.run(["sed", "-i.kept", "s/QBR_QEMU_IS(11, 1)/0/", name], check=True)
         self.reinstall()
-        self.expect("qemu", "tracked_request_begin")
+        self.expect("qemu", "not tested with QEMU 11.1", "That needs a newer qemu-block-rs")
         check(
             "Skipping already downloaded" in self.tree.shell("cat", f"{WORK}/log/qemu-source.log"),
             "the source was downloaded again",
@@ -515,7 +509,7 @@ class Updates:
     def refused_build_is_not_fetched_again(self):
         self.tree.run("systemctl", "start", SERVICE)
         said = self.journal()
-        check("tracked_request_begin" in said and "fetching" not in said, said)
+        check("not tested with QEMU 11.1" in said and "fetching" not in said, said)
 
     def killed_rebuild_leaves_the_driver_of_qemu(self):
         self.reinstall()
@@ -703,7 +697,7 @@ class Updates:
         program_that_asks_for_missing_drivers_ends,
         update_with_a_full_disk_leaves_the_driver_of_qemu,
         update_with_no_room_for_the_modules_leaves_the_driver_of_qemu,
-        update_to_a_qemu_with_other_rules_leaves_its_driver,
+        update_to_an_untested_qemu_leaves_its_driver,
         refused_build_is_not_fetched_again,
         killed_rebuild_leaves_the_driver_of_qemu,
         timer_repeats_the_rebuild,

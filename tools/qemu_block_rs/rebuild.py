@@ -43,6 +43,8 @@ NEEDED_SPACE = 2 << 30
 # Seconds without another attempt after the first, second, ... failure for one build. The timer adds up to 45
 # minutes.
 PAUSES = (0, 1 * 3600, 2 * 3600, 4 * 3600, 8 * 3600)
+# The error of qemu-common.sh for another minor version, without its advice for developers.
+UNTESTED = re.compile(r"the drivers were not tested with QEMU [\d.]*\d")
 
 
 class Build(NamedTuple):
@@ -153,6 +155,8 @@ def run(words: list[str], environment: dict[str, str] | None, files: Sequence[in
             or said.splitlines()
             or [f"exit status {done.returncode}"]
         )
+        if untested := UNTESTED.match(errors[-1]):
+            raise Refused(f"{untested[0]}. That needs a newer qemu-block-rs")
         raise Failed(errors[-1] + (": no space left on device" if "No space left on device" in said else ""))
     return done.stdout
 
@@ -226,12 +230,6 @@ def fetch(build: Build, settings: dict[str, str]) -> str:
     if unprivileged("cat", f"{source}/.debian-source-version").decode().strip() != build.qemu:
         raise Failed(f"Debian's archive doesn't have the source of {build.qemu}")
     return source
-
-
-def review(source: str) -> None:
-    findings = unprivileged(f"{PROJECT}/scripts/build/review-qemu.py", source).decode().splitlines()
-    if findings:
-        raise Refused(f"{'; '.join(findings)}. That needs a newer qemu-block-rs")
 
 
 def compile_modules(build: Build, source: str) -> None:
@@ -392,7 +390,6 @@ def follow(build: Build, again: bool) -> bool:
         settings = {name: machine.setting(name) for name in machine.SETTING_NAMES}
         prepare(build)
         source = fetch(build, settings)
-        review(source)
         step(build, "compiling the modules")
         compile_modules(build, source)
         step(build, "testing the modules")
