@@ -143,7 +143,12 @@ impl<'a> Change<'a> {
 /// The changes that one request makes.
 pub(super) trait Changes {
     /// The ranges of objects: the same ones at each call, in ascending order.
-    fn ranges(&self) -> impl Iterator<Item = ObjectRange>;
+    fn ranges(&self) -> impl Iterator<Item = ObjectRange>
+    where
+        Self: Sized;
+
+    /// Whether there is more than one range.
+    fn has_several(&self) -> bool;
 
     /// The change of a range. The ranges before it have `at` bytes.
     ///
@@ -152,7 +157,10 @@ pub(super) trait Changes {
     fn change(&self, range: &ObjectRange, at: usize) -> Result<Change<'_>, Errno>;
 
     /// The objects of the ranges.
-    fn objects(&self) -> impl Iterator<Item = u64> {
+    fn objects(&self) -> impl Iterator<Item = u64>
+    where
+        Self: Sized,
+    {
         self.ranges().map(|range| range.object)
     }
 }
@@ -178,6 +186,10 @@ where
 {
     fn ranges(&self) -> impl Iterator<Item = ObjectRange> {
         self.0()
+    }
+
+    fn has_several(&self) -> bool {
+        self.ranges().nth(1).is_some()
     }
 
     fn change(&self, range: &ObjectRange, at: usize) -> Result<Change<'_>, Errno> {

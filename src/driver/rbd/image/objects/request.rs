@@ -139,15 +139,17 @@ impl Objects {
         context.pool(options.when_full).check_space()?;
         // Rare branches are on the heap, which keeps the future of a write small.
         if context.is_migrating {
-            Box::pin(self.copyup.deep_copy_all(rq, context, changes.objects())).await?;
+            let objects: &mut dyn Iterator<Item = u64> = &mut changes.objects();
+            Box::pin(self.copyup.deep_copy_all(rq, context, objects)).await?;
         }
-        if steps.unmapped().next().is_some() {
-            Box::pin(self.pre_update(rq, context, steps.unmapped())).await?;
+        if steps.unmapped(changes.ranges()).next().is_some() {
+            let objects: &mut dyn Iterator<Item = u64> = &mut steps.unmapped(changes.ranges());
+            Box::pin(self.pre_update(rq, context, objects)).await?;
         }
         // The writes count as in flight before the sender looks at the map.
         let _in_flight = context.map.as_ref().map(|map| map.begin(|| changes.objects()));
         let generation = self.copyup.generation();
-        let (sent, missing) = steps.send(rq).await;
+        let (sent, missing) = steps.send(rq, &mut changes.ranges()).await;
         if missing.is_empty() {
             return sent;
         }
@@ -227,15 +229,16 @@ impl Objects {
     }
 }
 
-/// The steps of one [`Objects::apply`].
-struct Steps<'a, C> {
+/// The steps of one [`Objects::apply`]. They are not generic, or each of its callers would have its own copy
+/// of them, which the compiler takes long to optimise.
+struct Steps<'a> {
     objects: &'a Objects,
     context: &'a WriteContext,
     options: &'a Options<'a>,
-    changes: &'a C,
+    changes: &'a dyn Changes,
 }
 
-impl<C: Changes> Steps<'_, C> {
+impl Steps<'_> {
     fn first_step(&self, range: &ObjectRange) -> Step {
         let (Self { objects, context, .. }, when_missing) = (self, self.options.when_missing);
         if when_missing != WhenMissing::Skip && objects.is_guarded(context, range) {
@@ -263,22 +266,26 @@ impl<C: Changes> Steps<'_, C> {
     fn may_guess(&self) -> bool {
         self.options.when_missing == WhenMissing::Create
             && self.context.map.is_none()
-            && self.changes.ranges().nth(1).is_none()
+            && !self.changes.has_several()
     }
 
     /// The objects that have to be marked in the object map before they are sent. A copyup marks its object
     /// itself.
-    fn unmapped(&self) -> impl Iterator<Item = u64> + '_ {
+    fn unmapped(&self, ranges: impl Iterator<Item = ObjectRange>) -> impl Iterator<Item = u64> {
         let needs_update = |range: &ObjectRange| {
             self.context.needs_pre_update(range.object) && matches!(self.first_step(range), Step::Send { .. })
         };
-        self.changes.ranges().filter(needs_update).map(|range| range.object)
+        ranges.filter(needs_update).map(|range| range.object)
     }
 
     /// Sends the operations. Returns the first error, and the objects that need a copyup.
-    async fn send(&self, rq: &Request) -> (Result<(), Error>, Vec<Missing>) {
+    async fn send(
+        &self,
+        rq: &Request,
+        ranges: &mut dyn Iterator<Item = ObjectRange>,
+    ) -> (Result<(), Error>, Vec<Missing>) {
         let (mut unsent, mut refused, mut removed) = (Vec::new(), Vec::new(), Vec::new());
-        let to_send = with_offsets(self.changes.ranges()).filter_map(|item| match self.first_step(&item.0) {
+        let to_send = with_offsets(ranges).filter_map(|item| match self.first_step(&item.0) {
             Step::Skip => None,
             Step::Send { is_guarded: false } if self.context.needs_pre_update(item.0.object) => {
                 removed.push(item);
