@@ -16,11 +16,12 @@ help:
 	@echo 'make check         the unit tests, the C ABI, and each driver with real servers in the QEMU of Debian'
 	@echo '                   QEMU=FOLDER: only build that source of QEMU with our drivers, and test it'
 	@echo 'make lint          the formatters, the linters and rustdoc'
-	@echo 'make check-extra   sanitizers, model checks, the tests of the scripts, the release archive, and a QEMU from source'
+	@echo 'make check-extra   sanitizers, model checks, the tests of the scripts, and the QEMU and servers of Debian 13'
 	@echo 'make quick         the parts of those three that need no root, no servers and no release archive'
-	@echo 'make check-all     every test, spread over the supported QEMUs and servers; 3.5 hours of CPU time'
+	@echo 'make check-all     every test, with the release archive, in the supported QEMUs and servers; over 4 hours of CPU time'
 	@echo '                   For all five, DRIVER=rbd: one driver; STEPS="NAME ...": these steps (STEPS=list names them, STEPS=failed'
-	@echo '                   repeats). The last line is "N passed, N failed" (and ", N skipped")'
+	@echo '                   repeats). The last line is "N passed, N failed" (and ", N skipped"). Several of them, as in'
+	@echo '                   make check lint, are one run'
 	@echo 'make differential  an hour of random scenarios, with the C drivers as the judge; DRIVER=rbd, QBR_MINUTES=10'
 	@echo 'make modules       build the drop-in modules and their loader for the installed distribution QEMU into build/modules/'
 	@echo 'make qemu          build a QEMU with our drivers into build/qemu-VERSION/'
@@ -48,5 +49,12 @@ help:
 	@echo 'On other distributions, demo and all tests run in a private Debian tree, so they need root and mounts. With'
 	@echo 'QBR_NO_INSTALL=1, make quick uses the installed tools instead.'
 
-$(commands):
-	@'$(top)/scripts/$@.sh'
+# Commands of tests that are named together are one run, so that their steps share the processors.
+tiers := $(sort $(filter quick check lint check-extra check-all,$(MAKECMDGOALS)))
+further := $(filter-out $(firstword $(tiers)),$(tiers))
+
+$(filter-out $(further),$(commands)):
+	@'$(top)/scripts/$@.sh' $(if $(filter $@,$(tiers)),$(further))
+
+$(further): $(firstword $(tiers))
+	@:

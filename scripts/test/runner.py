@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Run the steps of one tier of steps.py, several at a time. tier.sh starts it.
+"""Run the steps of some tiers of steps.py, several at a time. tier.sh starts it.
 
-usage: runner.py TIER SUITE     (TIER: one of steps.py; SUITE: the private tree of this machine's release)
+usage: runner.py 'TIER...' SUITE     (TIER: one of steps.py; SUITE: the private tree of this host's release)
 
 Variables: DRIVER (only the steps that test this driver), STEPS (only these: names or shell patterns; "failed"
 stands for those that failed or did not finish last time; "list" prints the names and runs nothing;
@@ -11,9 +11,10 @@ totals don't show), QEMU (a source directory: only the steps that test this QEMU
 build/log/check-local/).
 
 build/log/TIER/ gets STEP.log, steps.txt (each step's result, wall time and processor time) and slowest.txt
-(the 20 slowest tests). A run with DRIVER or STEPS replaces only the results of its own steps. It first moves
-the logs with a failure to build/log/TIER-failed/, as STEP.NUMBER.INPUTS.log. The last line of the output is
-"N passed, N failed" (and ", N skipped"); the exit status is 0 if something passed and nothing failed.
+(the 20 slowest tests). Several tiers have one directory, such as check+lint. A run with DRIVER or STEPS
+replaces only the results of its own steps. It first moves the logs with a failure to build/log/TIER-failed/,
+as STEP.NUMBER.INPUTS.log. The last line of the output is "N passed, N failed" (and ", N skipped"); the exit
+status is 0 if something passed and nothing failed.
 """
 
 import collections
@@ -180,12 +181,12 @@ class Records:
         )
 
 
-def choose(steps, tier, driver, patterns, earlier):
+def choose(steps, tiers, driver, patterns, earlier):
     """The tests that the user asks for and the steps that they need, in the order of the table. `earlier`:
     the last results."""
-    tests = [step for step in steps if tier in step.tiers]
+    tests = [step for step in steps if set(tiers) & set(step.tiers)]
     if patterns:
-        extra = [step for step in steps if step.tiers and step not in tests and tier == "check-all"]
+        extra = [step for step in steps if step.tiers and step not in tests and "check-all" in tiers]
         named = []
         for pattern in patterns:
             if pattern == "failed":
@@ -199,7 +200,8 @@ def choose(steps, tier, driver, patterns, earlier):
                     step for step in extra if fnmatch.fnmatchcase(step.name, pattern)
                 ]
             if not found:
-                sys.exit(f"error: no step of make {tier} matches '{pattern}'; STEPS=list prints their names")
+                command = f"make {' '.join(tiers)}"
+                sys.exit(f"error: no step of {command} matches '{pattern}'; STEPS=list prints their names")
             named += found
         tests = named
     names = {step.name for step in tests if driver is None or driver in step.drivers}
@@ -450,18 +452,17 @@ def destroy_servers():
 
 
 def main():
-    if len(sys.argv) != 3 or sys.argv[1] not in table.TIERS:
+    if len(sys.argv) != 3 or not (tiers := sys.argv[1].split()) or not set(tiers) <= set(table.TIERS):
         sys.exit(__doc__)
-    tier, driver, patterns = (
-        sys.argv[1],
-        os.environ.get("DRIVER") or None,
-        os.environ.get("STEPS", "").split(),
-    )
+    command, is_all = f"make {' '.join(tiers)}", "check-all" in tiers
+    driver, patterns = os.environ.get("DRIVER") or None, os.environ.get("STEPS", "").split()
     if driver not in (None, *table.DRIVERS):
         sys.exit(f"error: DRIVER={driver}: it is one of: {' '.join(table.DRIVERS)}")
     source = os.environ.get("QEMU")
     steps = table.local_steps(source, sys.argv[2]) if source else table.steps(driver, sys.argv[2])
-    records = Records(os.path.join(BUILD, "log", f"{tier}-local" if source else tier))
+    # A release and the step abi-repeat look for the logs of check-all under that name.
+    name = "check-all" if is_all else "+".join(tiers)
+    records = Records(os.path.join(BUILD, "log", f"{name}-local" if source else name))
     if patterns == ["list-doubts"]:
         print("".join(f"{line}\n" for line in records.doubts()), end="")
         return 0
@@ -470,26 +471,27 @@ def main():
         print(
             "\n".join(
                 step.name
-                for step in choose(steps, tier, driver, [], {})
+                for step in choose(steps, tiers, driver, [], {})
                 if step.tiers and (patterns == ["list"] or not records.has_passed(step, checksums))
             )
         )
         return 0
     processors = len(os.sched_getaffinity(0))
-    # The long steps of this tier wait for minutes at a time, which their averages don't show.
-    limit = 2 * processors if tier == "check-all" else 0
-    run = Run(choose(steps, tier, driver, patterns, records.results), records, processors, limit)
+    # In a long run, steps wait for minutes at a time, for servers or for cargo's lock. Their averages don't
+    # show that.
+    limit = 2 * processors if is_all or len(tiers) > 1 else 0
+    run = Run(choose(steps, tiers, driver, patterns, records.results), records, processors, limit)
     if driver or patterns:
-        run.say(f"only a part of make {tier}: {' '.join(step.name for step in run.waiting if step.tiers)}")
+        run.say(f"only a part of {command}: {' '.join(step.name for step in run.waiting if step.tiers)}")
     else:
         records.clear()
     interrupted = run.run()
-    if tier not in ("quick", "lint"):
+    if set(tiers) - {"quick", "lint"}:
         destroy_servers()
     if interrupted:
-        run.say(f"interrupted; make {tier} STEPS=failed runs the rest")
+        run.say(f"interrupted; {command} STEPS=failed runs the rest")
         return 128 + interrupted
-    if tier == "check-all" and not driver:
+    if is_all and not driver:
         print("".join(f"skipped everywhere: {title}\n" for title in records.never_run()), end="")
     return 0 if run.summarize() else 1
 

@@ -15,6 +15,8 @@ SETUP, NAMED = (), (ON_REQUEST,)
 # The command that has a step. make check-all has the steps of the others, and make quick has some of them.
 CHECK, LINT, EXTRA = (("check-all", tier) for tier in ("check", "lint", "check-extra"))
 QUICK, ALL = ("quick",), ("check-all",)
+# make check-all runs the tests of such a step with the release archive instead.
+CHECK_ONLY, EXTRA_ONLY = ("check",), ("check-extra",)
 
 # The distribution's cells with their tree and their version of QEMU, and the cells that are built here.
 DEBIAN_CELLS = {
@@ -51,6 +53,8 @@ SEEDS = {
 }
 # Seeds whose guests write single sectors, for pools with erasure coding.
 SMALL_WRITES = "6 7 8"
+# The tests of the loader, which puts quorum and replication into Debian's programs.
+LOADER = "--topic quorum/loader --topic quorum/loading"
 
 # The archive is a step of its own. Asking cargo again would wait for its lock.
 ABI = "QBR_ABI_NO_ARCHIVE=1 tests/abi/run.sh"
@@ -74,6 +78,7 @@ def steps(driver, host):
     return [
         *downloads(),
         *shared_builds(driver, host),
+        *unoptimised_extras(driver, host),
         *linters(),
         *quick(driver),
         *builds(host),
@@ -131,8 +136,22 @@ def shared_builds(driver, host):
     yield Step("bricks", SETUP, 0, 'source scripts/lib.sh; ! container_is_tree || cannot "$NO_GLUSTER"')
     # rbd's tests take longer than the three others together, so they start first.
     for name in sorted(DRIVERS, key=lambda name: name != "rbd"):
-        step = core_tests(("check",), cell, name, host)
+        step = core_tests(CHECK_ONLY, cell, name, host)
         yield step._replace(needs=("bricks", *step.needs)) if name == "gluster" else step
+
+
+def unoptimised_extras(driver, host):
+    """The long steps of make check-extra, which builds no release archive and no QEMU. On Debian 12 they add
+    the QEMU, the servers and the Rust of Debian 13."""
+    cell = DEV_CELLS["trixie"]
+    if host != "trixie":
+        command = f"scripts/test/cell.sh --prepare-only {cell}"
+        yield Step(f"build@{cell}", SETUP, 1.3, command, ("tree-trixie", "source-10.0"))
+        yield from (core_tests(EXTRA_ONLY, cell, name, "trixie") for name in ("rbd", "gluster"))
+        options = "--core --topic replication/failover"
+        yield qemu_tests("replication-loader", EXTRA_ONLY, 0.5, cell, "replication", "trixie", options)
+    yield qemu_tests("quorum-loader", EXTRA_ONLY, 0.5, cell, "quorum", "trixie", LOADER)
+    yield abi("abi-asan-dev", EXTRA_ONLY, "--dev -v asan", driver, "archive-dev")
 
 
 def linters():
@@ -197,34 +216,10 @@ def servers(host):
 
 
 def core(host):
-    """make check-extra has each driver once with the release archive, all with Debian 13's tree. Debian's
-    emulator has no clock that tests of quorum's events can set."""
-    extra = {"rbd": "debian13", "gluster": "debian13", "quorum": "qemu-10.0", "replication": "qemu-10.0"}
     for cell, suite in servers(host).items():
         for driver in DRIVERS:
-            if cell == extra[driver]:
-                yield core_tests(("check-extra",), cell, driver, "trixie")
-            else:
-                yield core_tests(ALL if cell in CORE[driver] else NAMED, cell, driver, suite)
-    # The loader, which puts these two drivers into Debian's programs.
-    yield qemu_tests(
-        "quorum-loader",
-        EXTRA,
-        0.5,
-        "debian13",
-        "quorum",
-        "trixie",
-        "--topic quorum/loader --topic quorum/loading",
-    )
-    yield qemu_tests(
-        "replication-loader",
-        ("check-extra",),
-        0.5,
-        "debian13",
-        "replication",
-        "trixie",
-        "--core --topic replication/failover",
-    )
+            yield core_tests(ALL if cell in CORE[driver] else NAMED, cell, driver, suite)
+    yield qemu_tests("quorum-loader", ALL, 0.5, "debian13", "quorum", "trixie", LOADER)
 
 
 def others(driver, host):
@@ -256,7 +251,7 @@ def others(driver, host):
         qemu,
         drivers=("replication",),
     )
-    yield abi("abi-asan", EXTRA, "-v asan", driver, "archive")
+    yield abi("abi-asan", ALL, "-v asan", driver, "archive")
     yield abi("abi", ALL, "-v plain", driver, "archive")
     repeat = f'tests/abi/repeat.sh 20 "$QBR_BUILD/log/check-all/abi-dev.log" {driver or ""}'
     yield Step("abi-repeat", ALL, 1.3, repeat, ("abi-dev",))

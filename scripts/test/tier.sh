@@ -1,25 +1,25 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Get the rights and the packages for a tier of tests, and start runner.py, which describes the variables and
+# Get the rights and the packages for tiers of tests, and start runner.py, which describes the variables and
 # the output.
 #
-# Usage: tier.sh quick|check|lint|check-extra|check-all
+# Usage: tier.sh TIER...     (quick, check, lint, check-extra or check-all)
 # Steps that need more rights than there are, such as root or mounts, are skipped, and the end says why.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
-tier=${1:-}
+tiers=$*
 if [[ -n ${QEMU:-} ]]; then
-    [[ $tier == check && -f $QEMU/VERSION && -f $QEMU/block/meson.build ]] ||
+    [[ $tiers == check && -f $QEMU/VERSION && -f $QEMU/block/meson.build ]] ||
         die "QEMU=$QEMU: only make check takes this variable, and it has to name a source directory of QEMU"
     QEMU=$(realpath "$QEMU")
 fi
-runner=(python3 "$QBR_TOP/scripts/test/runner.py" "$tier" "$(host_suite)")
+runner=(python3 "$QBR_TOP/scripts/test/runner.py" "$tiers" "$(host_suite)")
 [[ ${STEPS:-} != list && ${STEPS:-} != list-* ]] || exec "${runner[@]}"
 
-has_servers() { [[ $tier == check* ]]; }
-has_linters() { [[ $tier != check && $tier != check-extra ]]; }
+has_servers() { [[ $tiers == *check* ]]; }
+has_linters() { [[ $tiers == *@(quick|lint|check-all)* ]]; }
 
 # With QBR_NO_INSTALL=1 the user vouches for this machine's own tools, which are enough without servers.
 ! has_servers && [[ -n ${QBR_NO_INSTALL:-} ]] || need_debian "$@"
@@ -31,7 +31,7 @@ packages() {
     echo git libxxhash-dev make python3
     ! has_linters || echo ca-certificates flake8 mypy python3-venv shellcheck
     ! has_servers || echo debootstrap e2fsprogs iproute2 libnbd-bin strace
-    [[ $tier != lint && ($tier != check || -n ${QEMU:-}) ]] || return 0
+    [[ $tiers == *@(quick|check-)* || -n ${QEMU:-} ]] || return 0
     echo tmux valgrind
     has_servers || return 0
     source_packages

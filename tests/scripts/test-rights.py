@@ -186,8 +186,8 @@ def write_stubs(bench):
 def check_runs_what_can_run_and_says_why_the_rest_is_skipped(bench):
     write_stubs(bench)
     for rights, reason in ((CONTAINER, "needs to mount file systems"), (USER, "needs root")):
-        for script in ("check.sh", "check-extra.sh"):
-            status, said = bench.run(rights, f"scripts/{script}")
+        for words in ("check.sh", "check-extra.sh", "check.sh check-extra lint"):
+            status, said = bench.run(rights, *f"scripts/{words}".split())
             assert status == 0, said
             *_, reasons, warning, result = said.strip().splitlines()
             assert warning == "warning: all tests with real servers were skipped", said

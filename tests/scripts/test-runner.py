@@ -18,6 +18,8 @@ import unittest.mock
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(TOP, "scripts", "test"))
+# The make that has started this test passes its options on.
+os.environ.pop("MAKEFLAGS", None)
 import runner  # noqa: E402
 from steps import QUICK, SETUP, Step, steps  # noqa: E402
 
@@ -31,8 +33,9 @@ def run(folder, *table, processors=2, limit=0):
     return succeeded, said.getvalue(), runner.Records(folder).results
 
 
-def chosen(tier, patterns=(), driver=None, earlier=None, host="bookworm"):
-    return [step.name for step in runner.choose(steps(driver, host), tier, driver, patterns, earlier or {})]
+def chosen(tiers, patterns=(), driver=None, earlier=None, host="bookworm"):
+    found = runner.choose(steps(driver, host), tiers.split(), driver, patterns, earlier or {})
+    return [step.name for step in found]
 
 
 def last_line_sums_our_tests_and_cargos(folder):
@@ -181,22 +184,52 @@ def ci_runs_each_step_of_quick_once(_):
         assert len(commands) == 1 if "quick" in step.tiers else len(commands) <= 1, step
 
 
-def run_ci(folder, lint):
-    """.ci/run, with `lint` as the recipe of make lint; its exit status and its last line."""
-    shutil.copytree(f"{TOP}/.ci", f"{folder}/.ci", dirs_exist_ok=True)
-    with open(f"{folder}/Makefile", "w", encoding="utf-8") as file:
-        file.write(f"check check-extra:\n\t@echo '2 passed, 0 failed, 1 skipped'\nlint:\n\t@{lint}\n")
-    done = subprocess.run([f"{folder}/.ci/run"], capture_output=True, text=True, check=False)
-    return done.returncode, done.stdout.splitlines()[-1]
+def ci_builds_no_release_archive_and_no_qemu(_):
+    for host, cells in (("bookworm", ["debian12-dev", "debian13-dev"]), ("trixie", ["debian13-dev"])):
+        names = chosen("check lint check-extra", host=host)
+        builds = [name for name in names if name.startswith(("archive", "build@"))]
+        assert builds == ["archive-dev", *(f"build@{cell}" for cell in cells)], builds
 
 
-def ci_prints_one_total(folder):
-    assert run_ci(folder, "echo '3 passed, 0 failed'") == (0, "7 passed, 0 failed, 2 skipped")
+def checkout_with(folder, tier_sh):
+    """The commands, with this script in place of tier.sh."""
+    for name in (".ci", "scripts"):
+        shutil.copytree(f"{TOP}/{name}", f"{folder}/{name}", dirs_exist_ok=True)
+    shutil.copy(f"{TOP}/Makefile", folder)
+    with open(f"{folder}/scripts/test/tier.sh", "w", encoding="utf-8") as file:
+        file.write(f"#!/bin/sh\n{tier_sh}\n")
 
 
-def ci_fails_if_one_command_fails(folder):
-    assert run_ci(folder, "echo '3 passed, 1 failed'; false") == (1, "7 passed, 1 failed, 2 skipped")
-    assert run_ci(folder, "false") == (1, "4 passed, 1 failed, 2 skipped")
+def run_ci(folder, tier_sh):
+    """The exit status of .ci/run, and the lines of its two outputs."""
+    checkout_with(folder, tier_sh)
+    done = subprocess.run(
+        [f"{folder}/.ci/run"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+    )
+    return done.returncode, done.stdout.splitlines()
+
+
+def ci_is_one_run_of_three_commands(folder):
+    status, lines = run_ci(folder, """echo "$*"; echo '3 passed, 0 failed'""")
+    assert status == 0, lines
+    assert lines == ["check check-extra lint", "3 passed, 0 failed", "3 passed, 0 failed, 0 skipped"], lines
+
+
+def ci_ends_with_the_total_after_a_failure(folder):
+    for tier_sh, total in (
+        ("echo '3 passed, 1 failed, 2 skipped'; false", "3 passed, 1 failed, 2 skipped"),
+        ("false", "0 passed, 1 failed, 0 skipped"),
+        ("true", "0 passed, 1 failed, 0 skipped"),
+    ):
+        status, lines = run_ci(folder, tier_sh)
+        assert (status, lines[-1]) == (1, total), lines
+
+
+def make_runs_the_commands_that_are_named_once(folder):
+    checkout_with(folder, 'echo "$*"')
+    for goals, expected in (("lint", "lint"), ("quick lint quick", "lint quick")):
+        said = subprocess.check_output(["make", "-s", *goals.split()], cwd=folder, text=True)
+        assert said == f"{expected}\n", said
 
 
 def check_all_runs_every_test_in_some_cell(_):
@@ -279,8 +312,10 @@ TESTS = [
     quick_sets_up_nothing_but_the_unoptimised_archive,
     check_builds_one_archive_and_one_tree,
     ci_runs_each_step_of_quick_once,
-    ci_prints_one_total,
-    ci_fails_if_one_command_fails,
+    ci_builds_no_release_archive_and_no_qemu,
+    ci_is_one_run_of_three_commands,
+    ci_ends_with_the_total_after_a_failure,
+    make_runs_the_commands_that_are_named_once,
     check_all_runs_every_test_in_some_cell,
     test_that_every_cell_skips_is_named,
     test_that_only_a_sanitizer_skips_is_not_named,
