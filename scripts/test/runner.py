@@ -113,12 +113,12 @@ class Records:
             self._forget(name)
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def begin(self, steps, checksums):
+    def begin(self, steps, files):
         """Forget what these steps did last time."""
         os.makedirs(self.folder, exist_ok=True)
         for step in steps:
             self._forget(step.name)
-            self.set(step.name, Result("unfinished", inputs=inputs.digest(step, checksums)))
+            self.set(step.name, Result("unfinished", inputs=inputs.digest(step, files)))
 
     def set(self, name, result):
         self.results[name] = result
@@ -127,10 +127,10 @@ class Records:
         )
         self._write("steps.txt", [head, *(self.ROW.format(step, *row) for step, row in self.results.items())])
 
-    def has_passed(self, step, checksums):
-        """Whether the step has passed with the files that have these checksums."""
+    def has_passed(self, step, files):
+        """Whether the step has passed with these files."""
         result = self.results.get(step.name, Result("unfinished"))
-        return result.state == "ok" and result.inputs == inputs.digest(step, checksums) != inputs.UNKNOWN
+        return result.state == "ok" and result.inputs == inputs.digest(step, files) != inputs.UNKNOWN
 
     def never_run(self):
         """The tests that each step so far has skipped, without the name of a cell or a variant."""
@@ -274,7 +274,7 @@ class Run:
         # By name of the step: its result, and why this machine can't run it.
         self.results, self.reasons = {}, {}
         self.begin = self.last_message = time.monotonic()
-        self.checksums = inputs.files(TOP)
+        self.files = inputs.files(TOP)
 
     def say(self, text):
         self.last_message = time.monotonic()
@@ -289,7 +289,7 @@ class Run:
             *(number for number in STOP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN),
         }
         signal.pthread_sigmask(signal.SIG_BLOCK, events)
-        self.records.begin(self.waiting, self.checksums)
+        self.records.begin(self.waiting, self.files)
         try:
             self._start_ready()
             while self.running:
@@ -403,7 +403,7 @@ class Run:
             self.say(f"{step.name}: {passed} passed{f', {skipped} skipped' if skipped else ''} {took}")
         else:
             self.say(f"{step.name}: done {took}")
-        digest = inputs.digest(step, self.checksums)
+        digest = inputs.digest(step, self.files)
         if digest != inputs.digest(step, inputs.files(TOP)):
             digest = inputs.UNKNOWN
         self._set(
@@ -467,12 +467,12 @@ def main():
         print("".join(f"{line}\n" for line in records.doubts()), end="")
         return 0
     if patterns in (["list"], ["list-unproven"]):
-        checksums = inputs.files(TOP)
+        files = inputs.files(TOP)
         print(
             "\n".join(
                 step.name
                 for step in choose(steps, tiers, driver, [], {})
-                if step.tiers and (patterns == ["list"] or not records.has_passed(step, checksums))
+                if step.tiers and (patterns == ["list"] or not records.has_passed(step, files))
             )
         )
         return 0

@@ -32,7 +32,7 @@ CHECK_ALL = f"#!/bin/sh\nexec {sys.executable} scripts/test/runner.py check-all 
 STEPS = """
 def steps(*_):
     return [Step("first", ALL, 1, "echo 'ok - a'; echo 'skip - b # why'"),
-            Step("fleet", ALL, 1, 'echo "${SECOND:-ok} - c"; eval "$THEN"')]
+            Step("lintian", ALL, 1, 'echo "${SECOND:-ok} - c"; eval "$THEN"')]
 """
 DRIVER_STEPS = """
 def steps(*_):
@@ -131,14 +131,14 @@ def changed_checkout_of_a_release_is_not_that_release(project):
 
 def failed_or_skipped_step_prevents_the_release(project):
     project.check_refuses("", SECOND="not ok")
-    project.check_refuses("fleet: skipped", SECOND="skip")
+    project.check_refuses("lintian: skipped", SECOND="skip")
 
 
 def commit_names_a_step_that_was_repeated_unchanged(project):
     project.check_refuses("", SECOND="not ok")
     project.run("scripts/check-all.sh", THEN="false")
     assert project.release().returncode == 0
-    assert "repeated unchanged: fleet (2 failed runs)" in project.git("log", "-1"), project.git("log", "-1")
+    assert "repeated unchanged: lintian (2 failed runs)" in project.git("log", "-1"), project.git("log", "-1")
 
 
 def commit_names_a_failure_before_an_interruption(project):
@@ -146,7 +146,7 @@ def commit_names_a_failure_before_an_interruption(project):
     project.check_refuses("interrupted", SECOND="not ok", THEN=f"kill {runner}; exec tail -f /dev/null")
     assert project.release().returncode == 0
     message = project.git("log", "-1", "--format=%B")
-    assert "repeated unchanged: fleet (1 failed run)\n  failed: c\n" in message, message
+    assert "repeated unchanged: lintian (1 failed run)\n  failed: c\n" in message, message
 
 
 def commit_tells_a_fixed_step_from_a_repeated_one(project):
@@ -155,7 +155,7 @@ def commit_tells_a_fixed_step_from_a_repeated_one(project):
     project.commit("driver: fix")
     assert project.release().returncode == 0
     message = project.git("log", "-1")
-    assert "repeated after a change: fleet" in message and "unchanged" not in message, message
+    assert "repeated after a change: lintian" in message and "unchanged" not in message, message
 
 
 def commit_names_skipped_and_unstable_tests(project):
@@ -167,10 +167,10 @@ def commit_names_skipped_and_unstable_tests(project):
 def logs_of_failed_steps_stay_with_their_release(project):
     project.check_refuses("", SECOND="not ok")
     assert project.release().returncode == 0
-    (path,) = glob.glob(f"{project.folder}/build/log/check-all-failed-{NEW}/fleet.*.log")
+    (path,) = glob.glob(f"{project.folder}/build/log/check-all-failed-{NEW}/lintian.*.log")
     with open(path, encoding="utf-8") as file:
         assert file.read() == "not ok - c\n"
-    assert "fleet" not in project.run("scripts/check-all.sh", STEPS="list-doubts").stdout
+    assert "lintian" not in project.run("scripts/check-all.sh", STEPS="list-doubts").stdout
 
 
 def second_run_repeats_only_the_steps_that_a_change_affects(project):
@@ -178,7 +178,7 @@ def second_run_repeats_only_the_steps_that_a_change_affects(project):
     project.append("CHANGELOG.md", "- More.\n")
     project.commit("docs: more")
     done = project.release()
-    assert done.returncode == 0 and "fleet ..." in done.stderr and "first ..." not in done.stderr, done
+    assert done.returncode == 0 and "lintian ..." in done.stderr and "first ..." not in done.stderr, done
 
 
 def changed_tests_of_one_driver_do_not_repeat_those_of_another(project):
@@ -214,7 +214,7 @@ def results_of_other_files_do_not_count(project):
     project.run("scripts/check-all.sh")
     project.append("src/abi.rs", "compile_error!();\n")
     project.commit("driver: break")
-    project.check_refuses("fleet: FAILED", SECOND="not ok")
+    project.check_refuses("lintian: FAILED", SECOND="not ok")
 
 
 def change_during_the_run_prevents_the_release(project):
