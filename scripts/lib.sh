@@ -29,8 +29,8 @@
 #                                          there are none
 #   rust_lint_package fmt|clippy           print the Debian package with that command of cargo; nothing for a
 #                                          Rust that isn't Debian's
-#   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings
-#                                          that all tests share
+#   dev_cargo ARG...                       cargo for the dev profile, with the one target folder that all
+#                                          tests share
 #   host_suite                             print the private tree that is nearest to this machine: bookworm or
 #                                          trixie
 #   need_tree_name NAME                    end with a message unless a private tree can have this name
@@ -514,8 +514,7 @@ rust_lint_package() {
     esac
 }
 
-# Line tables are enough for backtraces, and build faster than full debugging information.
-dev_cargo() { CARGO_TARGET_DIR=$QBR_BUILD/cargo CARGO_PROFILE_DEV_DEBUG=line-tables-only cargo "$@"; }
+dev_cargo() { CARGO_TARGET_DIR=$QBR_BUILD/cargo cargo "$@"; }
 
 take_lock() {
     local name=$1 fd file=$QBR_BUILD/.lock-$1
