@@ -39,9 +39,9 @@ if [[ $profile == debug ]]; then
     run_logged cargo-archive-dev dev_cargo build "${options[@]}"
 else
     say "after a change of the source, this takes 5 to 13 minutes on one core"
-    # Messages of panics name source files. Wherever the archive is built, it has the same bytes.
+    # Panics and line tables name source files. Wherever the archive is built, it has the same bytes.
     read -ra flags <<< "${RUSTFLAGS:-}"
-    flags+=("--remap-path-prefix=$QBR_TOP=qemu-block-rs"
+    flags+=("--remap-path-prefix=$QBR_TOP=qemu-block-rs" "--remap-path-prefix=$QBR_BUILD=build"
         "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo")
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}") CARGO_TARGET_DIR=$QBR_BUILD/cargo \
         run_logged cargo-archive cargo build --release "${options[@]}"
@@ -56,9 +56,12 @@ if [[ ! -f $lib/libqemu_block_rs.a || ! -f $work/input || $(< "$work/input") != 
     # it doesn't use, such as the drivers that it isn't for.
     # Without --unique, constants of different crates that have the same name would share a section.
     "${CROSS}ld" -r --unique='.data.rel.ro.*' --whole-archive "$raw" -o "$work/all.o"
+    # Each host has the release archive, for its rebuilds. The tests link the other one often.
+    compress=()
+    [[ $profile == debug ]] || compress=(--compress-debug-sections=zlib)
     # The standard library brings the compiler's intermediate code along, which no linker here needs.
     "${CROSS}objcopy" --wildcard --keep-global-symbol='qbr_*' --remove-section=.llvmbc \
-        --remove-section=.llvmcmd \
+        --remove-section=.llvmcmd "${compress[@]}" \
         "$work/all.o" "$work/qemu_block_rs.o"
     rm -f "$work/libqemu_block_rs.a"
     "${CROSS}ar" crs "$work/libqemu_block_rs.a" "$work/qemu_block_rs.o"
