@@ -51,6 +51,7 @@ why_not_installed() {
     [[ -n $has_gluster ]] || { echo "the container is the tree"; return; }
     [[ -z $QBR_DEMO_SUITE ]] || { echo "DEMO_SUITE asks for it"; return; }
     ! is_private_tree || { echo "everything runs there"; return; }
+    [[ -z $lacks_rust ]] || { echo "this host's Rust is too old"; return; }
     for package in qemu-utils qemu-block-extra qemu-system-x86; do
         package_installed "$package" || { echo "$package is not installed on this host"; return; }
     done
@@ -201,6 +202,14 @@ if [[ -z ${QBR_DEMO_START:-} ]]; then
 fi
 SECONDS=$((EPOCHSECONDS - QBR_DEMO_START))
 take_lock demo
+# Before anything is installed. The tree has its own sources of packages, with a Rust that is new enough.
+lacks_rust=''
+if [[ -z ${QBR_ARCHIVE:-} ]] && is_host_release "$suite" && ! advice=$(rust_packages 2>&1); then
+    [[ -n $has_gluster ]] && ! is_private_tree || die "${advice##*error: }"
+    lacks_rust=1
+    [[ -n ${QBR_HOST_NETWORK:-} ]] ||
+        step "the demo is built in a private tree. On this host: ${advice##*error: }"
+fi
 # The servers run from a private tree in any case: their packages would start services on this machine.
 "$QBR_TOP/scripts/servers/root.sh" create "$suite" > /dev/null
 reason=$(why_not_installed)

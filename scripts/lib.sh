@@ -357,8 +357,32 @@ install_once() {
     done
 }
 
+# Sets $apt to the words that run apt-get as root, and $where to the place. Fails if sudo does.
+prepare_apt() {
+    where='on this host'
+    # Marked as automatically installed, so that `apt-get autoremove` takes them back.
+    apt=("${ONLINE[@]}" env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C.UTF-8
+        apt-get -q -y --no-install-recommends -o APT::Get::Mark-Auto=true
+        -o DPkg::Lock::Timeout=600 -o Acquire::Retries=3 -o Dpkg::Use-Pty=0)
+    # The lock waits for root.sh, which may be copying the tree.
+    ! is_private_tree || where='in the private tree' apt=(flock /.complete "${apt[@]}")
+    ! container_is_tree || where='in this container'
+    if ((EUID)); then
+        step "installing packages $where needs root; running sudo"
+        sudo true || return
+        apt=(sudo "${apt[@]}")
+    fi
+}
+
+read_package_lists() {
+    step "reading the package lists"
+    # The list of one source may be expired or gone, while the others have all that is needed.
+    run_logged apt-update "${apt[@]}" update ||
+        say "not all package lists could be read; continuing with the others"
+}
+
 try_packages() {
-    local package apt where='on this host' log=$QBR_LOG/apt.log
+    local package apt where log=$QBR_LOG/apt.log
     missing=() harm='' remedy=''
     [[ -z ${QBR_NO_INSTALL:-} ]] || return 0
     command -v dpkg-query > /dev/null ||
@@ -375,26 +399,12 @@ try_packages() {
     ((${#missing[@]})) || return 0
     may_be_root ||
         cannot "these packages are missing, and installing them needs root: apt-get install ${missing[*]}"
-    # Marked as automatically installed, so that `apt-get autoremove` takes them back.
-    apt=("${ONLINE[@]}" env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C.UTF-8
-        apt-get -q -y --no-install-recommends -o APT::Get::Mark-Auto=true
-        -o DPkg::Lock::Timeout=600 -o Acquire::Retries=3 -o Dpkg::Use-Pty=0)
-    # The lock waits for root.sh, which may be copying the tree.
-    ! is_private_tree || where='in the private tree' apt=(flock /.complete "${apt[@]}")
-    ! container_is_tree || where='in this container'
-    if ((EUID)); then
-        step "installing packages $where needs root; running sudo"
-        sudo true || cannot "these packages are missing: apt-get install ${missing[*]}"
-        apt=(sudo "${apt[@]}")
-    fi
+    prepare_apt || cannot "these packages are missing: apt-get install ${missing[*]}"
     # Lists that are missing or out of date make the first try fail at once; only then are they read anew.
     mkdir -p "$QBR_LOG" && : > "$log"
     ! install_once with_progress "$log" || return 0
     [[ -z $harm ]] || return 1
-    step "reading the package lists"
-    # The list of one source may be expired or gone, while the others have all that is needed.
-    run_logged apt-update "${apt[@]}" update ||
-        say "not all package lists could be read; continuing with the others"
+    read_package_lists
     ! install_once run_logged apt || return 0
     # For example, the host's Ceph is pinned, or newer than Debian's.
     [[ -n $harm ]] || is_private_tree || ! grep -q 'unmet dependencies' "$log" ||
@@ -470,21 +480,41 @@ rust_is_new() {
     is_at_least "$version" "$(oldest_rust)"
 }
 
+# Whether apt would install a version of the package $1 that is new enough.
+offers_rust() {
+    local version
+    version=$(LC_ALL=C apt-cache policy "$1" 2> /dev/null | sed -n 's/^ *Candidate: \([0-9]\)/\1/p')
+    is_at_least "$version" "$(oldest_rust)"
+}
+
+# End unless apt offers a rustc-web that is new enough. Only the security suite has one.
+need_rust_offer() {
+    local apt where
+    offers_rust rustc-web || ! { may_be_root && prepare_apt; } || read_package_lists
+    offers_rust rustc-web ||
+        die "Rust $(oldest_rust) or newer is needed, and apt offers none. Debian has it as rustc-web in its" \
+            "security suite. Add this line to /etc/apt/sources.list, and run 'apt-get update':
+    deb http://deb.debian.org/debian-security $(host_suite)-security main
+Or put a newer cargo and rustc into PATH, as rustup (https://rustup.rs) does"
+}
+
 # The packages with this release's own Rust, or nothing when there is a cargo and a rustc that will do.
 rust_packages() {
     if [[ -n ${QBR_NO_INSTALL:-} ]] || { rust_is_new cargo && rust_is_new rustc; }; then return; fi
-    if is_at_least "$(apt-cache show --no-all-versions rustc 2> /dev/null | sed -n 's/^Version: //p')" \
-        "$(oldest_rust)"; then
+    if offers_rust rustc; then
         echo rustc cargo
-    elif ! is_debian; then
+        return
+    fi
+    is_debian ||
         die "Rust $(oldest_rust) or newer is needed. Put its cargo and rustc into PATH, as rustup does"
-    # The -web packages replace the plain ones, which is the user's decision.
-    elif package_installed rustc || package_installed cargo; then
+    need_rust_offer
+    # The -web packages replace the plain ones, which is the user's decision. So is an upgrade.
+    if package_installed rustc || package_installed cargo ||
+        { package_installed rustc-web && ! rust_is_new /usr/bin/rustc; }; then
         die "the installed rustc is too old ($(oldest_rust) is needed). This replaces it by a newer one:
     apt-get install rustc-web cargo-web"
-    else
-        echo rustc-web cargo-web
     fi
+    echo rustc-web cargo-web
 }
 
 # Whether this host builds the unoptimised archive for the tree $1. The tree builds its own if it has another

@@ -20,9 +20,9 @@ fi
 work=$QBR_BUILD/archive/$profile
 mkdir -p "$lib" "$work"
 
+need_rust
 # shellcheck disable=SC2046
 need_packages $(archive_packages)
-need_rust
 
 options=(--locked --lib --manifest-path "$QBR_TOP/Cargo.toml")
 [[ -z ${QBR_FEATURES:-} ]] || options+=(--no-default-features --features "$QBR_FEATURES")

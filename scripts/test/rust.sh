@@ -14,9 +14,9 @@ if [[ ${1:-} == --in ]]; then
     exec "$QBR_TOP/scripts/servers/in-root" "$2" "QBR_BUILD=$QBR_BUILD/in-$2" CARGO_INCREMENTAL=0 \
         "$QBR_TOP/scripts/test/rust.sh" "${@:3}"
 fi
-# shellcheck disable=SC2046
-need_packages $(archive_packages) g++
 need_rust
+# shellcheck disable=SC2046
+need_packages $(archive_packages)
 cd "$QBR_TOP"
 
 # lint NAME CARGO-COMMAND ARGUMENT...

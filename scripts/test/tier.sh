@@ -27,7 +27,7 @@ has_linters() { [[ $tiers == *@(quick|lint|check-all)* ]]; }
 # What the steps need on this machine. It is installed beforehand, as two apt-get can't run at the same time.
 packages() {
     archive_packages
-    (rust_packages) 2> /dev/null || true # need_rust reports a Rust that is too old.
+    echo "$rust"
     echo git libxxhash-dev make python3
     ! has_linters || echo ca-certificates flake8 mypy python3-venv shellcheck
     ! has_servers || echo debootstrap e2fsprogs iproute2 libnbd-bin strace
@@ -51,6 +51,7 @@ need_build "$@"
 ! has_servers || announce_container
 take_lock check
 if may_be_root; then
+    rust=$(rust_packages)
     # shellcheck disable=SC2046
     try_packages $(packages) && need_rust &&
         { ! has_linters || try_packages $(rust_lint_package fmt) $(rust_lint_package clippy); } ||
