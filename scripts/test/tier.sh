@@ -32,7 +32,7 @@ packages() {
     ! has_linters || echo ca-certificates flake8 mypy python3-venv shellcheck
     ! has_servers || echo debootstrap e2fsprogs iproute2 libnbd-bin strace
     [[ $tiers == *@(quick|check-)* || -n ${QEMU:-} ]] || return 0
-    echo tmux valgrind
+    echo meson tmux valgrind
     has_servers || return 0
     source_packages
     translator_packages

@@ -32,6 +32,9 @@ failed=0
 archive=${QBR_ABI_ARCHIVE:-$archive}
 
 need_packages gcc libc6-dev binutils pkg-config libglusterfs-dev librados-dev libxxhash-dev make python3
+# meson lets this script install nothing.
+cc -E - <<< '#include <xxhash.h>' &> /dev/null ||
+    die "the C tests need xxhash.h, which Debian has in libxxhash-dev"
 [[ ${variants[*]} != valgrind ]] || need_packages valgrind
 # Outside of a tree of its own this builds what is not up to date; with QBR_ABI_NO_ARCHIVE=1 the archive is
 # taken as it is.

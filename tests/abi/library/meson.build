@@ -21,6 +21,11 @@ configure_file(input: pc_template,
                                     'libs': '-lqemu_block_rs_host ' + pc['libs']},
                install_dir: get_option('libdir') / 'pkgconfig')
 
+# The fake librados needs it. It is no error, as the libraries don't.
+if drivers.length() == 4 and not meson.get_compiler('c').check_header('xxhash.h')
+  warning('`meson test` needs xxhash.h, which Debian has in libxxhash-dev')
+endif
+
 # One program has the tests of all drivers, so it needs an archive with all of them.
 foreach driver : drivers
   if drivers.length() == 4
