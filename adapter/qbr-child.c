@@ -282,43 +282,6 @@ int coroutine_fn GRAPH_RDLOCK qbr_host_filter_flush(BlockDriverState *bs)
     return ret;
 }
 
-/* A request that keeps others away from what @self touches, or waits to do so. With the requests locked. */
-static BdrvTrackedRequest *qbr_find_serialising(const BdrvTrackedRequest *self)
-{
-    BdrvTrackedRequest *other;
-
-    QLIST_FOREACH(other, &self->bs->tracked_requests, list) {
-        if (other->serialising && other->overlap_offset < self->overlap_offset + self->overlap_bytes &&
-            self->overlap_offset < other->overlap_offset + other->overlap_bytes) {
-            return other;
-        }
-    }
-    return NULL;
-}
-
-void coroutine_fn qbr_host_co_wait_serialising(BlockDriverState *bs)
-{
-    BdrvTrackedRequest *self = bdrv_co_get_self_request(bs);
-    BdrvTrackedRequest *other;
-
-    /* One that keeps others away itself must not let them pass now. */
-    if (!self || self->serialising) {
-        return;
-    }
-    qbr_requests_lock(bs);
-    while ((other = qbr_find_serialising(self))) {
-        self->waiting_for = other;
-        /*
-         * Whoever waits for this request looks again, and passes it as it waits. So no two wait for one
-         * another.
-         */
-        qemu_co_queue_restart_all(&self->wait_queue);
-        qemu_co_queue_wait(&other->wait_queue, &bs->reqs_lock);
-        self->waiting_for = NULL;
-    }
-    qbr_requests_unlock(bs);
-}
-
 static void coroutine_fn qbr_child_entry(void *opaque)
 {
     QbrChildIo *io = opaque;

@@ -274,15 +274,6 @@ static inline void qbr_same_image_drained_end(void *node)
 #define QBR_CHILD_IS_ALLOCATED_ABOVE bdrv_is_allocated_above
 #endif
 
-/* The lock of a node's list of requests used to be a CoMutex. */
-#if QBR_QEMU_AT_LEAST(8, 2)
-#define qbr_requests_lock(bs) qemu_mutex_lock(&(bs)->reqs_lock)
-#define qbr_requests_unlock(bs) qemu_mutex_unlock(&(bs)->reqs_lock)
-#else
-#define qbr_requests_lock(bs) qemu_co_mutex_lock(&(bs)->reqs_lock)
-#define qbr_requests_unlock(bs) qemu_co_mutex_unlock(&(bs)->reqs_lock)
-#endif
-
 /* An optional string used to have a has_* flag. */
 #if QBR_QEMU_AT_LEAST(8, 0)
 #define qbr_send_quorum_report_bad(type, error, node, sector, sectors) \

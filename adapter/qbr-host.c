@@ -262,17 +262,6 @@ void qbr_host_bs_set_encrypted(BlockDriverState *bs)
     bs->encrypted = true;
 }
 
-int coroutine_fn qbr_host_co_serialise(BlockDriverState *bs, uint64_t alignment)
-{
-    BdrvTrackedRequest *request = bdrv_co_get_self_request(bs);
-
-    if (!request) {
-        return -EINVAL;
-    }
-    bdrv_make_request_serialising(request, alignment);
-    return 0;
-}
-
 void qbr_host_bs_set_flags(BlockDriverState *bs, const QbrFlags *flags)
 {
     bs->supported_write_flags = flags->write;

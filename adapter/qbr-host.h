@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 36u
+#define QBR_HOST_VERSION 37u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -157,13 +157,6 @@ QBR_HOST_API void qbr_host_bs_set_limits(BlockDriverState *bs, const QbrLimits *
 
 /* Tells the block layer that the node decrypts its image. Main loop. */
 QBR_HOST_API void qbr_host_bs_set_encrypted(BlockDriverState *bs);
-
-/*
- * Makes the calling coroutine's request serialising: until it completes, no other write of the node overlaps
- * its range, aligned to @alignment bytes (a power of two). Waits for overlapping writes. 0, or -EINVAL
- * outside of a request. Only in a coroutine.
- */
-QBR_HOST_API int qbr_host_co_serialise(BlockDriverState *bs, uint64_t alignment);
 
 /* The request flags (BDRV_REQ_*) that a node supports. */
 typedef struct QbrFlags {
@@ -304,12 +297,6 @@ QBR_HOST_API int qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t 
  */
 QBR_HOST_API int qbr_host_filter_flush(BlockDriverState *bs);
 
-/*
- * Waits for the requests of the node that have called qbr_host_co_serialise() and overlap the calling
- * coroutine's request. QEMU itself lets new requests overtake a serialising request that is still waiting for
- * other requests. Only in a coroutine, before the request has done anything.
- */
-QBR_HOST_API void qbr_host_co_wait_serialising(BlockDriverState *bs);
 /*
  * Starts @io in a new coroutine, which continues with the operation that @done returns. Returns when that
  * coroutine first yields or terminates. Only in a coroutine.

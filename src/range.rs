@@ -3,6 +3,8 @@
 
 //! Byte ranges: offsets and lengths from C are checked once, here, and need no further arithmetic checks.
 
+use std::ops::Range;
+
 use crate::errno::Errno;
 
 /// A range of bytes whose end fits in an `i64`.
@@ -98,6 +100,13 @@ impl ByteRange {
     #[must_use]
     pub fn end(self) -> i64 {
         self.offset.plus(self.bytes)
+    }
+
+    /// The offsets of the bytes, as a range lock takes them.
+    #[must_use]
+    #[inline]
+    pub fn offsets(self) -> Range<u64> {
+        self.offset().unsigned_abs()..self.end().unsigned_abs()
     }
 
     /// The range without its first `done` bytes.

@@ -394,9 +394,6 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     let body = async |rq: &_, state: &Rbd| {
         // SAFETY: the block layer passes a valid node.
         let node = unsafe { arg::bs(bs) }?;
-        if let Some(sector) = state.sector_to_share(range) {
-            node.serialise(sector)?;
-        }
         state.write(rq, node, &iov, range, is_durable).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.

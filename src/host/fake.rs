@@ -192,8 +192,6 @@ absent! {
     qbr_host_child_make_empty(child: *mut BdrvChild, errp: *mut *mut Error) -> c_int;
     qbr_host_info_set_cluster_size(info: *mut BlockDriverInfo, bytes: u32);
     qbr_host_bs_set_encrypted(bs: *mut BlockDriverState);
-    qbr_host_co_serialise(bs: *mut BlockDriverState, alignment: u64) -> c_int;
-    qbr_host_co_wait_serialising(bs: *mut BlockDriverState);
     qbr_host_rbd_info(encryption: u32) -> *mut ImageInfoSpecific;
     qbr_host_snapshot_name(info: *const QEMUSnapshotInfo) -> *const c_char;
     qbr_host_snapshots_new(count: usize) -> *mut QEMUSnapshotInfo;

@@ -157,25 +157,6 @@ impl Bs {
         unsafe { raw::qbr_host_bs_set_encrypted(self.0.as_ptr()) }
     }
 
-    /// Makes the current coroutine's request serialising. Until it ends, no other write of the node touches
-    /// its range, widened to `alignment` bytes. The coroutine may sleep.
-    ///
-    /// # Errors
-    /// `EINVAL` outside of a request.
-    pub fn serialise(self, alignment: u32) -> Result<(), Errno> {
-        // SAFETY: the node is valid (type invariant).
-        let ret = unsafe { raw::qbr_host_co_serialise(self.0.as_ptr(), alignment.into()) };
-        Errno::check(ret.into()).map(drop)
-    }
-
-    /// Waits for the requests that have called [`Bs::serialise`] and overlap the current coroutine's request,
-    /// including those that are still waiting themselves. Call this before the request does any I/O. The
-    /// coroutine may sleep.
-    pub fn wait_for_serialising(self) {
-        // SAFETY: the node is valid (type invariant).
-        unsafe { raw::qbr_host_co_wait_serialising(self.0.as_ptr()) }
-    }
-
     /// Tells the block layer which request flags the node supports.
     pub fn set_flags(self, flags: Flags) {
         let flags = QbrFlags { write: flags.write, zero: flags.zero, truncate: flags.truncate };

@@ -2,6 +2,7 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! A lock on ranges of numbers. Requests whose ranges overlap get the lock in the order of their arrival.
+//! Those that ask for [`RangeLock::lock_shared`] don't exclude each other.
 //!
 //! A holder may stall, and its waiters then pass that stall on to requests that overlap only them. An owner
 //! who can't accept that chooses [`RangeLock::with_patience`].
@@ -9,8 +10,10 @@
 //! A request must not wait for a lock while it holds a range of the same lock: a waiter between the two
 //! ranges would deadlock it. [`RangeLock::lock_all`] takes several ranges at once.
 
-use std::ops::Range;
+use std::collections::VecDeque;
+use std::ops::{Deref, Range};
 use std::pin::Pin;
+use std::slice;
 use std::time::Duration;
 
 use super::mutex::Mutex;
@@ -18,6 +21,7 @@ use super::request::Request;
 use super::token::{Completion, Signal};
 use crate::errno::Errno;
 use crate::invariant;
+use crate::range::Exact;
 
 /// The requests that hold ranges, or wait for them. By default no request overtakes another.
 #[derive(Debug, Default)]
@@ -29,18 +33,45 @@ pub struct RangeLock {
 #[derive(Debug, Default)]
 struct Queue {
     /// In the order of their arrival.
-    entries: Vec<Entry>,
+    entries: VecDeque<Entry>,
+    /// How many entries are exclusive. While none is, nobody waits, and no request looks at the others.
+    exclusive: usize,
     last_ticket: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
     ticket: u64,
-    ranges: Vec<Range<u64>>,
+    ranges: Ranges,
+    mode: Mode,
     /// The request has lost its patience.
     overtakes: bool,
     /// `None` once the request holds its ranges. Dropping the signal wakes the request.
     waiting: Option<Signal>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Shared,
+    Exclusive,
+}
+
+/// Each write of a guest may lock a range, so a single one allocates no memory.
+#[derive(Debug)]
+enum Ranges {
+    One(Range<u64>),
+    Many(Box<[Range<u64>]>),
+}
+
+impl Deref for Ranges {
+    type Target = [Range<u64>];
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Self::One(range) => slice::from_ref(range),
+            Self::Many(ranges) => ranges,
+        }
+    }
 }
 
 /// Holds ranges until it is dropped.
@@ -63,7 +94,20 @@ impl RangeLock {
     /// # Errors
     /// `ENOMEM`.
     pub async fn lock(&self, rq: &Request, range: Range<u64>) -> Result<RangeGuard<'_>, Errno> {
-        self.lock_all(rq, vec![range]).await
+        self.acquire(rq, Ranges::One(range), Mode::Exclusive).await
+    }
+
+    /// Locks a range against all requests but those that share it too.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    #[inline]
+    pub async fn lock_shared(&self, rq: &Request, range: Range<u64>) -> Result<RangeGuard<'_>, Errno> {
+        match self.try_acquire(range.clone(), Mode::Shared) {
+            Some(guard) => Ok(guard),
+            // The wait is rare. On the heap it keeps the future of a write small.
+            None => Box::pin(self.acquire(rq, Ranges::One(range), Mode::Shared)).await,
+        }
     }
 
     /// Locks ranges, which are in ascending order and don't overlap. The request holds none of them while it
@@ -75,7 +119,11 @@ impl RangeLock {
         if !ranges.is_sorted_by(|range, next| range.end <= next.start) {
             return Err(invariant::broken());
         }
-        let (guard, granted) = self.enqueue(rq, ranges)?;
+        self.acquire(rq, Ranges::Many(ranges.into()), Mode::Exclusive).await
+    }
+
+    async fn acquire(&self, rq: &Request, ranges: Ranges, mode: Mode) -> Result<RangeGuard<'_>, Errno> {
+        let (guard, granted) = self.enqueue(rq, ranges, mode)?;
         let Some(mut granted) = granted else { return Ok(guard) };
         if let Some(patience) = self.patience {
             if let Ok(Some(result)) = rq.timeout(patience, Pin::new(&mut granted)).await {
@@ -90,10 +138,11 @@ impl RangeLock {
     fn enqueue(
         &self,
         rq: &Request,
-        ranges: Vec<Range<u64>>,
+        ranges: Ranges,
+        mode: Mode,
     ) -> Result<(RangeGuard<'_>, Option<Completion>), Errno> {
         let mut queue = self.queue.lock();
-        let mut entry = queue.entry(ranges);
+        let mut entry = queue.entry(ranges, mode);
         let granted = (!queue.is_free(&entry)).then(|| {
             rq.submit(|token| {
                 entry.waiting = Some(token.signal());
@@ -104,23 +153,32 @@ impl RangeLock {
             return Err(Errno::ENOMEM);
         }
         let ticket = entry.ticket;
-        queue.entries.push(entry);
+        queue.push(entry);
         drop(queue);
         Ok((RangeGuard { lock: self, ticket }, granted))
     }
 
     /// As [`RangeLock::lock`]; `None` instead of waiting.
     pub fn try_lock(&self, range: Range<u64>) -> Option<RangeGuard<'_>> {
+        self.try_acquire(range, Mode::Exclusive)
+    }
+
+    #[inline]
+    fn try_acquire(&self, range: Range<u64>, mode: Mode) -> Option<RangeGuard<'_>> {
         let mut queue = self.queue.lock();
-        let entry = queue.entry(vec![range]);
+        let entry = queue.entry(Ranges::One(range), mode);
         let guard = queue.is_free(&entry).then(|| RangeGuard { lock: self, ticket: entry.ticket })?;
-        queue.entries.push(entry);
+        queue.push(entry);
         drop(queue);
         Some(guard)
     }
 }
 
 impl Entry {
+    fn excludes(&self, other: &Self) -> bool {
+        (self.mode == Mode::Exclusive || other.mode == Mode::Exclusive) && self.overlaps(other)
+    }
+
     fn overlaps(&self, other: &Self) -> bool {
         self.ranges.iter().any(|range| {
             let next = other.ranges.partition_point(|other| other.end <= range.start);
@@ -131,17 +189,39 @@ impl Entry {
 
 impl Queue {
     /// The entry of a request that has just arrived.
-    fn entry(&mut self, ranges: Vec<Range<u64>>) -> Entry {
+    #[inline]
+    fn entry(&mut self, ranges: Ranges, mode: Mode) -> Entry {
         self.last_ticket = self.last_ticket.wrapping_add(1);
-        Entry { ticket: self.last_ticket, ranges, overtakes: false, waiting: None }
+        Entry { ticket: self.last_ticket, ranges, mode, overtakes: false, waiting: None }
+    }
+
+    #[inline]
+    fn push(&mut self, entry: Entry) {
+        self.exclusive = self.exclusive.plus(usize::from(entry.mode == Mode::Exclusive));
+        self.entries.push_back(entry);
+    }
+
+    #[inline]
+    fn remove(&mut self, ticket: u64) -> Option<Entry> {
+        // Requests mostly end in the order of their arrival.
+        let entry = self.entries.pop_front_if(|first| first.ticket == ticket);
+        let entry = entry.or_else(|| self.entries.remove(self.find(ticket)?))?;
+        self.exclusive = self.exclusive.minus(usize::from(entry.mode == Mode::Exclusive));
+        Some(entry)
+    }
+
+    /// Whether the entry can't exclude any that is in the queue, whatever their ranges are.
+    #[inline]
+    fn is_all_shared_with(&self, entry: &Entry) -> bool {
+        self.exclusive == 0 && entry.mode == Mode::Shared
     }
 
     /// Whether a request that doesn't hold its ranges may have them now.
+    #[inline]
     fn is_free(&self, entry: &Entry) -> bool {
         let may_precede = |waiter: &Entry| entry.overtakes || entry.ticket <= waiter.ticket;
-        self.entries
-            .iter()
-            .all(|other| other.waiting.is_some() && may_precede(other) || !other.overlaps(entry))
+        let lets_in = |other: &Entry| other.waiting.is_some() && may_precede(other) || !other.excludes(entry);
+        self.is_all_shared_with(entry) || self.entries.iter().all(lets_in)
     }
 
     /// Gives a waiter its ranges if `is_concerned` selects it, and they are free. Returns its signal.
@@ -173,9 +253,12 @@ impl RangeGuard<'_> {
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
         let mut queue = self.lock.queue.lock();
-        let Some(left) = queue.find(self.ticket).map(|index| queue.entries.remove(index)) else { return };
+        let Some(left) = queue.remove(self.ticket) else { return };
+        if queue.is_all_shared_with(&left) {
+            return;
+        }
         let granted: Vec<_> = (0..queue.entries.len())
-            .filter_map(|index| queue.grant(index, |entry| entry.overlaps(&left)))
+            .filter_map(|index| queue.grant(index, |entry| entry.excludes(&left)))
             .collect();
         drop(queue);
         drop((left, granted));
@@ -204,6 +287,11 @@ mod tests {
     /// Lets requests arrive, each with the starts and ends of its ranges. Returns the numbers of the holders:
     /// before the first event, and after each one.
     fn holders(arriving: &[&[(u64, u64)]], events: &[Event]) -> Vec<Vec<u64>> {
+        holders_with_shared(arriving, &[], events)
+    }
+
+    /// The requests with the numbers `shared` share their ranges.
+    fn holders_with_shared(arriving: &[&[(u64, u64)]], shared: &[usize], events: &[Event]) -> Vec<Vec<u64>> {
         let lock = RangeLock::default();
         let holders = || {
             let queue = lock.queue.lock();
@@ -215,10 +303,12 @@ mod tests {
                 .collect()
         };
         let run = async |rq: &Request| {
-            let arrive = |ranges: &&[(u64, u64)]| {
-                lock.enqueue(rq, ranges.iter().map(|(start, end)| *start..*end).collect()).ok()
+            let arrive = |(number, ranges): (usize, &&[(u64, u64)])| {
+                let mode = if shared.contains(&number) { Mode::Shared } else { Mode::Exclusive };
+                lock.enqueue(rq, Ranges::Many(ranges.iter().map(|(start, end)| *start..*end).collect()), mode)
+                    .ok()
             };
-            let mut requests: Vec<_> = arriving.iter().map(arrive).collect();
+            let mut requests: Vec<_> = arriving.iter().enumerate().map(arrive).collect();
             let mut found = vec![holders()];
             for event in events {
                 match *event {
@@ -235,6 +325,25 @@ mod tests {
     #[test]
     fn lock_of_a_held_range_waits_and_others_do_not() {
         assert_eq!(holders(&[&[(2, 5)], &[(4, 5)], &[(5, 6)]], &[Leaves(0)]), [[0, 2], [1, 2]]);
+    }
+
+    #[test]
+    fn exclusive_request_waits_for_all_that_share_its_range_and_no_others() {
+        let arriving: [&[(u64, u64)]; 4] = [&[(0, 4)], &[(2, 6)], &[(6, 9)], &[(3, 5)]];
+        let found = holders_with_shared(&arriving, &[0, 1, 2], &[Leaves(1), Leaves(0)]);
+        assert_eq!(found, [&[0, 1, 2][..], &[0, 2], &[2, 3]]);
+    }
+
+    #[test]
+    fn shared_requests_do_not_starve_an_exclusive_one_and_follow_it_together() {
+        let found = holders_with_shared(&[&[(0, 1)][..]; 4], &[0, 2, 3], &[Leaves(0), Leaves(1)]);
+        assert_eq!(found, [&[0][..], &[1], &[2, 3]]);
+    }
+
+    #[test]
+    fn shared_request_gets_in_when_the_exclusive_waiter_before_it_gives_up() {
+        let found = holders_with_shared(&[&[(0, 1)][..]; 3], &[0, 2], &[Leaves(1)]);
+        assert_eq!(found, [&[0][..], &[0, 2]]);
     }
 
     #[test]
@@ -282,7 +391,8 @@ mod tests {
     fn overtakes_within(lock: &RangeLock, time: Duration) -> bool {
         let _ticker = Ticker::start(|_| LONG).unwrap();
         let run = async |rq: &Request| {
-            let (_holder, _waiter) = (lock.try_lock(0..1), lock.enqueue(rq, vec![0..4, 4..9]).unwrap());
+            let (_holder, _waiter) =
+                (lock.try_lock(0..1), lock.enqueue(rq, Ranges::One(0..9), Mode::Exclusive).unwrap());
             rq.timeout(time, pin!(lock.lock(rq, 8..9))).await.unwrap().transpose().unwrap().is_some()
         };
         block_on(run).unwrap()

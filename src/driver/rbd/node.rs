@@ -155,14 +155,6 @@ impl Rbd {
         self.data_offset() > 0
     }
 
-    /// The sector size in bytes, if a write of `range` begins or ends within a sector. No other write may
-    /// touch that sector during the read-modify-write.
-    #[must_use]
-    pub fn sector_to_share(&self, range: ByteRange) -> Option<u32> {
-        let data = self.image.state().data();
-        (!data.is_aligned(range)).then(|| u32::try_from(data.sector_size()).unwrap_or(u32::MAX))
-    }
-
     /// The length of the LUKS header in bytes, if the node decrypts; else 0.
     fn data_offset(&self) -> i64 {
         self.image.state().data().data_offset()
@@ -201,7 +193,7 @@ impl Rbd {
     }
 
     /// Writes a range; the image grows if the range ends beyond its end. With `is_durable` the bytes are
-    /// durable on return. See [`Rbd::sector_to_share`].
+    /// durable on return.
     ///
     /// # Errors
     /// The librados error; `EROFS` if the node only reads; `ENOSPC` with `abort_on_full`.

@@ -83,13 +83,6 @@ struct BlockDriverState {
     bool in_backup;
     /* Its length, if it isn't that of its first child. */
     int64_t length;
-    /*
-     * Keeps other writes away from what the running request touches, as the block layer does; NULL: nobody
-     * does.
-     */
-    int (*serialise)(BlockDriverState *bs, uint64_t alignment);
-    /* Waits for the requests that do so, or are about to; NULL: there are none. */
-    void (*wait_serialising)(BlockDriverState *bs);
     /* What its requests are multiples of; 0 is 1. */
     uint32_t alignment;
     QbrFlags flags;

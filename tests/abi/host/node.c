@@ -114,18 +114,6 @@ void qbr_host_bs_set_encrypted(BlockDriverState *bs)
     (void)bs;
 }
 
-int qbr_host_co_serialise(BlockDriverState *bs, uint64_t alignment)
-{
-    return bs->serialise ? bs->serialise(bs, alignment) : 0;
-}
-
-void qbr_host_co_wait_serialising(BlockDriverState *bs)
-{
-    if (bs->wait_serialising) {
-        bs->wait_serialising(bs);
-    }
-}
-
 void qbr_host_bs_set_flags(BlockDriverState *bs, const QbrFlags *flags)
 {
     bs->flags = *flags;

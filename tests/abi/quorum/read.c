@@ -288,18 +288,34 @@ TEST(quorum_read_without_memory_fails_and_the_next_one_works)
 
 /* --- Beside a write ------------------------------------------------------------------------------------- */
 
-/* A write that the last child has not done yet. */
-static struct quorum_request *late_write;
-
-/* The block layer has a read wait for it. */
-static int wait_for_late_write(BlockDriverState *bs, uint64_t alignment)
+static struct quorum_request *start(struct voters *voters, enum quorum_op op, int64_t offset,
+                                    QEMUIOVector *qiov)
 {
-    CHECK_INT(alignment, 1);
-    disk_release(child_disk(bs->children[bs->child_count - 1]), QBR_CHILD_WRITE);
-    while (late_write->ret == -EINPROGRESS) {
-        co_next_turn();
-    }
-    return 0;
+    return quorum_start(loop_default(), (struct quorum_request) {
+        .op = op, .bs = &voters->bs, .offset = offset, .bytes = qiov->size, .qiov = qiov });
+}
+
+/* Starts a write that the last child does only when it is released. */
+static struct quorum_request *start_late_write(struct voters *voters, int64_t offset, QEMUIOVector *news)
+{
+    struct disk *last = voters->disk[voters->count - 1];
+    struct quorum_request *write;
+
+    disk_mode(last, QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
+    write = start(voters, Q_WRITE, offset, news);
+    disk_wait_held(last, QBR_CHILD_WRITE, 1);
+    return write;
+}
+
+/* Starts a request that has to wait for another one. */
+static struct quorum_request *start_waiting(struct voters *voters, enum quorum_op op, QEMUIOVector *qiov)
+{
+    struct quorum_request *request = start(voters, op, 0, qiov);
+
+    /* The loop runs its coroutines in turn. */
+    CHECK(quorum_run((struct quorum_request) { .op = Q_LENGTH, .bs = &voters->bs }) > 0);
+    CHECK(!request->has_ended);
+    return request;
 }
 
 TEST(read_beside_a_write_that_has_reached_some_children_waits_for_it)
@@ -319,20 +335,19 @@ TEST(read_beside_a_write_that_has_reached_some_children_waits_for_it)
     unsigned i;
 
     for (i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
+        struct quorum_request *write, *read;
         struct disk *last;
 
         voters_open(&voters, cases[i].count, 65536, cases[i].options);
-        voters.bs.serialise = wait_for_late_write;
         last = voters.disk[cases[i].count - 1];
         disk_fail(voters.disk[0], QBR_CHILD_READ, cases[i].read_error);
-        disk_mode(last, QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
-        late_write = quorum_start(loop_default(), (struct quorum_request) {
-            .op = Q_WRITE, .bs = &voters.bs, .bytes = BYTES, .qiov = news, .ret = -EINPROGRESS });
-        disk_wait_held(last, QBR_CHILD_WRITE, 1);
-        CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
+        write = start_late_write(&voters, 0, news);
+        read = start_waiting(&voters, Q_READ, qiov);
+        disk_release(last, QBR_CHILD_WRITE);
+        CHECK_INT(quorum_finish(read), 0);
         CHECK(!memcmp(qiov->iov[0].iov_base, news->iov[0].iov_base, BYTES));
         CHECK_TEXT(events_take(), cases[i].events);
-        CHECK_INT(quorum_finish(late_write), 0);
+        CHECK_INT(quorum_finish(write), 0);
         /* The guest's write is the only one. */
         CHECK_INT(last->calls[QBR_CHILD_WRITE], 1);
         voters_close(&voters);
@@ -341,55 +356,25 @@ TEST(read_beside_a_write_that_has_reached_some_children_waits_for_it)
     qiov_free(news);
 }
 
-/* A request that comes while a read waits for a write. */
-static struct quorum_request *next, next_order;
-static atomic_bool has_next_waited, is_read_over;
-
-static int begin_next(BlockDriverState *bs, uint64_t alignment)
-{
-    next_order.bs = bs;
-    next = quorum_start(loop_default(), next_order);
-    while (!has_next_waited && next->ret == -EINPROGRESS) {
-        co_next_turn();
-    }
-    return wait_for_late_write(bs, alignment);
-}
-
-static void wait_for_read(BlockDriverState *bs)
-{
-    (void)bs;
-    has_next_waited = true;
-    while (!is_read_over) {
-        co_next_turn();
-    }
-}
-
-static void check_read_goes_first(int op)
+/* A second request comes while a read waits for a write. */
+static void check_read_goes_first(enum quorum_op op)
 {
     QEMUIOVector *qiov = qiov_flat(BYTES), *news = qiov_of_news(BYTES), *next_data = qiov_flat(BYTES);
+    struct quorum_request *write, *read, *next;
     struct voters voters;
 
-    is_read_over = has_next_waited = false;
-    next_order = (struct quorum_request) { .op = op, .bytes = BYTES, .qiov = next_data, .ret = -EINPROGRESS };
     voters_open(&voters, 3, 65536, "vote-threshold=#2");
-    voters.bs.serialise = begin_next;
-    voters.bs.wait_serialising = wait_for_read;
-    disk_mode(voters.disk[2], QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
-    late_write = quorum_start(loop_default(), (struct quorum_request) {
-        .op = Q_WRITE, .bs = &voters.bs, .bytes = BYTES, .qiov = news, .ret = -EINPROGRESS });
-    disk_wait_held(voters.disk[2], QBR_CHILD_WRITE, 1);
-    CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
-    CHECK(has_next_waited);
-    CHECK(!memcmp(qiov->iov[0].iov_base, news->iov[0].iov_base, BYTES));
+    write = start_late_write(&voters, 0, news);
+    read = start_waiting(&voters, Q_READ, qiov);
+    next = start_waiting(&voters, op, next_data);
     CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), 3);
-    is_read_over = true;
-    CHECK_INT(quorum_finish(late_write), 0);
+    disk_release(voters.disk[2], QBR_CHILD_WRITE);
+    CHECK_INT(quorum_finish(read), 0);
+    CHECK(!memcmp(qiov->iov[0].iov_base, news->iov[0].iov_base, BYTES));
+    CHECK_INT(quorum_finish(write), 0);
     CHECK_INT(quorum_finish(next), 0);
     CHECK(!memcmp(voters.disk[0]->content, next_data->iov[0].iov_base, BYTES) && voters_agree(&voters));
-    /* Nobody waits any more. */
-    has_next_waited = false;
-    CHECK_INT(quorum_write(&voters.bs, 0, news), 0);
-    CHECK(!has_next_waited);
+    CHECK_TEXT(events_take(), "");
     voters_close(&voters);
     qiov_free(qiov);
     qiov_free(news);
@@ -404,6 +389,23 @@ TEST(write_lets_a_read_go_first_that_waits_for_other_requests)
 TEST(read_lets_another_one_go_first_that_waits_for_other_requests)
 {
     check_read_goes_first(Q_READ);
+}
+
+TEST(read_of_children_that_differ_does_not_wait_for_a_write_elsewhere)
+{
+    QEMUIOVector *news = qiov_of_news(BYTES);
+    struct quorum_request *write;
+    struct voters voters;
+
+    voters_open(&voters, 3, 65536, "vote-threshold=#2");
+    disk_corrupt(voters.disk[0], 0);
+    write = start_late_write(&voters, BYTES, news);
+    check_read(&voters.bs, 0, (const size_t[]) { BYTES, 0 });
+    CHECK_TEXT(events_take(), "bad(read,disk0,-,0+8) ");
+    disk_release(voters.disk[2], QBR_CHILD_WRITE);
+    CHECK_INT(quorum_finish(write), 0);
+    voters_close(&voters);
+    qiov_free(news);
 }
 
 /* --- The first child that can answer -------------------------------------------------------------------- */

@@ -111,10 +111,7 @@ TEST(read_without_permission_to_write_starts_no_repair)
     qiov_free(qiov);
 }
 
-/*
- * The first child has missed a write, so nobody is surprised that it differs, and the block layer keeps no
- * other write away.
- */
+/* The first child has missed a write, so nobody is surprised that it differs, and the read locks nothing. */
 TEST(repair_is_left_out_when_a_write_overtook_the_read)
 {
     QEMUIOVector *old = qiov_flat(BYTES), *missed = qiov_of_news(BYTES), *news = qiov_of_news(512);
@@ -147,14 +144,16 @@ TEST(repair_is_left_out_when_a_write_was_in_flight_before_the_read)
     struct quorum_request *write;
     struct voters voters;
 
+    /* A child that is known to differ explains the result, so the read doesn't wait for the write. */
     voters_open(&voters, 3, LENGTH, OPTIONS);
+    disk_fail_some(voters.disk[2], QBR_CHILD_WRITE, 0, 1, ENOSPC);
+    CHECK_INT(quorum_write(&voters.bs, 0, old), 0);
     disk_mode(voters.disk[2], QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
     write = start(&voters, Q_WRITE, 0, news);
     disk_wait_held(voters.disk[2], QBR_CHILD_WRITE, 1);
-    /* Two children have the new data already, one doesn't: it seems to be wrong. */
     CHECK_INT(quorum_read(&voters.bs, 0, old), 0);
     CHECK_CONTAINS(events_take(), "bad(read,disk2,-,0+8) ");
-    CHECK_INT(voters.disk[2]->calls[QBR_CHILD_WRITE], 1);
+    CHECK_INT(voters.disk[2]->calls[QBR_CHILD_WRITE], 2);
     disk_release(voters.disk[2], QBR_CHILD_WRITE);
     CHECK_INT(quorum_finish(write), 0);
     CHECK(disk_has_news(voters.disk[0], 0, BYTES) && voters_agree(&voters));
@@ -163,17 +162,7 @@ TEST(repair_is_left_out_when_a_write_was_in_flight_before_the_read)
     qiov_free(news);
 }
 
-/*
- * The block layer has the read wait for writes. A resize that makes the disk shorter may still come beside
- * it.
- */
-static int hold_second_read(BlockDriverState *bs, uint64_t alignment)
-{
-    (void)alignment;
-    disk_mode(child_disk(bs->children[0]), QBR_CHILD_READ, DISK_WHEN_RELEASED);
-    return 0;
-}
-
+/* The second read keeps writes out. A resize that makes the disk shorter may still come beside it. */
 TEST(repair_is_left_out_when_the_disk_became_shorter_meanwhile)
 {
     QEMUIOVector *old = qiov_flat(BYTES);
@@ -182,8 +171,11 @@ TEST(repair_is_left_out_when_the_disk_became_shorter_meanwhile)
 
     voters_open(&voters, 3, LENGTH, OPTIONS);
     disk_corrupt(voters.disk[0], LENGTH - 1);
-    voters.bs.serialise = hold_second_read;
+    disk_mode(voters.disk[1], QBR_CHILD_READ, DISK_WHEN_RELEASED);
     read = start(&voters, Q_READ, LENGTH - BYTES, old);
+    disk_wait_held(voters.disk[1], QBR_CHILD_READ, 1);
+    disk_mode(voters.disk[0], QBR_CHILD_READ, DISK_WHEN_RELEASED);
+    disk_release(voters.disk[1], QBR_CHILD_READ);
     disk_wait_held(voters.disk[0], QBR_CHILD_READ, 1);
     CHECK_INT(
         quorum_run((struct quorum_request){ .op = Q_TRUNCATE, .bs = &voters.bs, .offset = LENGTH - 512 }), 0);

@@ -42,25 +42,10 @@
 #define MAX_PICTURES 12
 #define READERS 3
 
-/* Sectors that a request touches. */
-struct tracked {
-    struct tracked *next;
-    struct co *co;
-    unsigned sector;
-    unsigned end;
-    /* It has them alone. */
-    bool is_serialising;
-    /* It has its sectors alone. QEMU 11.1 aborts if such a request has to wait. */
-    bool is_owner;
-    /* It waits for another one, and looks again before it goes on. */
-    bool waits;
-};
-
 /* A node, and what the block layer knows of it. */
 struct node {
     BlockDriverState bs;
     struct gate gate;
-    struct tracked *tracked;
     /* Changes while its requests are held back. */
     unsigned sectors;
     /* So many of its next requests are small reads, as in a boot. They acquire a free lock. */
@@ -104,7 +89,6 @@ static atomic_uint calms;
 /* Held while there is no space, no memory or no thread. */
 static pthread_mutex_t shortage = PTHREAD_MUTEX_INITIALIZER;
 /* Protects what the nodes know of their requests. */
-static pthread_mutex_t tracking = PTHREAD_MUTEX_INITIALIZER;
 static atomic_bool trial_over;
 static bool has_parent_cache;
 static bool has_journal;
@@ -196,73 +180,6 @@ static const char *image_options(void)
 
 /* --- Requests ------------------------------------------------------------------------------------------- */
 
-/* Waits until no other request touches the same sectors of which one has them alone. With the lock. */
-static void wait_for_sectors(struct node *node, struct tracked *self)
-{
-    struct tracked *other = node->tracked;
-
-    while (other) {
-        bool meets = other->sector < self->end && self->sector < other->end;
-
-        if (other == self || !meets || other->waits || !(other->is_serialising || self->is_serialising)) {
-            other = other->next;
-            continue;
-        }
-        CHECK(!self->is_owner);
-        self->waits = true;
-        pthread_mutex_unlock(&tracking);
-        usleep(20);
-        co_next_turn();
-        pthread_mutex_lock(&tracking);
-        self->waits = false;
-        other = node->tracked;
-    }
-}
-
-static void track(struct node *node, struct tracked *self, unsigned sector, unsigned count)
-{
-    *self = (struct tracked) { .co = co_self(), .sector = sector, .end = sector + count };
-    pthread_mutex_lock(&tracking);
-    self->next = node->tracked;
-    node->tracked = self;
-    wait_for_sectors(node, self);
-    pthread_mutex_unlock(&tracking);
-}
-
-static void forget(struct node *node, struct tracked *self)
-{
-    struct tracked **place = &node->tracked;
-
-    pthread_mutex_lock(&tracking);
-    while (*place != self) {
-        place = &(*place)->next;
-    }
-    *place = self->next;
-    pthread_mutex_unlock(&tracking);
-}
-
-/* As QEMU's block layer does it. */
-static int serialise(BlockDriverState *bs, uint64_t alignment)
-{
-    struct node *node = (struct node *)bs;
-    unsigned block = alignment / SECTOR;
-    struct tracked *self;
-
-    pthread_mutex_lock(&tracking);
-    for (self = node->tracked; self && self->co != co_self(); self = self->next) {
-    }
-    if (self) {
-        self->is_serialising = true;
-        self->sector -= self->sector % block;
-        self->end += (block - self->end % block) % block;
-        wait_for_sectors(node, self);
-        self->is_owner = true;
-    }
-    pthread_mutex_unlock(&tracking);
-    /* Other requests come when these have ended. */
-    return 0;
-}
-
 /*
  * Requests are for whole objects, and have one piece of memory. Such writes are acknowledged early, if
  * librados never gives up.
@@ -348,7 +265,6 @@ static void request(struct node *node)
 {
     bool boots = is_booting(node);
     unsigned most = chaos_one_in(4) ? 4 * object_sectors : chaos_one_in(2) ? object_sectors : 3;
-    struct tracked tracked;
     unsigned there, sector, count;
 
     gate_enter(&node->gate);
@@ -361,7 +277,6 @@ static void request(struct node *node)
         count = 1 + chaos_below(most);
         count = boots ? 1 : whole_objects || chaos_one_in(4) ? object_sectors : count;
         count = count < there - sector ? count : there - sector;
-        track(node, &tracked, sector, count);
         switch (boots ? 10 : chaos_below(11)) {
         case 0 ... 3:
             write_sectors(node, sector, count, ++last_value);
@@ -387,7 +302,6 @@ static void request(struct node *node)
             read_sectors(node, sector, count);
             break;
         }
-        forget(node, &tracked);
     }
     gate_leave(&node->gate);
 }
@@ -396,14 +310,11 @@ static void request(struct node *node)
 static void write_all_over(void *opaque)
 {
     struct node *node = opaque;
-    struct tracked tracked;
     unsigned sector;
 
     gate_enter(&node->gate);
     for (sector = chaos_below(object_sectors); sector < node->sectors; sector += object_sectors) {
-        track(node, &tracked, sector, 1);
         write_sectors(node, sector, 1, ++last_value);
-        forget(node, &tracked);
     }
     gate_leave(&node->gate);
 }
@@ -414,7 +325,6 @@ static void scan(struct node *node)
     unsigned kind = is_booting(node) ? 0 : chaos_below(16), count = 1 + chaos_below(8),
              reach = chaos_one_in(2) ? 16 : 4 * object_sectors;
     bool is_framed = chaos_one_in(2);
-    struct tracked tracked;
     unsigned sector;
 
     gate_enter(&node->gate);
@@ -426,7 +336,6 @@ static void scan(struct node *node)
             count = object_sectors * (whole_objects ? 1 : stripe_count);
         }
         count = count < node->sectors - sector ? count : node->sectors - sector;
-        track(node, &tracked, sector, count);
         /* Some changes lie between two reads of their own sectors. */
         if (kind < 12 || is_framed) {
             read_sectors(node, sector, count);
@@ -439,7 +348,6 @@ static void scan(struct node *node)
         if (kind >= 12 && is_framed) {
             read_sectors(node, sector, count);
         }
-        forget(node, &tracked);
     }
     gate_leave(&node->gate);
 }
@@ -1178,7 +1086,6 @@ static void make_history(void)
     clients = 1;
     rbd_open_ok(&nodes[0].bs, image_options(), QBR_O_RDWR);
     nodes[0].sectors = sectors;
-    nodes[0].bs.serialise = serialise;
     while (versions--) {
         begin_step();
         if (chaos_one_in(3)) {
@@ -1496,7 +1403,6 @@ static void trial(void)
                     QBR_O_RDWR | (is_quiet && chaos_one_in(2) ? QBR_O_NOCACHE : 0));
         begin_boot(&nodes[i]);
         nodes[i].sectors = sectors;
-        nodes[i].bs.serialise = serialise;
     }
     if (is_quiet && sectors) {
         /* The guest begins with all of the image read ahead. */

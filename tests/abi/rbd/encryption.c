@@ -503,6 +503,44 @@ TEST(rbd_open_clone_that_is_flattened_without_its_key_reads_no_garbage)
     secrets_forget();
 }
 
+/* The OSD checks nothing for the owner of the exclusive lock, so only the node can keep writes apart. */
+static void check_write_beside_a_part_of_its_sector(int64_t offset, size_t bytes)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *first = qiov_bytes(512, 1), *second = qiov_bytes(bytes, 2 + offset);
+    struct rbd_request *writes[2];
+
+    encrypted_node(&bs, 2, CEPH_EXCLUSIVE_LOCK);
+    write_at(&bs, 0, 2 * BLOCK, 0);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    writes[0] = rbd_start_write(&bs, 0, first);
+    CHECK_INT(ceph_wait_for_held(1), 1);
+    ceph_log_clear();
+    writes[1] = rbd_start_write(&bs, offset, second);
+    /* Another sector is free. The loop has run the second write before this one. */
+    write_at(&bs, BLOCK, BLOCK, 3);
+    CHECK_INT(ceph_log_count(" rbd_data."), 1);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(writes[0]), 0);
+    CHECK_INT(rbd_finish(writes[1]), 0);
+    check_image(&bs, 0, 512, offset ? 1 : 2);
+    check_image(&bs, offset, bytes, 2 + offset);
+    qiov_free(first);
+    qiov_free(second);
+    close_encrypted(&bs);
+}
+
+TEST(rbd_part_of_a_sector_waits_for_a_write_of_another_part)
+{
+    check_write_beside_a_part_of_its_sector(512, 512);
+}
+
+TEST(rbd_whole_sector_waits_for_a_write_of_a_part)
+{
+    check_write_beside_a_part_of_its_sector(0, BLOCK);
+}
+
 /* Without the exclusive lock, as for a disk that machines share. */
 TEST(rbd_parts_of_a_sector_that_two_clients_write_are_both_kept)
 {

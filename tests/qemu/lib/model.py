@@ -113,8 +113,9 @@ class Model:
         compare(bytes(self.data), client.read_all(), what)
 
 
-def overlap(client, seed, rounds, size=24 << 10):
-    """Unaligned writes, zeroes and reads that overlap each other, 24 at a time, in the first `size` bytes.
+def overlap(client, seed, rounds, size=24 << 10, unit=1):
+    """Writes, zeroes and reads that overlap each other, 24 at a time, in the first `size` bytes. They are
+    aligned only to `unit` bytes.
 
     The writes of one round agree on each byte, so their order doesn't matter, and a read gives the old or the
     new one.
@@ -123,14 +124,13 @@ def overlap(client, seed, rounds, size=24 << 10):
     old = randomly.randbytes(size)
     client.write(0, old)
     for _ in range(rounds):
-        hole = randomly.randrange(size - 9000)
+        hole = randomly.randrange(0, size - 9000, unit)
         new = randomly.randbytes(hole) + bytes(9000) + randomly.randbytes(size - 9000 - hole)
         expected, reads = bytearray(old), {}
         for kind in randomly.choices((nbd.WRITE, nbd.ZEROES, nbd.READ), (3, 1, 3), k=24):
-            begin, end = sorted(
-                randomly.sample(range(hole, hole + 9000) if kind == nbd.ZEROES else range(size), 2)
-            )
-            end = min(end, begin + randomly.choice((100, 5000, size)))
+            limits = (hole, hole + 9000) if kind == nbd.ZEROES else (0, size)
+            begin, end = sorted(randomly.sample(range(*limits, unit), 2))
+            end = min(end, begin + -(-randomly.choice((100, 5000, size)) // unit) * unit)
             handle = client.submit(kind, begin, end - begin, new[begin:end] if kind == nbd.WRITE else b"")
             if kind == nbd.READ:
                 reads[handle] = begin

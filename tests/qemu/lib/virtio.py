@@ -7,9 +7,10 @@ import random
 import struct
 import time
 
+from . import nbd
 from .guest import NEXT, PORTS, RAM, SLOT, WRITABLE, Guest
-from .harness import check, wait_for
-from .model import compare
+from .harness import Skip, check, wait_for
+from .model import compare, overlap
 from .qmp import migrate
 
 READ, WRITE, FLUSH, DISCARD, ZEROES = 0, 1, 4, 11, 13
@@ -315,6 +316,57 @@ def storm(mixes, requests):
         list(mixes), lambda disk, queue, room: mixes[disk].take(disk.queues(), queue, room)
     ):
         mixes[disk].finish(*done)
+
+
+class Queues:
+    """The interface of nbd.Client for a disk. Requests go to its queues in turn, and start together when the
+    first reply is asked for."""
+
+    def __init__(self, disk):
+        self._disk, self._handles, self._replies = disk, {}, iter(())
+        self._waiting = [[] for _ in range(disk.queues())]
+
+    @property
+    def in_flight(self):
+        return len(self._handles)
+
+    def submit(self, kind, offset, length, data=b""):
+        request = Request({nbd.READ: READ, nbd.WRITE: WRITE, nbd.ZEROES: ZEROES}[kind], offset, length, data)
+        self._waiting[self.in_flight % len(self._waiting)].append(request)
+        self._handles[request] = id(request)
+        self._replies = run([self._disk], self._take)
+        return id(request)
+
+    def _take(self, _, queue, room):
+        taken, self._waiting[queue] = self._waiting[queue][:room], self._waiting[queue][room:]
+        return taken
+
+    def receive(self):
+        _, request, status, data = next(self._replies)
+        return self._handles.pop(request), status, data
+
+    def _call(self, *request):
+        self.submit(*request)
+        _, status, data = self.receive()
+        check(status == 0, f"a request ended with status {status}")
+        return data
+
+    def read(self, offset, length):
+        return self._call(nbd.READ, offset, length)
+
+    def write(self, offset, data):
+        self._call(nbd.WRITE, offset, len(data), data)
+
+
+def overlap_in_threads(t, node, seed, rounds, *args):
+    """The requests of `overlap`, from four iothreads. `args` are the emulator's."""
+    if t.cell.version < (9, 0):
+        raise Skip("queues of this QEMU have one thread in common")
+    with QueueGuest(t.cell, t.work, 4, *args) as guest:
+        guest.add({**node, "node-name": "top"})
+        overlap(Queues(guest.disk("top", 4)), seed, rounds, unit=SECTOR)
+        guest.unmap()
+        check(guest.quit() == 0, guest.output())
 
 
 def migrate_busy_guest(t, node):

@@ -26,6 +26,7 @@ from lib.rbd import (
     spec,
 )
 from lib.qmp import Daemon
+from lib.virtio import overlap_in_threads
 
 PASSPHRASE, OTHER = "correct horse", "battery staple"
 # What QEMU and Ceph call the formats, and how long their headers are.
@@ -467,11 +468,21 @@ cases(
 )
 
 
-def overlapping(t, is_direct, above):
-    """Such writes are serialising. QEMU 11.1 aborts if a request that is so already has to wait again."""
+SECRET = ("--object", f"secret,id=k0,data={PASSPHRASE}")
+
+
+def with_large_sectors(t, is_direct):
     create(t, "luks2", variables=quick_keys())
-    disk = node(t, encrypt={"format": "luks2", "key-secret": "k0"}, cache={"direct": is_direct})
-    with Daemon(t.cell, t.work, "--object", f"secret,id=k0,data={PASSPHRASE}") as daemon:
+    return node(t, encrypt={"format": "luks2", "key-secret": "k0"}, cache={"direct": is_direct})
+
+
+def overlapping_in_threads(t, is_direct):
+    overlap_in_threads(t, with_large_sectors(t, is_direct), SEED, 40, *SECRET)
+
+
+def overlapping(t, is_direct, above):
+    disk = with_large_sectors(t, is_direct)
+    with Daemon(t.cell, t.work, *SECRET) as daemon:
         daemon.add({**above, "node-name": "top", "file": disk})
         with Client(t.work, daemon.export("top"), "top") as client:
             overlap(client, SEED, 40)
@@ -483,6 +494,8 @@ cases(
     [
         ("overlapping parts of sectors are all written", overlapping, True, {"driver": "raw"}),
         ("overlapping parts of sectors are all cached", overlapping, False, {"driver": "raw"}),
+        ("overlapping parts of sectors from several iothreads are all written", overlapping_in_threads, True),
+        ("overlapping parts of sectors from several iothreads are all cached", overlapping_in_threads, False),
         (
             "overlapping parts of sectors are all written beside copy-on-read",
             overlapping,

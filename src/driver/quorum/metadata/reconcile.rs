@@ -56,7 +56,7 @@ pub(crate) async fn reconcile(
 ) -> Result<Reconciliation, Errno> {
     let mirror = metadata.mirror();
     // Two votes with different voters could have different winners.
-    let _voting = metadata.votes.lock(rq, range.offset().unsigned_abs()..range.end().unsigned_abs()).await?;
+    let _voting = metadata.votes.lock(rq, range.offsets()).await?;
     let reading = metadata.fanout().repairs().begin_read(range);
     let Some(mut section) = mirror.ledger().first_unreconciled(range) else {
         return Ok(Reconciliation::Done { end: range.end(), rewritten: Vec::new() });

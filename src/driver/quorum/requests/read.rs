@@ -4,8 +4,6 @@
 //! Reads. The vote uses private buffers, so a guest that changes its memory meanwhile can't affect a vote, an
 //! event or a repair.
 
-use std::sync::atomic::Ordering;
-
 use super::shared::Requests;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
@@ -16,7 +14,7 @@ use crate::driver::quorum::options::ReadPattern;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, FailedOp, Failure, Job, Op, QuorumEvent, QuorumOp};
 use crate::host::qemu::exit_with;
-use crate::host::{PoolGuard, Request};
+use crate::host::{PoolGuard, RangeGuard, Request};
 use crate::iov::GuestIov;
 use crate::range::{ByteRange, Exact};
 
@@ -39,6 +37,9 @@ struct Read<'a> {
     event: QuorumEvent,
     began: Stamp,
 }
+
+/// The lock that keeps writes out of a read's sectors. A read that has needed it keeps it to its end.
+type Alone<'a> = Option<RangeGuard<'a>>;
 
 /// Why an attempt has not delivered the data.
 #[derive(Debug, Clone, Copy)]
@@ -78,11 +79,11 @@ impl Requests {
         range.check_memory(iov.bytes())?;
         let (mirror, event) = (self.mirror(), QuorumEvent::new(QuorumOp::Read, range));
         let (mut retries, mut has_asked_again) = (Retries::default(), false);
-        let mut full_attempts = 0..FULL_ATTEMPTS;
+        let (mut full_attempts, mut alone) = (0..FULL_ATTEMPTS, None);
         loop {
             let read = Read { iov, range, event, began: mirror.now() };
             let has_left_out_children = mirror.may_differ(range);
-            let result = self.attempt(rq, &read).await;
+            let result = self.attempt(rq, &read, &mut alone).await;
             match result {
                 Ok(()) => return Ok(()),
                 Err(Miss::Revised) => {}
@@ -113,20 +114,25 @@ impl Requests {
     }
 
     #[inline]
-    async fn attempt(&self, rq: &Request, read: &Read<'_>) -> Result<(), Miss> {
+    async fn attempt<'a>(&'a self, rq: &Request, read: &Read<'_>, alone: &mut Alone<'a>) -> Result<(), Miss> {
         if self.mirror().may_differ(read.range) {
             self.metadata.resend(rq, read.range).await?;
-            self.reconcile_first(rq, read.range).await?;
+            self.reconcile_first(rq, read.range, alone).await?;
         }
         match self.mirror().options().pattern {
-            ReadPattern::Quorum => self.read_all(rq, read).await,
+            ReadPattern::Quorum => self.read_all(rq, read, alone).await,
             ReadPattern::Fifo => self.read_first(rq, read).await,
         }
     }
 
     /// Makes the members equal where they may differ after a crash.
     #[cold]
-    async fn reconcile_first(&self, rq: &Request, range: ByteRange) -> Result<(), Miss> {
+    async fn reconcile_first<'a>(
+        &'a self,
+        rq: &Request,
+        range: ByteRange,
+        alone: &mut Alone<'a>,
+    ) -> Result<(), Miss> {
         let mut rest = range.widen_to(SECTOR.into());
         while self.mirror().ledger().unreconciled().overlaps(rest) {
             match metadata::reconcile(&self.metadata, rq, rest, Urgency::Read)
@@ -134,31 +140,37 @@ impl Requests {
                 .map_err(Miss::Children)?
             {
                 Reconciliation::Done { end, .. } => rest = ByteRange::between(end, rest.end()),
-                Reconciliation::Disturbed | Reconciliation::Tied(_) => self.exclude_writes(SECTOR)?,
+                Reconciliation::Disturbed | Reconciliation::Tied(_) => {
+                    self.exclude_writes(rq, range, alone).await?
+                }
                 Reconciliation::Unreadable(_, errno) => return Err(Miss::Children(errno)),
             }
         }
         Ok(())
     }
 
-    /// Waits for the requests that overlap the current one, widened to `alignment` bytes, and keeps new ones
-    /// out.
-    fn exclude_writes(&self, alignment: u32) -> Result<(), Errno> {
-        // No write has begun, and the first one waits for this read.
-        if self.mirror().is_observing() {
-            return Ok(());
+    /// Waits for the writes of the sectors of a read's range, and keeps new ones out.
+    async fn exclude_writes<'a>(
+        &'a self,
+        rq: &Request,
+        range: ByteRange,
+        alone: &mut Alone<'a>,
+    ) -> Result<(), Errno> {
+        if alone.is_none() {
+            // The wait is rare. On the heap it keeps the future of a read small.
+            *alone = Some(Box::pin(self.changes.lock(rq, range.widen_to(SECTOR.into()).offsets())).await?);
         }
-        // New requests wait for this read from here on. Otherwise they could starve it.
-        self.waiting_reads.fetch_add(1, Ordering::Relaxed);
-        let is_alone = self.mirror().bs().serialise(alignment);
-        self.waiting_reads.fetch_sub(1, Ordering::Relaxed);
-        is_alone
+        Ok(())
     }
 
     /// Reads all children, and copies the majority's data to the guest.
     #[inline]
-    async fn read_all(&self, rq: &Request, read: &Read<'_>) -> Result<(), Miss> {
-        self.let_waiting_reads_go_first();
+    async fn read_all<'a>(
+        &'a self,
+        rq: &Request,
+        read: &Read<'_>,
+        alone: &mut Alone<'a>,
+    ) -> Result<(), Miss> {
         let mut answers = self.ask_all(rq, read.range, Some(read.event)).await?;
         self.check_answers(&answers.operations, read)?;
         let count = self.mirror().replicas().len();
@@ -173,7 +185,7 @@ impl Requests {
         let tally = match explained.filter(|tally| !tally.is_disputed) {
             Some(tally) => tally,
             None => {
-                answers = self.ask_again(rq, read, answers).await?;
+                answers = self.ask_again(rq, read, answers, alone).await?;
                 self.check_answers(&answers.operations, read)?;
                 if self.mirror().options().blkverify {
                     verify(&answers.operations, read.range)?;
@@ -232,12 +244,13 @@ impl Requests {
         rq: &Request,
         read: &Read<'_>,
         first: Answers<'a>,
+        alone: &mut Alone<'a>,
     ) -> Result<Answers<'a>, Errno> {
         let had_answered = self.answered(&first.operations);
-        // Release the buffers first, to avoid a deadlock: this read will wait for other reads, which may be
-        // waiting for memory.
+        // Release the buffers first, to avoid a deadlock: this read will wait for other requests, which may
+        // be waiting for memory.
         drop(first);
-        self.exclude_writes(1)?;
+        self.exclude_writes(rq, read.range, alone).await?;
         let answers = self.ask_all(rq, read.range, None).await?;
         // Children that failed the first read have been reported already.
         for (index, replica) in had_answered {

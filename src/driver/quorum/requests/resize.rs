@@ -27,7 +27,6 @@ impl Requests {
         let begin = length.bytes.min(old);
         let changed = ByteRange::new(begin, i64::MAX.saturating_sub(begin))?;
         // Exclude repairs, which could bring truncated data back on one child.
-        self.let_waiting_reads_go_first();
         let _write = self.fanout().repairs().exclude(rq, changed).await?;
         if mirror.has_superblocks() {
             return metadata::resize(&self.metadata, rq, length).await;

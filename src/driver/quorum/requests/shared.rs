@@ -3,27 +3,26 @@
 
 //! What all kinds of requests share.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::metadata::Metadata;
 use crate::driver::quorum::mirror::Mirror;
 use crate::errno::Errno;
+use crate::host::RangeLock;
 use crate::host::graph::QuorumEvent;
 
 /// Carries out the requests to a node.
 #[derive(Debug)]
 pub(crate) struct Requests {
-    /// The number of reads that wait for overlapping requests, in order to read their range again
-    /// exclusively.
-    pub(super) waiting_reads: AtomicUsize,
+    /// Each change of the guest shares its range. A read whose children differ takes its range alone, as a
+    /// write in flight would explain the difference.
+    pub(super) changes: RangeLock,
     pub(super) metadata: Metadata,
 }
 
 impl Requests {
     pub(crate) fn new(metadata: Metadata) -> Self {
-        Self { waiting_reads: AtomicUsize::new(0), metadata }
+        Self { changes: RangeLock::default(), metadata }
     }
 
     #[inline]
@@ -38,15 +37,6 @@ impl Requests {
     #[inline]
     pub(crate) fn mirror(&self) -> &Mirror {
         self.metadata.mirror()
-    }
-
-    /// Makes the current request wait for overlapping reads that are waiting for exclusive access to their
-    /// range.
-    #[inline]
-    pub(super) fn let_waiting_reads_go_first(&self) {
-        if self.waiting_reads.load(Ordering::Relaxed) > 0 {
-            self.mirror().bs().wait_for_serialising();
-        }
     }
 
     /// Sends `QUORUM_FAILURE`, and returns the error.

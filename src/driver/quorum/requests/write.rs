@@ -19,7 +19,7 @@ use crate::driver::quorum::roster::Kind;
 use crate::driver::quorum::superblock::LABEL_MAGIC;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
-use crate::host::{Arena, Request, Room};
+use crate::host::{Arena, RangeGuard, Request, Room};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
@@ -33,6 +33,7 @@ struct Change<'a> {
     _intent: Option<Intent<'a>>,
     /// Only for members.
     room: Option<Room<'a>>,
+    _range: RangeGuard<'a>,
 }
 
 impl Requests {
@@ -172,8 +173,8 @@ impl Requests {
         range: ByteRange,
         source: Option<(&GuestIov<'_>, usize)>,
     ) -> Result<Change<'_>, Error> {
-        // Not later: these reads may wait for a write that waits for all writes with room.
-        self.let_waiting_reads_go_first();
+        // Before the room: a read that has the range may wait for all writes with room.
+        let shared = self.changes.lock_shared(rq, range.offsets()).await?;
         let (kept, mut room) = (self.metadata.kept(), None);
         while self.mirror().has_superblocks() {
             room = kept.take_room(rq, range, source).await?;
@@ -185,7 +186,8 @@ impl Requests {
             self.flush_unless(rq, || kept.has_room()).await?;
         }
         let intent = self.mark(rq, range).await?;
-        Ok(Change { _writing: self.fanout().repairs().exclude(rq, range).await?, _intent: intent, room })
+        let writing = self.fanout().repairs().exclude(rq, range).await?;
+        Ok(Change { _writing: writing, _intent: intent, room, _range: shared })
     }
 
     /// Applies one change to all children. `source` is that of [`Requests::begin_change`].

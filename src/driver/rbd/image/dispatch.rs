@@ -29,7 +29,7 @@ use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::{self, Bs};
 use crate::host::stats::{Count, Wait};
-use crate::host::{Buffer, Request};
+use crate::host::{Buffer, RangeGuard, Request};
 use crate::iov::{GuestIov, ReadMemory};
 use crate::range::ByteRange;
 
@@ -209,6 +209,7 @@ impl Image {
         if config.qos.is_limited {
             self.throttle(rq, node, io, &tracked).await?;
         }
+        let _sectors = self.lock_sectors(rq, range).await?;
         let may_cache = Cell::new(!is_durable && self.cache.is_active());
         let has_written_back = Cell::new(false);
         let attempt = async || loop {
@@ -274,6 +275,7 @@ impl Image {
         if config.qos.is_limited {
             self.throttle(rq, node, io, &tracked).await?;
         }
+        let _sectors = self.lock_sectors(rq, range).await?;
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             self.admit(rq).await?;
@@ -281,6 +283,19 @@ impl Image {
             Journaled { rq, objects: &self.objects, context: &guard }.discard(range).await
         };
         self.restart(rq, Access::Write, attempt).await
+    }
+
+    /// A write of a part of an encrypted sector reads the rest, and writes it again. That would undo another
+    /// change of the sector, so such a write has its sectors alone. An image without a key needs no lock.
+    async fn lock_sectors(&self, rq: &Request, range: ByteRange) -> Result<Option<RangeGuard<'_>>, Errno> {
+        let data = self.state.data();
+        if data.crypto.is_none() {
+            Ok(None)
+        } else if data.is_aligned(range) {
+            self.sectors.lock_shared(rq, range.offsets()).await.map(Some)
+        } else {
+            Box::pin(self.sectors.lock(rq, data.whole_sectors(range).offsets())).await.map(Some)
+        }
     }
 
     /// Precedes each change of data: another writer may refuse this node.

@@ -43,7 +43,7 @@ use super::format::records::ParentSpec;
 use super::jobs::Job;
 use super::refusal::Access;
 use crate::backend::rados::Cluster;
-use crate::host::Mutex;
+use crate::host::{Mutex, RangeLock};
 use blocklist::Recovery;
 use cache::Cache;
 use chain::Chain;
@@ -64,6 +64,8 @@ pub(crate) struct Image {
     lock: Arc<ExclusiveLock>,
     recovery: Recovery,
     operations: Operations,
+    /// The encrypted sectors that the guest is changing.
+    sectors: RangeLock,
     node: NodeState,
 }
 
@@ -111,6 +113,7 @@ impl Image {
             writer: Writer::new(Arc::clone(&objects)),
             recovery: Recovery::default(),
             operations: Operations::new(replay),
+            sectors: RangeLock::default(),
             node: NodeState {
                 reported_size: AtomicI64::new(state.size()),
                 was_active: AtomicBool::new(false),

@@ -152,7 +152,7 @@ impl Journal {
         events: impl Iterator<Item = Event<'e>>,
         apply: impl AsyncFn() -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let ranges = ranges.iter().map(|range| range.offset().unsigned_abs()..range.end().unsigned_abs());
+        let ranges = ranges.iter().map(|range| range.offsets());
         let _range_guard = self.ranges.lock_all(rq, ranges.collect()).await?;
         let applied = async {
             let Some(first) = self.append(rq, |_| events).await? else { return apply().await };
