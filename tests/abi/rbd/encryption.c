@@ -512,7 +512,7 @@ static void check_write_beside_a_part_of_its_sector(int64_t offset, size_t bytes
 
     encrypted_node(&bs, 2, CEPH_EXCLUSIVE_LOCK);
     write_at(&bs, 0, 2 * BLOCK, 0);
-    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
     writes[0] = rbd_start_write(&bs, 0, first);
     CHECK_INT(ceph_wait_for_held(1), 1);
     ceph_log_clear();
@@ -520,7 +520,7 @@ static void check_write_beside_a_part_of_its_sector(int64_t offset, size_t bytes
     /* Another sector is free. The loop has run the second write before this one. */
     write_at(&bs, BLOCK, BLOCK, 3);
     CHECK_INT(ceph_log_count(" rbd_data."), 1);
-    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_mode(CEPH_READ, CEPH_ON_THREAD);
     ceph_release_all();
     CHECK_INT(rbd_finish(writes[0]), 0);
     CHECK_INT(rbd_finish(writes[1]), 0);
