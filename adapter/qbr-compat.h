@@ -20,7 +20,7 @@
  */
 #if !(QBR_QEMU_IS(7, 2) || QBR_QEMU_IS(8, 2) || QBR_QEMU_IS(9, 1) || QBR_QEMU_IS(9, 2) ||     \
       QBR_QEMU_IS(10, 0) || QBR_QEMU_IS(10, 1) || QBR_QEMU_IS(10, 2) || QBR_QEMU_IS(11, 0) || \
-      QBR_QEMU_IS(11, 1)) &&                                                                  \
+      QBR_QEMU_IS(11, 1) || QBR_QEMU_IS(11, 2)) &&                                            \
     !defined(QBR_UNTESTED_QEMU)
 #error "qemu-block-rs was not tested with this version of QEMU. \
 To try it anyway: configure --extra-cflags=-DQBR_UNTESTED_QEMU"
@@ -283,6 +283,15 @@ static inline void qbr_same_image_drained_end(void *node)
     qapi_event_send_quorum_report_bad(type, (error) != NULL, error, node, sector, sectors)
 #endif
 
+/* Since 11.2 a property can name its type in the QAPI schema. Ours are not in the schema. */
+#if __has_include("qapi/qapi-type-info.h")
+#define qbr_property_add(object, name, type, get, set, opaque) \
+    object_property_add(object, name, type, NULL, get, set, NULL, opaque)
+#else
+#define qbr_property_add(object, name, type, get, set, opaque) \
+    object_property_add(object, name, type, get, set, NULL, opaque)
+#endif
+
 /* --- Event loops had locks until 8.2 -------------------------------------------------------------------- */
 
 /*
@@ -341,8 +350,7 @@ static inline void qbr_same_image_drained_end(void *node)
 
 /*
  * The connection of an NBD node, or NULL. QEMU has no function for it; it is the first field of the driver's
- * private state.
- * Each way to build runs scripts/build/review-qemu.py, which checks that.
+ * private state. Each way to build has the compiler check that, with qbr-nbd-state.h.
  */
 #define QBR_NBD_CHANNEL(bs) (*(QIOChannel **) (bs)->opaque)
 

@@ -437,11 +437,10 @@ static Object *qbr_object_new(QbrQuorumNode *node)
         object_property_add_child(object_get_root(), "quorum", folder);
         object_unref(folder);
     }
-    object_property_add(object, "children", "any", qbr_get_children, NULL, NULL, bs);
-    object_property_add(object, "resync", "str", NULL, qbr_set_resync, NULL, bs);
-    object_property_add(object, "resync-speed", "size", qbr_get_resync_speed, qbr_set_resync_speed, NULL,
-                        node);
-    object_property_add(object, "scrub", "any", qbr_get_scrub, qbr_set_scrub, NULL, bs);
+    qbr_property_add(object, "children", "any", qbr_get_children, NULL, bs);
+    qbr_property_add(object, "resync", "str", NULL, qbr_set_resync, bs);
+    qbr_property_add(object, "resync-speed", "size", qbr_get_resync_speed, qbr_set_resync_speed, node);
+    qbr_property_add(object, "scrub", "any", qbr_get_scrub, qbr_set_scrub, bs);
     /*
      * That fails for a node called "type", which every object has as a property. Such a node works without
      * its object.
