@@ -53,16 +53,6 @@ if drivers.length() == 0
 endif
 
 if modules.length() > 0
-  # With these files among the arguments, the check runs again when they change.
-  run_command('true', files(qemu_source / 'block/io.c', qemu_source / 'block/nbd.c'), check: true)
-  review = run_command(find_program('python3'), files('scripts/build/review-qemu.py'), '--check', qemu_source, drivers,
-                       check: false)
-  if review.returncode() != 0
-    error(review.stderr().strip())
-  elif review.stderr() != ''
-    message(review.stderr().strip())
-  endif
-
   qemu_cflags = run_command(find_program('python3'), files('scripts/build/qemu-cflags.py'), qemu_build,
                             check: true).stdout().strip().split('\n')
   # The names of source files in messages don't tell where it was built.
@@ -70,6 +60,13 @@ if modules.length() > 0
                   '-ffile-prefix-map=' + qemu_build + '=qemu', '-ffile-prefix-map=' + qemu_source + '=qemu']
   our_cflags = qemu_cflags + ['-Wextra', '-Wno-unused-parameter', '-Wno-sign-compare', '-Wno-missing-field-initializers']
   stamp = static_library('module-common', files(qemu_source / 'module-common.c'), c_args: qemu_cflags, pic: true)
+  # scripts/modules.sh runs it in the installed QEMU.
+  shared_module('layout', 'adapter/qbr-probe.c', name_prefix: '', name_suffix: 'probe', c_args: our_cflags)
+  # What has to compile before a driver's module is linked.
+  checks = {}
+  if 'quorum' in modules
+    checks += {'quorum': static_library('nbd-state', 'adapter/qbr-nbd-state.c', c_args: qemu_cflags + ['-w', '-O0'])}
+  endif
 endif
 
 # The Rust archive, and the header it comes with.
@@ -141,6 +138,7 @@ foreach driver : modules
                 objects: stamp.extract_all_objects(recursive: false),
                 dependencies: [qemu_block_rs, libraries.get(driver, [])],
                 link_args: link_args,
+                link_depends: checks.get(driver, []),
                 install: true,
                 install_dir: module_dir)
 endforeach
@@ -170,9 +168,7 @@ data = get_option('datadir') / 'qemu-block-rs'
 install_headers('include/qemu-block-rs.h', 'adapter/qbr-host.h', subdir: 'qemu-block-rs')
 install_data('include/qemu-block-rs.h', install_dir: data / 'include')
 install_subdir('adapter', install_dir: data)
-install_data('scripts/build/integrate.py', 'scripts/build/review-qemu.py', install_dir: data / 'scripts/build',
-             install_mode: 'rwxr-xr-x')
-install_data('scripts/build/review-qemu.json', install_dir: data / 'scripts/build')
+install_data('scripts/build/integrate.py', install_dir: data / 'scripts/build', install_mode: 'rwxr-xr-x')
 install_data(translator, install_dir: data / 'packaging/gluster')
 pc_template = files('packaging/qemu-block-rs.pc.in')
 pc = {'name': 'qemu-block-rs', 'description': 'Block drivers for QEMU in Rust (@0@)'.format(', '.join(drivers)),

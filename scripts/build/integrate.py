@@ -46,6 +46,7 @@ SHARED = {
     "block/qbr/qbr-host.c": "adapter/qbr-host.c",
     "block/qbr/qbr-host.h": "adapter/qbr-host.h",
     "block/qbr/qbr-compat.h": "adapter/qbr-compat.h",
+    "block/qbr/qbr-nbd-state.h": "adapter/qbr-nbd-state.h",
     "block/qbr/qemu-block-rs.h": "include/qemu-block-rs.h",
 }
 
@@ -108,6 +109,11 @@ __attribute__((used)) int __wrap_rados_connect(rados_t cluster)
 {{
 {calls}    return __real_rados_connect(cluster);
 }}
+"""
+
+NBD_CHECK = b"""
+/* Added by integrate.py: what the quorum driver assumes of this file. */
+#include "qbr/qbr-nbd-state.h"
 """
 
 SCHEMA = "qapi/block-core.json"
@@ -379,6 +385,8 @@ def wanted_files(original_of, names, archive, gluster_source):
         files[target] = read(path)
         if target.endswith(".c"):
             check_names(path, files[target])
+    if "quorum" in names:
+        files["block/nbd.c"] = original_of("block/nbd.c") + NBD_CHECK
     settings = ceph_settings(original_of("block/rbd.c")) if "rbd" in names else []
     if settings:
         calls = "".join(f'    rados_conf_set(cluster, "{name}", "{value}");\n' for name, value in settings)
@@ -410,7 +418,7 @@ class Tree:
     def __init__(self, path):
         self.path = os.path.abspath(path)
         self.keep = os.path.join(self.path, KEEP)
-        for needed in ("VERSION", "configure", TOP_MESON, MESON, "block/rbd.c"):
+        for needed in ("VERSION", "configure", TOP_MESON, MESON, "block/nbd.c", "block/rbd.c"):
             if not os.path.exists(os.path.join(self.path, needed)):
                 raise Refused(f"{self.path} is not a QEMU source tree: {needed} is missing")
         self.record = None
@@ -483,15 +491,6 @@ def apply(tree, names, archive, gluster_source):
     """Bring the tree to the wanted state; returns whether anything had to be done."""
     tree.check_unchanged()
     files = wanted_files(tree.original, names, archive, gluster_source)
-    review = [
-        sys.executable,
-        os.path.join(TOP, "scripts", "build", "review-qemu.py"),
-        "--check",
-        tree.path,
-        *names,
-    ]
-    if subprocess.run(review, check=False).returncode:
-        raise Refused(f"{tree.path}: QEMU's private code is not as the drivers assume; nothing was changed")
     settings = {"version": read(tree.at("VERSION")).decode().strip(), "drivers": names, "archive": archive}
     if tree.record is None:
         tree.record = {"files": {}}

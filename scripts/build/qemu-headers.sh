@@ -39,9 +39,15 @@ need_packages $(qemu_packages "$(< "$src/VERSION")")
 # enumeration.
 options=(--target-list= --without-default-features --disable-system --disable-user --enable-tools
     --enable-modules
-    --enable-replication --enable-linux-aio --enable-linux-io-uring --enable-zstd
+    --enable-replication --enable-zstd
     --disable-docs --disable-install-blobs
         --with-pkgversion="${pkgversion:-Debian $(qemu_source_version "$src")}")
+# These two move the members of AioContext. The installed program shows whether it has them.
+for feature in linux-aio:libaio linux-io-uring:liburing; do
+    if [[ -z $release || $(readelf -d /usr/bin/qemu-img) == *"[${feature#*:}.so"* ]]; then
+        options+=("--enable-${feature%:*}")
+    fi
+done
 if grep -qs -- '^# --enable-blkio' "$src/debian/control"; then
     blkio=$(blkio_packages "$(< "$src/VERSION")")
     if [[ -n $blkio ]] || pkg-config --exists blkio; then

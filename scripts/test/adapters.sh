@@ -30,6 +30,22 @@ for compiler in gcc \
         fi
     done
 done
+# The first directory with a block/nbd.c takes the place of QEMU's.
+scratch=$(mktemp -d)
+at_exit "rm -rf '$scratch'"
+mkdir "$scratch/block"
+for change in 's/struct BDRVNBDState {/& int first;/' 's/^    QIOChannel \*ioc;/    void *ioc;/'; do
+    sed "$change" "$src/block/nbd.c" > "$scratch/block/nbd.c"
+    name="the quorum isn't built after '$change' in block/nbd.c"
+    said=$(gcc -iquote "$scratch" "${flags[@]}" -iquote "$src/block" -w -fsyntax-only \
+        "$QBR_TOP/adapter/qbr-nbd-state.c" 2>&1) || true
+    if [[ $said == *'qemu-block-rs: BDRVNBDState'* ]]; then
+        echo "ok - $name"
+    else
+        echo "not ok - $name"
+        status=1
+    fi
+done
 python3 -B "$QBR_TOP/scripts/test/check-adapters.py" "$src" || status=1
 # The test knows the build files of Debian's sources.
 [[ -d $version ]] || python3 -B "$QBR_TOP/tests/scripts/test-integrate.py" "$version" || status=1

@@ -172,25 +172,6 @@ def check_module_block(source, texts):
     report(name, [] if have == want else [f"expected {want}", f"found    {have}"])
 
 
-def check_assumptions(source):
-    done = subprocess.run(
-        [
-            sys.executable,
-            os.path.join(TOP, "scripts", "build", "review-qemu.py"),
-            "--check",
-            source,
-            *EXPECTED,
-        ],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    report(
-        f"the private code of {os.path.basename(source)} is as the adapters assume",
-        done.stderr.splitlines() if done.returncode else [],
-    )
-
-
 def main():
     texts = {}
     for path in sorted(glob.glob(os.path.join(ADAPTER, "*.c"))):
@@ -219,7 +200,6 @@ def main():
         )
     for source in sources:
         check_module_block(os.path.normpath(source), texts)
-        check_assumptions(os.path.normpath(source))
     return 1 if failed else 0
 
 

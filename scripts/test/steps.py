@@ -276,6 +276,11 @@ def others(driver, host):
         yield Step(
             f"adapters-{version}", tiers, 1, f"scripts/test/adapters.sh {version}", (f"source-{version}",)
         )
+    for cell, tiers in {DEV_CELLS[host]: EXTRA_ONLY, **dict.fromkeys(DEBIAN_CELLS, ALL)}.items():
+        suite = DEBIAN_CELLS[cell.removesuffix("-dev")][0]
+        headers = f'"$QBR_BUILD/in-{suite}/modules-work/qemu"'
+        command = f"scripts/servers/in-root {suite} tests/scripts/layout.py {headers}"
+        yield Step(f"layout@{cell}", tiers, 1, command, (f"build@{cell}", f"tree-{suite}"), drivers=())
     for suite, tiers in (("trixie", EXTRA), ("bookworm", ALL), ("trixie-forky", ALL)):
         yield Step(
             f"fake-rados-{suite}",

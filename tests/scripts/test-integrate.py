@@ -28,7 +28,6 @@ FILES = [
     "meson_options.txt",
     "scripts/meson-buildoptions.sh",
     "qapi/block-core.json",
-    "block/io.c",
     "block/nbd.c",
 ]
 failed = 0
@@ -82,10 +81,9 @@ class Bench:
         for name in ("adapter", "include"):
             shutil.copytree(os.path.join(TOP, name), os.path.join(self.project, name))
         os.makedirs(os.path.join(self.project, "scripts/build"))
-        for name in ("integrate.py", "review-qemu.py", "review-qemu.json"):
-            shutil.copy2(
-                os.path.join(TOP, "scripts/build", name), os.path.join(self.project, "scripts/build")
-            )
+        shutil.copy2(
+            os.path.join(TOP, "scripts/build/integrate.py"), os.path.join(self.project, "scripts/build")
+        )
         with open(self.archive, "wb") as stream:
             stream.write(b"!<arch>\n")
         self.before = snapshot(self.tree)
@@ -201,16 +199,12 @@ def unknown_text_is_refused(bench):
     assert snapshot(bench.tree) == before
 
 
-def other_private_state_of_nbd_is_refused(bench):
-    nbd = text_of(bench.tree, "block/nbd.c").replace(
-        "struct BDRVNBDState {", "struct BDRVNBDState { int first;"
-    )
-    with open(os.path.join(bench.tree, "block/nbd.c"), "w", encoding="utf-8") as stream:
-        stream.write(nbd)
-    before = snapshot(bench.tree)
-    done, output = bench.run("apply")
-    assert not done and "quorum would crash" in output, output
-    assert snapshot(bench.tree) == before
+def only_the_quorum_adds_a_check_to_the_nbd_driver(bench):
+    original = text_of(bench.tree, "block/nbd.c")
+    assert bench.run("apply")[0]
+    assert text_of(bench.tree, "block/nbd.c").endswith('#include "qbr/qbr-nbd-state.h"\n')
+    assert bench.run("apply", "--drivers", "rbd,replication")[0]
+    assert text_of(bench.tree, "block/nbd.c") == original
 
 
 def misleading_text_in_an_adapter_is_refused(bench):
@@ -278,7 +272,7 @@ TESTS = [
     misleading_text_in_an_adapter_is_refused,
     cache_default_of_a_distribution_is_kept,
     setting_under_a_condition_is_refused,
-    other_private_state_of_nbd_is_refused,
+    only_the_quorum_adds_a_check_to_the_nbd_driver,
 ]
 
 
