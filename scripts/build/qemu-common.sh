@@ -52,6 +52,8 @@ qemu_configure() {
     7.*) python=--meson=/usr/bin/meson ;; # takes --python only together with a bundled meson
     *) python=--python=$(qemu_python "$src") ;;
     esac
+    # QEMU's configure installs its own Python package with these, and may download nothing.
+    ! grep -qs '^"setuptools"' "$src/pythondeps.toml" || need_packages python3-{pip,setuptools,wheel}
     key=$(printf '%s\n' "$src" "$(qemu_source_version "$src")" "$python" "$@")
     if [[ -f $folder/build.ninja && -f $folder/.configured &&
         $(<"$folder/.configured") == "$key" ]]; then return; fi

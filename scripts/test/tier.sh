@@ -23,6 +23,11 @@ has_linters() { [[ $tiers == *@(quick|lint|check-all)* ]]; }
 
 # With QBR_NO_INSTALL=1 the user vouches for this machine's own tools, which are enough without servers.
 ! has_servers && [[ -n ${QBR_NO_INSTALL:-} ]] || need_debian "$@"
+# QEMU 11.2 needs a newer Python than Debian 12 has.
+if [[ -n ${QEMU:-} && $(host_suite) == bookworm ]]; then
+    minor=$(sed -n 's/.*sys.version_info < (3, *\([0-9]*\)).*/\1/p' "$QEMU/configure")
+    ((${minor:-0} <= 11)) || continue_in_tree trixie "this QEMU needs Python 3.$minor" "$@"
+fi
 
 # What the steps need on this machine. It is installed beforehand, as two apt-get can't run at the same time.
 packages() {
