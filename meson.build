@@ -143,19 +143,31 @@ foreach driver : modules
                 install_dir: module_dir)
 endforeach
 
-# The gluster driver looks for it beside its module. scripts/modules.sh builds it by itself, with a cache.
-translator = files('packaging/gluster/make-translator', 'packaging/gluster/make-patch',
-                   'packaging/gluster/missed-writes.c', 'packaging/gluster/client-hooks.c',
-                   'packaging/gluster/disperse-hooks.c')
+# The gluster driver looks for its hooks and its translator beside its module. scripts/modules.sh builds them by itself.
+gluster_files = []
+foreach name : ['lib.sh', 'make-hooks', 'make-patch', 'make-translator', 'client-hooks.c', 'disperse-hooks.c', 'missed-writes.c']
+  gluster_files += files('packaging/gluster' / name)
+endforeach
 if 'gluster' in drivers and get_option('gluster_source') != ''
-  custom_target('translator',
-                output: run_command(translator[0], '--name', check: true).stdout().strip(),
-                command: [translator[0], meson.current_source_dir() / get_option('gluster_source'), '@OUTDIR@'],
-                depend_files: translator,
-                install: true,
-                install_dir: module_dir)
+  gluster_source = meson.current_source_dir() / get_option('gluster_source')
+  gluster_parts = ['hooks', 'translator']
+  patch = run_command('packaging/gluster/make-patch', gluster_source, check: false)
+  # Any other failure ends the build of the translator.
+  if patch.returncode() == 3
+    warning('without our translator, replicated Gluster volumes are only partly protected:', patch.stderr().strip())
+    gluster_parts = ['hooks']
+  endif
+  foreach part : gluster_parts
+    make = files('packaging/gluster/make-' + part)
+    custom_target('gluster-' + part,
+                  output: run_command(make, '--name', check: true).stdout().strip(),
+                  command: [make, gluster_source, '@OUTDIR@'],
+                  depend_files: gluster_files,
+                  install: true,
+                  install_dir: module_dir)
+  endforeach
 elif 'gluster' in modules and not get_option('modules_only')
-  warning('without -Dgluster_source, replicated Gluster volumes are only partly protected (docs/gluster.md)')
+  warning('without -Dgluster_source, Gluster volumes are only partly protected (docs/gluster.md)')
 endif
 
 if get_option('modules_only')
@@ -169,7 +181,7 @@ install_headers('include/qemu-block-rs.h', 'adapter/qbr-host.h', subdir: 'qemu-b
 install_data('include/qemu-block-rs.h', install_dir: data / 'include')
 install_subdir('adapter', install_dir: data)
 install_data('scripts/build/integrate.py', install_dir: data / 'scripts/build', install_mode: 'rwxr-xr-x')
-install_data(translator, install_dir: data / 'packaging/gluster')
+install_data(gluster_files, install_dir: data / 'packaging/gluster')
 pc_template = files('packaging/qemu-block-rs.pc.in')
 pc = {'name': 'qemu-block-rs', 'description': 'Block drivers for QEMU in Rust (@0@)'.format(', '.join(drivers)),
       'version': meson.project_version(), 'prefix': get_option('prefix'), 'libs': ' '.join(libs + ['-lpthread', '-ldl', '-lm'])}

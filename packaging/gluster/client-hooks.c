@@ -1,8 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Asks the bricks for two things that libgfapi has no argument for, and reports new graphs. make-translator
- * links this file into our translator, which only the driver's process loads. It applies to volumes of any
- * type. */
+/* Asks the bricks for two things that libgfapi has no argument for, and reports new graphs. make-hooks builds
+ * this file, and only the driver's process loads it. It applies to volumes of any type. */
 
 #include <dlfcn.h>
 #include <stdlib.h>
@@ -130,43 +129,28 @@ static int32_t notify_reporting(xlator_t *this, int32_t event, void *data, ...)
     return notify_client(this, event, data);
 }
 
-static xlator_api_t *client_api(void)
+/* Hooks all clients of the process. Returns whether the hooks are in place; then don't call it again.
+ *
+ * `other_client` is called on Gluster's threads, for each write to a file that another client has open.
+ * `new_graph` gets the address of a glfs_t, before a graph other than its first becomes the newest, and again
+ * before that graph is connected. */
+int qbr_hook_clients(void (*other_client)(uint64_t inode_number), void (*new_graph)(uint64_t fs))
 {
     /* The handle stays open, so libglusterfs gets the same object. */
     void *client = dlopen(TRANSLATORS "/protocol/client.so", RTLD_NOW);
-
-    return client ? dlsym(client, "xlator_api") : NULL;
-}
-
-/* As qbr_hook_clients(). `report` gets the address of a glfs_t, before a graph other than its first
- * becomes the newest, and again before that graph is connected. */
-int qbr_hook_graphs(void (*report)(uint64_t fs))
-{
-    xlator_api_t *api = client_api();
+    xlator_api_t *api = client ? dlsym(client, "xlator_api") : NULL;
 
     if (!api) {
         return 0;
     }
-    report_new_graph = report;
+    report_other_client = other_client;
+    report_new_graph = new_graph;
     init_client = api->init;
     notify_client = api->notify;
-    __atomic_store_n(&api->init, init_reporting, __ATOMIC_RELEASE);
-    __atomic_store_n(&api->notify, notify_reporting, __ATOMIC_RELEASE);
-    return 1;
-}
-
-/* Hooks all clients of the process; call it once. `report` is called on Gluster's threads, for each write to
- * a file that another client has open. Returns whether the hooks are in place. */
-int qbr_hook_clients(void (*report)(uint64_t inode_number))
-{
-    xlator_api_t *api = client_api();
-
-    if (!api) {
-        return 0;
-    }
-    report_other_client = report;
     send_write = api->fops->writev;
     send_zerofill = api->fops->zerofill;
+    __atomic_store_n(&api->init, init_reporting, __ATOMIC_RELEASE);
+    __atomic_store_n(&api->notify, notify_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->writev, writev_counting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->zerofill, zerofill, __ATOMIC_RELEASE);
     qbr_hook_dispersed_sets();

@@ -1,7 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Keeps the lookups of a shard apart from its creation on a dispersed volume. make-translator links this file
- * into our translator.
+/* Keeps the lookups of a shard apart from its creation on a dispersed volume. make-hooks builds this file.
  *
  * Each request for a new shard looks the shard up, and offers a random GFID. A brick that has created the
  * shard, but not yet set its GFID, takes the offer: posix_gfid_heal() tells a fresh file by an attribute that

@@ -15,8 +15,8 @@ that was installed with this script. A second apply brings the tree up to date w
 nothing that is up to date already. revert restores every byte and removes every file that apply added. The
 originals and the list of what was done are kept in TREE/.qemu-block-rs until then.
 
-With the source of the installed Gluster, QEMU's build also makes our replicate translator, and installs it
-beside the gluster driver. Without it, replicated volumes are only partly protected (docs/gluster.md).
+With the source of the installed Gluster, QEMU's build also makes our hooks and our replicate translator, and
+installs them beside the gluster driver. Without them, volumes are only partly protected (docs/gluster.md).
 
 A setting of Ceph that a distribution has added to its block/rbd.c, as Proxmox has for the cache, is kept.
 
@@ -34,7 +34,8 @@ import sys
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 FIX = os.path.join(TOP, "packaging", "gluster")
-MAKE_TRANSLATOR = os.path.join(FIX, "make-translator")
+# The exit status of FIX/make-patch for a replicate translator that the fix doesn't fit.
+UNSUPPORTED = 3
 KEEP = ".qemu-block-rs"
 MESON = "block/meson.build"
 TOP_MESON = "meson.build"
@@ -328,16 +329,29 @@ def edit_meson(text, names, archive, has_wrapper):
     return substitute(text, LIST_START, literal(start), "the list of block modules")
 
 
-def translator_text(source):
-    """The Meson lines that build our replicate translator. The driver looks beside its module or program."""
+def gluster_parts(source):
+    """What can be built with this source of Gluster."""
+    done = subprocess.run([f"{FIX}/make-patch", source], capture_output=True, text=True, check=False)
+    if done.returncode == UNSUPPORTED:
+        reason = done.stderr.strip().removeprefix("error: ")
+        print(f"warning: replicated Gluster volumes are only partly protected, as {reason}", file=sys.stderr)
+        return ["hooks"]
+    if done.returncode:
+        raise Refused(f"{source} is no source of Gluster; nothing was changed")
+    return ["hooks", "translator"]
+
+
+def gluster_part_text(part, source):
+    """The Meson lines that build our hooks or translator. The driver looks beside its module or program."""
+    own = ["client-hooks.c", "disperse-hooks.c"] if part == "hooks" else ["make-patch", "missed-writes.c"]
+    inputs = ", ".join(quote(f"{FIX}/{name}") for name in ["lib.sh", *own])
     return f"""
 if glusterfs.found()
-  qbr_make_translator = find_program({quote(MAKE_TRANSLATOR)})
-  custom_target('qbr-replicate', build_by_default: true,
-                output: run_command(qbr_make_translator, '--name', check: true).stdout().strip(),
-                command: [qbr_make_translator, {quote(source)}, '@OUTDIR@'],
-                depend_files: [{quote(FIX + "/make-patch")}, {quote(FIX + "/missed-writes.c")},
-                               {quote(FIX + "/client-hooks.c")}, {quote(FIX + "/disperse-hooks.c")}],
+  qbr_make = find_program({quote(f"{FIX}/make-{part}")})
+  custom_target('qbr-{part}', build_by_default: true,
+                output: run_command(qbr_make, '--name', check: true).stdout().strip(),
+                command: [qbr_make, {quote(source)}, '@OUTDIR@'],
+                depend_files: [{inputs}],
                 install: true, install_dir: enable_modules ? qemu_moddir : get_option('bindir'))
 endif
 """
@@ -399,11 +413,9 @@ def wanted_files(original_of, names, archive, gluster_source):
             (files.get(TOP_MESON) or original_of(TOP_MESON)).decode(), names
         ).encode()
     if gluster_source:
-        words = [f"{FIX}/make-patch", gluster_source]
-        if subprocess.run(words, stdout=subprocess.DEVNULL, check=False).returncode:
-            raise Refused(f"{gluster_source} is no source of Gluster that the fix fits; nothing was changed")
-        top = files.get(TOP_MESON) or original_of(TOP_MESON)
-        files[TOP_MESON] = top + translator_text(os.path.abspath(gluster_source)).encode()
+        source = os.path.abspath(gluster_source)
+        text = "".join(gluster_part_text(part, source) for part in gluster_parts(source))
+        files[TOP_MESON] = (files.get(TOP_MESON) or original_of(TOP_MESON)) + text.encode()
     return files
 
 
@@ -579,7 +591,7 @@ def main():
             done = apply(tree, names, archive, None if gluster_source == "none" else gluster_source)
             if not gluster_source:
                 print(
-                    "warning: without --gluster-source, replicated Gluster volumes are only partly protected",
+                    "warning: without --gluster-source, Gluster volumes are only partly protected",
                     file=sys.stderr,
                 )
             print(f"{tree.path}: {', '.join(names)} {'put in' if done else 'in place already'}")

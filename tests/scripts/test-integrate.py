@@ -250,6 +250,24 @@ def setting_under_a_condition_is_refused(bench):
     assert snapshot(bench.tree) == bench.before and bench.run("apply", "--drivers", "quorum")[0]
 
 
+def changed_replicate_translator_leaves_the_hooks(bench):
+    fix = shutil.copytree(f"{TOP}/packaging/gluster", f"{bench.project}/packaging/gluster")
+    source = f"{bench.project}/gluster"
+    os.makedirs(f"{source}/xlators/cluster/afr/src")
+    append(source, "xlators/cluster/afr/src/afr.h", "/* changed */\n")
+
+    def parts():
+        text = text_of(bench.tree, "meson.build")
+        return [part for part in ("hooks", "translator") if f"make-{part}" in text]
+
+    done, output = bench.run("apply", "--gluster-source", source)
+    assert done and "partly protected" in output and "differs" in output and parts() == ["hooks"], output
+    with open(f"{fix}/make-patch", "w", encoding="ascii") as accepts:
+        accepts.write("#!/bin/sh\n")
+    done, output = bench.run("apply", "--gluster-source", source)
+    assert done and "warning" not in output and parts() == ["hooks", "translator"], output
+
+
 def missing_source_of_gluster_is_named_and_a_wrong_one_refused(bench):
     shutil.copytree(os.path.join(TOP, "packaging/gluster"), os.path.join(bench.project, "packaging/gluster"))
     done, output = bench.run("apply", "--gluster-source", bench.tree)
@@ -261,6 +279,7 @@ def missing_source_of_gluster_is_named_and_a_wrong_one_refused(bench):
 
 TESTS = [
     missing_source_of_gluster_is_named_and_a_wrong_one_refused,
+    changed_replicate_translator_leaves_the_hooks,
     apply_and_revert,
     second_apply_touches_nothing,
     new_adapter_is_taken_over,

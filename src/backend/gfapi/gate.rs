@@ -14,7 +14,7 @@
 //! turns.
 //!
 //! The client starts a graph first, and shows its volfile afterwards. On a busy host the graph may be
-//! connected by then. So a hook of our translator reports each start, too.
+//! connected by then. So one of our hooks reports each start, too.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard};

@@ -24,7 +24,7 @@ impl Meta {
         Self(fs)
     }
 
-    /// The address of the client, by which the translator's hooks name it.
+    /// The address of the client, by which our hooks name it.
     pub(super) fn id(self) -> u64 {
         u64::try_from(self.0.addr().get()).unwrap_or_default()
     }

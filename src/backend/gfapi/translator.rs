@@ -1,63 +1,86 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Loads our own build of Gluster's replicate translator, with the fix of `packaging/gluster`.
+//! Loads our two additions to Gluster's client from `packaging/gluster`, each regardless of the other. Both
+//! depend on the internal structures of libglusterfs, so their names have that library's build ID.
 //!
-//! The file's SONAME is the path of the distribution's translator. libglusterfs opens that path with
-//! `dlopen`, which first looks for a loaded object of that name. The translator depends on the library's
-//! internal structures, so the file's name has the library's build ID.
+//! One is our build of the replicate translator. Its SONAME is the path of the distribution's translator.
+//! libglusterfs opens that path with `dlopen`, which first looks for a loaded object of that name.
 //!
-//! The file also has hooks for volumes of any type (`client-hooks.c`). They let concurrent zerofills share a
+//! The other has the hooks for volumes of any type (`client-hooks.c`). They let concurrent zerofills share a
 //! descriptor, and report new graphs and the other clients of a file that is written. On a dispersed volume
 //! they keep the lookups of a shard apart from its creation (`disperse-hooks.c`).
 
 use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use std::ptr;
+use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::gate::report_new_graph;
 use super::state::report_other_client;
 use crate::host::{Mutex, qemu};
 
-/// Where `qemu-block-rs-auto` puts translators, below the directory of libglusterfs.
+/// Where `qemu-block-rs-auto` puts the files, below the directory of libglusterfs.
 const REBUILT: &str = "qemu-block-rs/gluster";
 
-/// The result of the last attempt; the error is a clause for a message.
-static LOADED: Mutex<Option<Result<(), String>>> = Mutex::new(None);
+/// The result of the last attempt to load a file; the error is a clause for a message.
+type Attempt = Mutex<Option<Result<(), String>>>;
 
+static TRANSLATOR: Attempt = Mutex::new(None);
+static HOOKS: Attempt = Mutex::new(None);
+
+/// Spares requests the lock of `HOOKS`.
 static HAS_HOOKS: AtomicBool = AtomicBool::new(false);
 
-/// Loads the translator for the rest of the process, unless that was done. Call it before `glfs_new`.
+/// Loads the files that are not yet loaded, for the rest of the process. Call it before `glfs_new`.
 // DIVERGES: the client records that a brick has missed a write before the write returns. With the C driver a
 // brick that returns can destroy flushed data. Test: `a_returning_brick_destroys_nothing`.
 pub(super) fn load() {
-    let mut loaded = LOADED.lock();
-    if *loaded != Some(Ok(())) {
-        *loaded = Some(find().and_then(open));
+    attempt(&TRANSLATOR, || open(find("replicate")?).map(drop));
+    attempt(&HOOKS, load_hooks);
+}
+
+fn attempt(last: &Attempt, load: impl FnOnce() -> Result<(), String>) {
+    let mut last = last.lock();
+    if *last != Some(Ok(())) {
+        *last = Some(load());
     }
 }
 
-/// Whether all clients of the process have the hooks.
+/// Whether all clients of the process have the hooks. That says nothing about their replicate translator.
 pub(super) fn has_hooks() -> bool {
     HAS_HOOKS.load(Ordering::Acquire)
 }
 
+/// Logs why the hooks are missing, once in the process. Call it when a client has connected.
+pub(super) fn warn_of_missing_hooks() {
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+    let Some(Err(reason)) = HOOKS.lock().clone() else { return };
+    // A program with another implementation of libgfapi has nothing to hook.
+    if loaded_objects().iter().any(Object::is_libglusterfs) && !HAS_WARNED.swap(true, Ordering::Relaxed) {
+        qemu::report_warning(&format!(
+            "gluster: without our hooks a change of a volume may crash this process, and other writers may \
+             go unnoticed: {reason}"
+        ));
+    }
+}
+
 /// Why a client has the distribution's translator, as a clause.
 pub(super) fn why_unused() -> String {
-    let error = LOADED.lock().clone().and_then(Result::err);
+    let error = TRANSLATOR.lock().clone().and_then(Result::err);
     error.unwrap_or_else(|| "the process had loaded Gluster's own translator first".to_owned())
 }
 
-/// The translator that fits the libglusterfs in memory. An update may have replaced the library on the disk.
-fn find() -> Result<PathBuf, String> {
+/// The file of `part` that fits the libglusterfs in memory. An update may have replaced the library on the
+/// disk.
+fn find(part: &str) -> Result<PathBuf, String> {
     let objects = loaded_objects();
-    let library = objects.iter().find(|object| object.path.ends_with("libglusterfs.so.0"));
+    let library = objects.iter().find(|object| object.is_libglusterfs());
     let Some(Object { path, build_id: Some(id), .. }) = library else {
         return Err("libglusterfs has no build ID".to_owned());
     };
-    let name = format!("qbr-replicate-{id}.so");
+    let name = format!("qbr-{part}-{id}.so");
     let own = objects.iter().find(|object| object.has_this_code).and_then(Object::real_path);
     let places = own.map(|own| own.with_file_name(&name)).into_iter();
     let places: Vec<PathBuf> = places.chain([path.with_file_name(REBUILT).join(&name)]).collect();
@@ -67,42 +90,42 @@ fn find() -> Result<PathBuf, String> {
     })
 }
 
-fn open(path: PathBuf) -> Result<(), String> {
+/// Returns a handle of `dlopen`, which is never closed.
+fn open(path: PathBuf) -> Result<NonNull<c_void>, String> {
     let path = CString::new(path.into_os_string().into_vec()).map_err(|error| error.to_string())?;
     // SAFETY: the path is a C string. The file is trusted like the module beside it, and has no constructors.
-    let translator = unsafe { libc::dlopen(path.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
-    if !translator.is_null() {
-        // SAFETY: the handle is new, and is never closed.
-        let hook = |name, report| unsafe { hook(translator, name, report) };
-        if !hook(c"qbr_hook_graphs", report_new_graph) {
-            qemu::report_warning(&format!(
-                "gluster: a change of a volume may crash this process, as {} reports no new graphs; build it \
-                 again",
-                path.to_string_lossy()
-            ));
-        }
-        HAS_HOOKS.store(hook(c"qbr_hook_clients", report_other_client), Ordering::Release);
-        return Ok(());
-    }
-    // SAFETY: the call has no preconditions.
-    let error = unsafe { libc::dlerror() };
-    // SAFETY: after a failed `dlopen` it is a C string, valid until this thread's next such call.
-    Err(unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned())
+    let handle = unsafe { libc::dlopen(path.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
+    NonNull::new(handle).ok_or_else(loader_error)
 }
 
-/// Calls the function `name` of `client-hooks.c`. Returns whether its hooks are in place.
-///
-/// # Safety
-/// `translator` is a handle of `dlopen`, which stays open. Each name is passed only once.
-unsafe fn hook(translator: *mut c_void, name: &CStr, report: extern "C" fn(u64)) -> bool {
-    type Hook = unsafe extern "C" fn(extern "C" fn(u64)) -> c_int;
-    // SAFETY: the caller's promise; the name is a C string.
-    let symbol = unsafe { libc::dlsym(translator, name.as_ptr()) };
+/// Why this thread's last `dlopen` or `dlsym` has failed.
+fn loader_error() -> String {
+    // SAFETY: the call has no preconditions.
+    let error = unsafe { libc::dlerror() };
+    if error.is_null() {
+        return "the dynamic loader names no reason".to_owned();
+    }
+    // SAFETY: it is a C string, valid until this thread's next such call.
+    unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned()
+}
+
+/// Only for [`attempt`]: hooks that are put in place twice would call themselves.
+fn load_hooks() -> Result<(), String> {
+    type Report = extern "C" fn(u64);
+    type Hook = unsafe extern "C" fn(Report, Report) -> c_int;
+    let file = open(find("hooks")?)?;
+    // SAFETY: the handle is open, and the name is a C string.
+    let symbol = unsafe { libc::dlsym(file.as_ptr(), c"qbr_hook_clients".as_ptr()) };
     #[expect(clippy::disallowed_methods, reason = "no cast leads to a pointer to a function")]
     // SAFETY: `client-hooks.c` defines the function with that type, and null becomes `None`.
     let hook = unsafe { std::mem::transmute::<*mut c_void, Option<Hook>>(symbol) };
-    // SAFETY: it is called once. The callback stays valid, as QEMU never unloads a module.
-    hook.is_some_and(|hook| unsafe { hook(report) } != 0)
+    let hook = hook.ok_or_else(loader_error)?;
+    // SAFETY: `attempt` repeats no success. The callbacks stay valid, as QEMU never unloads a module.
+    if unsafe { hook(report_other_client, report_new_graph) } == 0 {
+        return Err(loader_error());
+    }
+    HAS_HOOKS.store(true, Ordering::Release);
+    Ok(())
 }
 
 /// The program, or one of its shared objects.
@@ -116,6 +139,10 @@ struct Object {
 }
 
 impl Object {
+    fn is_libglusterfs(&self) -> bool {
+        self.path.ends_with("libglusterfs.so.0")
+    }
+
     /// QEMU reaches a module through a link.
     fn real_path(&self) -> Option<PathBuf> {
         if self.path.as_os_str().is_empty() { std::env::current_exe() } else { self.path.canonicalize() }.ok()
@@ -143,7 +170,7 @@ unsafe extern "C" fn add_object(info: *mut libc::dl_phdr_info, _size: usize, obj
         let start = usize::try_from(info.dlpi_addr.wrapping_add(header.p_vaddr)).unwrap_or(0);
         let segment = start..start.saturating_add(usize::try_from(header.p_memsz).unwrap_or(0));
         if header.p_type == libc::PT_LOAD {
-            object.has_this_code |= segment.contains(&ptr::from_ref(&LOADED).addr());
+            object.has_this_code |= segment.contains(&ptr::from_ref(&TRANSLATOR).addr());
         } else if header.p_type == libc::PT_NOTE && object.build_id.is_none() {
             // SAFETY: notes are mapped with their object, which stays loaded during the callback.
             let byte = |address| unsafe { ptr::with_exposed_provenance::<u8>(address).read() };

@@ -170,6 +170,7 @@ impl Volume {
             let errno = Errno::last_or(Errno::EINVAL);
             return Err(Error { op: "glfs_init", errno });
         }
+        translator::warn_of_missing_hooks();
         self.gate.open(self.meta())
     }
 

@@ -42,7 +42,7 @@ def changed_source_is_refused(t):
     with open(t.path("xlators/cluster/afr/src/afr-common.c"), "a", encoding="ascii") as source:
         source.write("\n")
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    check(done.returncode == 1 and not done.stdout and "differs" in done.stderr, done)
+    check(done.returncode == 3 and not done.stdout and "differs" in done.stderr, done)
 
 
 cases(

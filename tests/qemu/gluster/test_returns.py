@@ -162,15 +162,21 @@ def nearby(_, cell):
     return cell
 
 
-def without_translator(t):
-    """Our modules after an update of Gluster: their translator is for another build."""
+def without(t, *parts):
+    """Our modules, whose "hooks" or "replicate" translator are for another build of Gluster."""
     cell = copy.copy(t.cell)
-    cell.folder = t.path("modules")
+    cell.folder = t.path("-".join(("without", *parts)))
     os.makedirs(cell.folder, exist_ok=True)
     for path in Path(t.cell.folder).glob("*.so"):
         if not re.match("block-(rbd|quorum|replication)", path.name):
-            shutil.copy(path, os.path.join(cell.folder, re.sub("[0-9a-f]{40}", "0" * 40, path.name)))
+            name = re.sub(f"({'|'.join(parts)})-[0-9a-f]{{40}}", r"\1-" + "0" * 40, path.name)
+            shutil.copy(path, os.path.join(cell.folder, name))
     return cell
+
+
+def without_translator(t):
+    """As after an update of Gluster, so the hooks are missing too."""
+    return without(t, "hooks", "replicate")
 
 
 def with_translator(t):
@@ -548,29 +554,34 @@ def is_mapped(daemon, name):
 
 
 @test(core=True)
-def client_has_our_translator_and_not_debians(t):
+def client_has_our_hooks_and_our_translator_and_not_debians(t):
     t.img("create", "-q", "-f", "raw", t.url(volume="replica3"), "1M")
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(t.node(volume="replica3"))
-        check_equal([is_mapped(daemon, name) for name in ("/qbr-replicate-", "/afr.so")], [True, False])
+        names = "/qbr-hooks-", "/qbr-replicate-", "/afr.so"
+        check_equal([is_mapped(daemon, name) for name in names], [True, True, False])
     check_equal(t.cell.run("qemu-io", "-f", "raw", "-c", "write 0 4k", t.url(volume="replica3")).err, "")
 
 
-def log_names_the_missing_translator(t):
-    cell = without_translator(t)
-    for volume, warnings in (("replica3", 1), ("plain", 0)):
+def log_names_what_is_missing(t, *parts):
+    """The translator matters only with replicas. A second client of the process adds no warning."""
+    cell = without(t, *parts)
+    for volume in ("replica3", "plain"):
         t.img("create", "-q", "-f", "raw", t.url(volume=volume), "1M")
-        done = cell.run("qemu-io", "-f", "raw", "-c", "write 0 4k", "-c", "flush", t.url(volume=volume))
-        check(done.status == 0 and len(done.err.splitlines()) == warnings, done)
-        check(not warnings or re.search("partly protected.*there is no qbr-replicate-", done.err), done)
+    of_hooks = ["hooks"] if "hooks" in parts else []
+    for volumes, expected in ((["plain"], of_hooks), (["plain", "replica3"], list(parts))):
+        opens = [f"-copen -o driver=raw {t.url(volume=volume)}" for volume in volumes]
+        done = cell.run("qemu-io", *(word for first in opens for word in (first, "-cwrite 0 4k", "-cclose")))
+        check(done.status == 0 and len(done.err.splitlines()) == len(expected), done)
+        check_equal(re.findall(r"warning: gluster: .* there is no qbr-(\w+)-", done.err), expected)
 
 
-def log_names_a_translator_that_reports_no_graphs(t):
-    cell = without_translator(t)
-    for path in Path(t.cell.folder).glob("qbr-replicate-*.so"):
-        Path(cell.folder, path.name).write_bytes(path.read_bytes().replace(b"_hook_graphs", b"_hook_absent"))
+def log_names_damaged_hooks(t):
+    cell = without(t, "hooks")
+    (path,) = Path(t.cell.folder).glob("qbr-hooks-*.so")
+    Path(cell.folder, path.name).write_bytes(b"")
     done = cell.run("qemu-img", "create", "-q", "-f", "raw", t.url(volume="plain"), "1M")
-    check(done.status == 0 and re.search(r"qbr-replicate-\w+\.so reports no new graphs", done.err), done)
+    check(done.status == 0 and re.search(f"without our hooks .*{path.name}: file too short", done.err), done)
 
 
 def truncated_image_stays_short(t):
@@ -691,8 +702,10 @@ COSTS = {
 cases(
     "gluster/returns",
     [
-        ("log names the missing translator", log_names_the_missing_translator),
-        ("log names a translator that reports no graphs", log_names_a_translator_that_reports_no_graphs),
+        ("log names the missing translator", log_names_what_is_missing, "replicate"),
+        ("log names the missing hooks", log_names_what_is_missing, "hooks"),
+        ("log names the missing hooks and translator", log_names_what_is_missing, "hooks", "replicate"),
+        ("log names damaged hooks", log_names_damaged_hooks),
         ("without the translator a truncated image stays short", truncated_image_stays_short),
         *(
             (f"writes cost as much as with the C driver: {title}", writes_cost_the_same, *row)

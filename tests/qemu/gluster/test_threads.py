@@ -120,10 +120,10 @@ def on_mount(t, name, *source):
 
 
 @test(alone=True)
-def concurrent_zeroes_leave_the_right_bytes_on_tmpfs(t):
+def concurrent_zeroes_leave_the_right_bytes_on_tmpfs(t, cell=None):
     """A brick on tmpfs seeks, and then writes the zeroes. The delay lets a concurrent call get in between."""
-    piece, count = 128 << 10, 32
-    with on_tmpfs(t) as (own, _), Volume(own, "replica3") as volume, Daemon(t.cell, t.work) as daemon:
+    piece, count, cell = 128 << 10, 32, cell or t.cell
+    with on_tmpfs(t) as (own, _), Volume(own, "replica3") as volume, Daemon(cell, t.work) as daemon:
         volume.create()
         daemon.add(volume.node())
         brick = own.gluster.brick_pids(volume.name)[0]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Writes of zeroes: the bricks' changelog, small requests, and a driver without its translator."""
+"""Writes of zeroes: the bricks' changelog, small requests, and a driver without hooks or translator."""
 
 import copy
 import os
@@ -13,7 +13,7 @@ from lib.qmp import Daemon
 
 from . import test_threads
 from .test_reboots import MIB, SIZE, Volume
-from .test_returns import without_translator
+from .test_returns import without
 
 
 def changelog_records_zeroes(t, kind, files):
@@ -61,10 +61,15 @@ def few_zeroes_are_data_unless_they_are_concurrent(t):
             check(zerofills >= count // 2, f"{zerofills} zerofills")
 
 
-def tmpfs_without_translator(t):
+def hooks_work_without_the_translator(t):
+    """Without the hooks the concurrent zeroes would be written as data too."""
     own = copy.copy(t)
-    own.cell = without_translator(t)
-    test_threads.concurrent_zeroes_leave_the_right_bytes_on_tmpfs(own)
+    own.cell = without(t, "replicate")
+    few_zeroes_are_data_unless_they_are_concurrent(own)
+
+
+def tmpfs_without(t, *parts):
+    test_threads.concurrent_zeroes_leave_the_right_bytes_on_tmpfs(t, without(t, *parts))
 
 
 cases(
@@ -73,12 +78,20 @@ cases(
         ("changelog records zeroes", changelog_records_zeroes, "replica3", 1),
         ("changelog records zeroes in each shard", changelog_records_zeroes, "shard", 2),
         ("few zeroes are data unless they are concurrent", few_zeroes_are_data_unless_they_are_concurrent),
+        ("hooks work without the translator", hooks_work_without_the_translator),
     ],
     alone=True,
 )
 cases(
     "gluster/zeroes",
-    [("without the translator, concurrent zeroes leave the right bytes on tmpfs", tmpfs_without_translator)],
+    [
+        (f"without {title}, concurrent zeroes leave the right bytes on tmpfs", tmpfs_without, *parts)
+        for title, *parts in (
+            ("the hooks", "hooks"),
+            ("the translator", "replicate"),
+            ("hooks and translator", "hooks", "replicate"),
+        )
+    ],
     alone=True,
     only_in="debian13",
 )
