@@ -252,6 +252,8 @@ def others(driver, host):
         drivers=("replication",),
     )
     yield abi("abi-asan", ALL, "-v asan", driver, "archive")
+    # The sanitizers instrument only the C tests. Valgrind checks the archive's memory accesses too.
+    yield abi("abi-valgrind", ALL, "-v valgrind", driver, "archive")._replace(processors=2)
     yield abi("abi", ALL, "-v plain", driver, "archive")
     repeat = f'tests/abi/repeat.sh 20 "$QBR_BUILD/log/check-all/abi-dev.log" {driver or ""}'
     yield Step("abi-repeat", ALL, 1.3, repeat, ("abi-dev",))
