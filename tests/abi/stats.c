@@ -3,8 +3,11 @@
 
 #include "stats.h"
 
+#include <fcntl.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/stat.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "test.h"
@@ -15,6 +18,20 @@ _Static_assert(sizeof(struct stats_layout) == STATS_SIZE, "the size of the layou
 
 static struct stats_layout copy;
 
+/* The driver sees a reader by the time of the last access. The kernel doesn't know the simulated time. */
+static bool read_now(int descriptor)
+{
+    struct timespec times[] = { { 0 }, { .tv_nsec = UTIME_OMIT } };
+
+    if (clock_is_simulated()) {
+        clock_gettime(CLOCK_REALTIME, &times[0]);
+        if (fcntl(descriptor, F_SETFL, O_NOATIME) || futimens(descriptor, times)) {
+            return false;
+        }
+    }
+    return pread(descriptor, &copy, sizeof(copy), 0) == sizeof(copy);
+}
+
 /* Whether a file descriptor is of a node's statistics, which are copied then. */
 static bool read_copy(int descriptor)
 {
@@ -22,8 +39,7 @@ static bool read_copy(int descriptor)
 
     snprintf(path, sizeof(path), "/proc/self/fd/%d", descriptor);
     return readlink(path, target, sizeof(target) - 1) > 0 &&
-           !strcmp(target, "/memfd:qemu-block-rs (deleted)") &&
-           pread(descriptor, &copy, sizeof(copy), 0) == sizeof(copy);
+           !strcmp(target, "/memfd:qemu-block-rs (deleted)") && read_now(descriptor);
 }
 
 unsigned stats_nodes(void)

@@ -365,7 +365,8 @@ void clock_simulate(void)
     __real_clock_gettime(CLOCK_REALTIME, &real);
     /* Whole seconds, so that each run of a test rounds alike. */
     now = monotonic.tv_sec * SECOND;
-    epoch = real.tv_sec * SECOND - now;
+    /* A day behind, so that a test which mixes this time with the kernel's fails on any host. */
+    epoch = (real.tv_sec - 24 * 60 * 60) * SECOND - now;
     is_simulated = true;
     pthread_barrier_init(&started, NULL, 2);
     CHECK(!pthread_create(&keeper, NULL, keep, &started));
