@@ -5,12 +5,14 @@
 #include "test.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/time.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
@@ -25,11 +27,9 @@
 #define MAX_TESTS 4096
 #define MAX_TEXT 1024
 #define SKIPPED 77
-/*
- * A test that takes longer hangs. The longest takes two seconds of the processor under Valgrind, but the
- * servers and emulators of other tests may be many times as busy meanwhile.
- */
+/* A test that takes longer hangs. The time that it waits for a processor doesn't count. */
 #define TIMEOUT_S 240
+#define MIN_GRANT_US 100000
 
 struct test {
     const char *file;
@@ -228,6 +228,39 @@ double test_now(void)
     return time.tv_sec + time.tv_nsec / 1e9;
 }
 
+/* How many microseconds the main thread has waited for a processor; 0 if the kernel doesn't say. */
+static long waited_for_processor(void)
+{
+    char numbers[64] = "", *second;
+    int fd = open("/proc/self/schedstat", O_RDONLY | O_CLOEXEC);
+    bool is_read = read(fd, numbers, sizeof(numbers) - 1) > 0;
+
+    close(fd);
+    return is_read && (second = strchr(numbers, ' ')) ? atol(second) / 1000 : 0;
+}
+
+/* Ends the test, unless a busy host has kept it waiting. It gets that time back. */
+static void on_alarm(int number)
+{
+    static long first_alarm;
+    int saved = errno;
+    struct timespec time;
+    long now, owed;
+
+    /* This clock is never simulated. */
+    clock_gettime(CLOCK_MONOTONIC_RAW, &time);
+    now = time.tv_sec * 1000000 + time.tv_nsec / 1000;
+    first_alarm = first_alarm ?: now;
+    owed = waited_for_processor() - (now - first_alarm);
+    if (owed >= MIN_GRANT_US) {
+        setitimer(ITIMER_REAL, &(struct itimerval) { .it_value = { owed / 1000000, owed % 1000000 } }, NULL);
+    } else {
+        signal(number, SIG_DFL);
+        raise(number);
+    }
+    errno = saved;
+}
+
 static void start(struct test *test)
 {
     test->begin = test_now();
@@ -239,6 +272,7 @@ static void start(struct test *test)
         return;
     }
     dup2(test->errors, STDERR_FILENO);
+    signal(SIGALRM, on_alarm);
     alarm(TIMEOUT_S);
     /*
      * A random trial of the runner has to pass whenever a timer fires. A trial of a test inherits the test's
