@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Installs a copy of the source with meson, moves the copy away, and types the commands in the first comment
-of examples/rbd-read.c. The program then reads images of a real Ceph.
+of each driver's example. The programs for rbd and gluster read images of real servers.
 
 usage: example.py CELL [--from-source]     (as root; the cell has the qemu-io that writes an image)
 
@@ -21,6 +21,8 @@ sys.path.insert(0, os.path.join(TOP, "tests", "qemu"))
 sys.dont_write_bytecode = True
 
 from lib.cell import BUILD, Cell, Tree, in_own_network  # noqa: E402
+from lib.gluster import Gluster  # noqa: E402
+from lib.harness import Skip  # noqa: E402
 
 MIB = 1 << 20
 CEPH = f"{TOP}/scripts/servers/ceph.sh"
@@ -59,7 +61,7 @@ def build_and_test():
 
 
 def install(is_from_source):
-    """Yields as checks() does. Leaves prefix/ and rbd-read.c in the working directory."""
+    """Yields as checks() does. Leaves prefix/ and the examples in the working directory."""
     shell(f"source {TOP}/scripts/lib.sh; need_packages git meson ninja-build")
     if is_from_source:
         shell(f"source {TOP}/scripts/lib.sh; [[ -e {TOP}/.git ]] || cannot 'this source is no git checkout'")
@@ -84,7 +86,51 @@ def install(is_from_source):
         shell(f"meson setup out{number} source -Ddrivers={drivers}")
         found = re.findall(r"-l(rados|gfapi)", shell(f"cat /dev/null $(find out{number} -name '*-rs.pc')"))
         yield f"-Ddrivers={drivers} needs only its own libraries", found, libraries
-    shell("cp source/examples/rbd-read.c .; mv source moved; rm -r out")
+    shell("cp source/examples/*.c .; mv source moved; rm -r out")
+
+
+def comment_of(name):
+    """The commands in the first comment of an example, and what they are said to print."""
+    lines = re.findall(r"(?m)^ \*   (.*\n)", pathlib.Path(f"{name}.c").read_text(encoding="utf-8"))
+    commands = [line[2:].strip() for line in lines if line.startswith("$ ")]
+    return commands, "".join(line for line in lines if not line.startswith("$ "))
+
+
+def check_comment(name):
+    commands, output = comment_of(name)
+    return f"the commands of {name}.c print what its comment says", shell(*commands), output
+
+
+def checks_without_servers():
+    yield check_comment("quorum-vote")
+    yield check_comment("replication-checkpoint")
+    (build, run), _ = comment_of("quorum-vote")
+    shell("sed -i 's/, EIO)/, -EIO)/' quorum-vote.c", build)
+    said = shell("ulimit -c 0; exec 2>&1", f"! {run}")
+    yield "disk_fail refuses a negative errno", "needs a positive errno" in said, True
+
+
+def checks_with_gluster(tree):
+    """The program runs in the tree, which has glusterfs-common."""
+    (build, run), output = comment_of("gluster-read")
+    yield "gluster-read.c builds", shell(build), ""
+    gluster = Gluster("example", tree.servers)
+    try:
+        gluster.start()
+    except Skip as reason:
+        print(f"skip - example: gluster-read.c reads an image # {reason}")
+        return
+    try:
+        gluster.volume("vol", "plain")
+        url = f"gluster://{gluster.host}:{gluster.port}/vol"
+        volume = gluster.host, str(gluster.port), "vol"
+        tree.run("python3", "-B", f"{TOP}/tests/qemu/lib/gfapi.py", *volume, "write", "hello", output)
+        done = tree.run("sh", "-c", run, cwd=os.getcwd(), variables={"GLUSTER_URL": url})
+        yield "gluster-read.c reads an image", (done.status, done.out, done.err), (0, output, "")
+        done = tree.run("./gluster-read", f"{url}/missing", cwd=os.getcwd())
+        yield "gluster-read.c names a missing image", (done.status, "'missing'" in done.err), (1, True)
+    finally:
+        gluster.destroy()
 
 
 def checks(cell, is_from_source):
@@ -92,12 +138,13 @@ def checks(cell, is_from_source):
     yield from install(is_from_source)
     os.environ["PKG_CONFIG_PATH"] = os.path.abspath("prefix/lib/pkgconfig")
     yield "the host has the services of all drivers", shell(ALL_SERVICES), ""
+    yield from checks_without_servers()
+    yield from checks_with_gluster(Cell(cell).stock())
 
     shell(f"{CEPH} start", f"{CEPH} pool rbd", f"echo 'hello, world' | {CEPH} rbd import - rbd/hello")
     shell(f"{CEPH} rbd create --no-progress --size 8M rbd/disk")
     os.environ["CEPH_CONF"] = conf = shell(f'eval "$({CEPH} env)"; echo "$CEPH_CONF"').strip()
-    typed = re.findall(r" \*   \$ (.*)", pathlib.Path("rbd-read.c").read_text(encoding="utf-8"))
-    yield "its commands print what its comment says", shell(*typed), "hello, world\n"
+    yield check_comment("rbd-read")
 
     def read(*words):
         done = subprocess.run(["./rbd-read", *words], capture_output=True, check=False)
@@ -107,7 +154,7 @@ def checks(cell, is_from_source):
     done = Cell(cell).stock().run("qemu-io", "-f", "raw", *writes, f"rbd:rbd/disk:conf={conf}")
     expected = bytes(3 * MIB) + b"\1" * MIB + b"\2" * MIB + bytes(3 * MIB)
     is_equal = read("rbd:rbd/disk") == (0, expected, "")
-    yield "it reads what qemu-io has written", (done.status, is_equal), (0, True)
+    yield "rbd-read.c reads what qemu-io has written", (done.status, is_equal), (0, True)
     for name, words, arguments in (
         ("missing image", "'missing'", ["rbd:rbd/missing"]),
         ("no name", "rbd:", []),

@@ -146,6 +146,9 @@ void disk_fail(struct disk *disk, QbrChildOp op, int error)
 
 void disk_fail_some(struct disk *disk, QbrChildOp op, unsigned skip, unsigned count, int error)
 {
+    if (error < 0) {
+        test_fail(__FILE__, __LINE__, "disk '%s' needs a positive errno to fail, not %d", disk->name, error);
+    }
     pthread_mutex_lock(&lock);
     disk->failing[op].from = disk->calls[op] + skip;
     disk->failing[op].to = disk->calls[op] + skip + count;

@@ -148,6 +148,7 @@ void disk_corrupt(struct disk *disk, int64_t offset);
 void disk_lose(struct disk *disk);
 /*
  * All operations of a kind fail (0: succeed) from now on; those from the next but @skip on, @count of them.
+ * @error is a positive errno, such as EIO; a negative one ends the test.
  */
 void disk_fail(struct disk *disk, QbrChildOp op, int error);
 void disk_fail_some(struct disk *disk, QbrChildOp op, unsigned skip, unsigned count, int error);
