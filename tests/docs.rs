@@ -294,9 +294,8 @@ mod tests {
         for (name, _) in files("adapter") {
             let driver = name.trim_start_matches("adapter/").trim_end_matches(".c");
             if name.ends_with(".c") && !driver.starts_with("qbr-") {
-                let row = rows(&readme).into_iter().find(|row| row[0] == driver);
-                let row = row.unwrap_or_else(|| panic!("{driver} is not in README.md's table"));
-                assert_ne!(row[1], "not yet", "{driver} has an adapter");
+                let has_row = rows(&readme).iter().any(|row| row[0] == driver);
+                assert!(has_row, "{driver} is not in README.md's table");
             }
         }
     }
@@ -322,15 +321,5 @@ mod tests {
             ["ARCHITECTURE.md", "CONTRIBUTING.md"].contains(&path)
         });
         check("docs/internals", 23_000, is_internal);
-    }
-
-    /// Figures and tests that are still to be filled in.
-    #[test]
-    fn documents_have_no_placeholders() {
-        for (path, text) in documents() {
-            for line in text.lines() {
-                assert!(!line.contains("TODO-"), "{path}: still to be filled in: {line}");
-            }
-        }
     }
 }

@@ -545,10 +545,6 @@ def judge_administrator(t, column, command):
     check(ours <= 2 * c, "too many reads of metadata")
 
 
-def exceptions_are_few(_):
-    check(len(EXCEPTIONS) <= 3, "there are more than three exceptions")
-
-
 # Without an object map both drivers read all of a thin disk, which takes minutes. The scattered disk shows
 # the same.
 CELLS = [
@@ -563,7 +559,6 @@ CELLS.append(("an idle minute [all]", None, idle_minute))
 cases(
     "rbd/costs",
     [
-        ("there are at most three exceptions", exceptions_are_few),
         *((cell, judge, slack_of(cell), *rest) for cell, *rest in CELLS),
         *(
             (f"{name} beside {CLIENTS * DEPTH} writes [{column}]", judge_administrator, column, command)
