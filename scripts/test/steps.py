@@ -261,7 +261,7 @@ def others(driver, host):
     yield Step("prometheus", ALL, 0.5, "scripts/test/prometheus.sh", drivers=())
     yield Step("local-users", EXTRA, 1, "tests/scripts/local-users.py", ("tree-trixie",), drivers=())
     dev = (f"build@{DEV_CELLS[host]}",)
-    yield Step("abi-example", EXTRA, 1, f"tests/abi/example.py {DEV_CELLS[host]}", dev, drivers=("rbd",))
+    yield Step("abi-example", EXTRA, 1, f"tests/abi/example.py {DEV_CELLS[host]}", dev, drivers=())
     yield Step(
         "abi-meson", ALL, 1.3, f"tests/abi/example.py {DEV_CELLS[host]} --from-source", dev, drivers=()
     )
