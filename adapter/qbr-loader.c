@@ -3,7 +3,8 @@
 /*
  * A library for LD_PRELOAD that loads the modules which a distribution's QEMU never looks for: quorum and
  * replication, which QEMU has built in, and gluster if QEMU has no such driver. If one of them can't be
- * loaded, the process exits before main().
+ * loaded, the process exits before main(). If one is missing, as its build has failed, the others are still
+ * loaded, and qbr-absent.so keeps QEMU's built-in driver from taking its place.
  *
  * The same file serves every build of QEMU, so it uses none of QEMU's headers. Child processes inherit it, so
  * it leaves other programs alone, and imports QEMU's symbols weakly.
@@ -119,38 +120,66 @@ static int find_stamp(struct dl_phdr_info *program, size_t size, void *opaque)
     return 1;
 }
 
-/* Loads the module of @driver for the build @stamp from below @folder, or ends the program. */
-static void load(const char *folder, const char *stamp, const char *driver)
+/* Stores the path of the file @name for the build @stamp below @folder. Returns whether there is one. */
+static bool find(const char *folder, const char *stamp, const char *name, char path[PATH_MAX])
 {
     /*
      * Modules of the Debian package, those that were rebuilt after an update of QEMU, and those of
      * `make modules`.
      */
     const char *const places[][2] = { { "", stamp }, { "rebuilt/", stamp }, { "", "." } };
-    char path[PATH_MAX];
     size_t i;
 
     for (i = 0; i < sizeof(places) / sizeof(places[0]); i++) {
-        int length =
-            snprintf(path, sizeof(path), "%s/%s%s/block-%s.so", folder, places[i][0], places[i][1], driver);
+        int length = snprintf(path, PATH_MAX, "%s/%s%s/%s", folder, places[i][0], places[i][1], name);
 
-        if (length < 0 || (size_t) length >= sizeof(path) || (access(path, F_OK) != 0 && errno == ENOENT)) {
-            continue;
+        if (length >= 0 && length < PATH_MAX && (access(path, F_OK) == 0 || errno != ENOENT)) {
+            return true;
         }
-        is_waiting_for_claim = true;
-        if (!dlopen(path, RTLD_NOW | RTLD_LOCAL)) {
-            fail("%s can't be loaded: %s", driver, dlerror());
-        }
-        if (is_waiting_for_claim) {
-            fail("%s does not fit this build of QEMU", path);
-        }
-        return;
     }
-    fail("%s has no %s module for this build of QEMU; see `qemu-block-rs status`", folder, driver);
+    return false;
+}
+
+/* Loads the module of @driver. Returns false if there is none, and ends the program after any other error. */
+static bool load(const char *folder, const char *stamp, const char *driver)
+{
+    char name[NAME_MAX], path[PATH_MAX];
+
+    snprintf(name, sizeof(name), "block-%s.so", driver);
+    if (!find(folder, stamp, name, path)) {
+        return false;
+    }
+    is_waiting_for_claim = true;
+    if (!dlopen(path, RTLD_NOW | RTLD_LOCAL)) {
+        fail("%s can't be loaded: %s", driver, dlerror());
+    }
+    if (is_waiting_for_claim) {
+        fail("%s does not fit this build of QEMU", path);
+    }
+    return true;
+}
+
+/* Has qbr-absent.so refuse the nodes of @drivers, or ends the program. */
+static void refuse(const char *folder, const char *stamp, const char *const *drivers)
+{
+    void (*refuse_drivers)(const char *const *) = NULL;
+    char name[NAME_MAX], path[PATH_MAX];
+    void *stand_in;
+
+    snprintf(name, sizeof(name), "qbr_refuse_drivers_%s", stamp);
+    if (find(folder, stamp, "qbr-absent.so", path) && (stand_in = dlopen(path, RTLD_NOW | RTLD_LOCAL))) {
+        refuse_drivers = dlsym(stand_in, name);
+    }
+    if (!refuse_drivers) {
+        fail("%s has no %s module for this build of QEMU; see `qemu-block-rs status`", folder, drivers[0]);
+    }
+    refuse_drivers(drivers);
 }
 
 __attribute__((constructor)) static void load_all(void)
 {
+    static const char *absent[3];
+    size_t absent_count = 0;
     const char *stamp = NULL;
     char path[PATH_MAX];
     const char *folder;
@@ -167,8 +196,16 @@ __attribute__((constructor)) static void load_all(void)
         fail("the folder of their loader can't be found");
     }
     folder = dirname(path);
-    load(folder, stamp, "quorum");
-    load(folder, stamp, "replication");
+    if (!load(folder, stamp, "quorum")) {
+        absent[absent_count++] = "quorum";
+    }
+    if (!load(folder, stamp, "replication")) {
+        absent[absent_count++] = "replication";
+    }
+    if (absent_count > 0) {
+        refuse(folder, stamp, absent);
+    }
+    /* Without the module, such a QEMU refuses a Gluster disk by itself. */
     if (!visit_type_BlockdevOptionsGluster) {
         load(folder, stamp, "gluster");
     }

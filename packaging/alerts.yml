@@ -42,14 +42,31 @@ groups:
         annotations:
           summary: "{{ $labels.vm }} runs with QEMU's own {{ $labels.driver }} driver"
           description: "Migrate or restart the VM. On {{ $labels.instance }}, run: qemu-block-rs status"
+      # The rebuild after an update of QEMU takes a few minutes.
+      - alert: QemuDriverMissing
+        expr: qemu_block_rs_driver_missing == 1
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "New VMs don't get our {{ $labels.driver }} driver, and may not start"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs status"
       - alert: QemuDriverRebuildFailed
         expr: qemu_block_rs_rebuild_failed == 1
         labels:
           severity: warning
         annotations:
-          summary: "The modules for the installed QEMU could not be built"
+          summary: "A module for the installed QEMU could not be built"
           description: "On {{ $labels.instance }}, run: qemu-block-rs status"
       # The rebuild after an update of Gluster takes a few minutes.
+      - alert: QemuGlusterHooksMissing
+        expr: qemu_block_rs_gluster_hooks_missing == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A change of a Gluster volume may crash new VMs"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs status"
       - alert: QemuGlusterTranslatorMissing
         expr: qemu_block_rs_gluster_translator_missing == 1
         for: 15m

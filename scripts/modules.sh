@@ -2,20 +2,29 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # make modules: build the drop-in modules for the QEMU that this distribution has installed.
 #
-# Usage: modules.sh [--dev]
+# Usage: modules.sh [--dev] [DRIVER...]      default: all four
 # --dev: with the unoptimised archive, into $QBR_BUILD/modules-dev. For make demo and make check only.
 # Variables: QBR_MODULES_DIR (where block-*.so go; default $QBR_BUILD/modules), QEMU_SOURCE (source folder of
 # the installed QEMU, where Debian's archive does not have it any more), GLUSTER_SOURCE (the same for Gluster;
 # see gluster-translator.sh), QBR_PACKAGE_VERSION (see meson_options.txt), QBR_BUILD, QBR_SRC.
 # Prints the folder. Try a module with: QEMU_MODULE_DIR=FOLDER qemu-img info rbd:POOL/IMAGE
 # For quorum and replication, and for gluster in QEMU 11.1: LD_PRELOAD=FOLDER/qbr-loader.so COMMAND
+# If a driver fails, the folder gets the other modules, and block-DRIVER.so.missing with the reason. The exit
+# status is then 3, as it is if the build of Gluster's hooks or translator fails.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-DRIVERS=(gluster rbd quorum replication)
+ALL_DRIVERS=(gluster rbd quorum replication)
+INCOMPLETE=3
 dev=''
-[[ ${1:-} != --dev ]] || dev=dev
+[[ ${1:-} != --dev ]] || { dev=dev && shift; }
+DRIVERS=("$@")
+(($#)) || DRIVERS=("${ALL_DRIVERS[@]}")
+for driver in "${DRIVERS[@]}"; do
+    [[ $driver == @(gluster|rbd|quorum|replication) ]] ||
+        die "there is no driver '$driver'; usage: modules.sh [--dev] [gluster|rbd|quorum|replication ...]"
+done
 MODULES=${QBR_MODULES_DIR:-$QBR_BUILD/modules${dev:+-dev}}
 WORK=$QBR_BUILD/modules-work${dev:+/dev}
 
@@ -50,7 +59,33 @@ verify() {
     done < <(programs)
 }
 
-need_build "$@"
+# reason_in LOG: the error that says most, in one line. An assertion of the adapters is written for users.
+reason_in() {
+    local pattern
+    for pattern in 'static assertion failed: "qemu-block-rs: \K.*(?=")' 'No space left on device' \
+        '^error: \K.*' '[^ /]*: (fatal )?error: .*'; do
+        grep -aoPm 1 "$pattern" "$1" && return
+    done
+    tail -n 1 "$1"
+}
+
+# probe DRIVER: the installed QEMU must have the structures that the driver's module was compiled with.
+probe() {
+    local said
+    said=$(timeout --foreground 120 env "QBR_PROBE=$1" "LD_PRELOAD=$WORK/build/layout.probe" \
+        "${EMULATOR[@]}" /usr/bin/qemu-img --version 2>&1) && [[ $said == fits ]] ||
+        die "${said:-the probe of the installed QEMU has failed}"
+}
+
+# check_module DRIVER: ninja's other targets can't fail it.
+check_module() {
+    LC_ALL=C ninja -C "$WORK/build" "block-$1.so" && (verify "$WORK/build/block-$1.so" && probe "$1") &&
+        "$QBR_TOP/scripts/build/try-modules.sh" "$WORK/build" "$1"
+}
+
+put() { cmp -s "$WORK/build/$1" "$MODULES/$1" || install -m 644 "$WORK/build/$1" "$MODULES/"; }
+
+need_build ${dev:+--dev} "$@"
 take_lock modules
 [[ -x /usr/bin/qemu-img ]] ||
     die "no distribution QEMU is installed here: apt-get install qemu-utils qemu-block-extra"
@@ -75,7 +110,7 @@ if [[ -z ${QBR_ARCHIVE:-} ]]; then
 fi
 
 step "compiling the adapters, and linking the modules"
-drivers=$(IFS=, && echo "${DRIVERS[*]}")
+drivers=$(IFS=, && echo "${ALL_DRIVERS[*]}")
 key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIVE" "$drivers" \
     "${QBR_PACKAGE_VERSION:-}")
 if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$key" ]]; then
@@ -89,20 +124,44 @@ if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$ke
         die "the modules could not be configured"
     printf '%s\n' "$key" > "$WORK/key"
 fi
-run_logged modules ninja -C "$WORK/build" || die "the modules could not be built"
+run_logged modules ninja -C "$WORK/build" qbr-loader.so layout.probe ||
+    die "the loader and the probe could not be built"
+mapfile -t flags < "$headers/adapter-cflags"
+run_logged modules "${CROSS}gcc" "${flags[@]}" -g0 -shared "$QBR_TOP/adapter/qbr-absent.c" \
+    "-ffile-prefix-map=$QBR_TOP=qemu-block-rs" -Wl,-z,now,-z,relro,--no-as-needed \
+    -o "$WORK/build/qbr-absent.so" || die "the stand-in for missing modules could not be built"
+targets=("${DRIVERS[@]/#/block-}")
+# All at once, for speed. check_module finds each error again.
+with_progress "$QBR_LOG/modules.log" ninja -C "$WORK/build" -k 0 "${targets[@]/%/.so}" || true
 
 step "trying the modules with the installed QEMU"
-for driver in "${DRIVERS[@]}"; do
-    verify "$WORK/build/block-$driver.so"
-done
-"$QBR_TOP/scripts/build/try-modules.sh" "$WORK/build"
 mkdir -p "$MODULES"
-for file in "$WORK/build"/*.so; do
-    cmp -s "$file" "$MODULES/${file##*/}" || install -m 644 "$file" "$MODULES/"
+put qbr-loader.so
+built=() failures=()
+for driver in "${DRIVERS[@]}"; do
+    module=$MODULES/block-$driver.so
+    if run_logged "module-$driver" check_module "$driver"; then
+        put "block-$driver.so"
+        # Only a passed trial has shown that it fits.
+        put qbr-absent.so
+        rm -f "$module.missing"
+        built+=("$driver")
+    else
+        # That of an earlier run must not pass for the result of this one.
+        rm -f "$module"
+        reason_in "$QBR_LOG/module-$driver.log" > "$module.missing"
+        failures+=("no $driver module: $(< "$module.missing")")
+    fi
 done
-"$QBR_TOP/scripts/build/gluster-translator.sh" "$MODULES"
-say "the modules in $MODULES fit the installed QEMU: ${DRIVERS[*]}"
+if [[ -f $MODULES/block-gluster.so ]] && ! "$QBR_TOP/scripts/build/gluster-translator.sh" "$MODULES"; then
+    failures+=("Gluster's hooks or its replicate translator could not be built")
+fi
+((${#built[@]} == 0)) || say "the modules in $MODULES fit the installed QEMU: ${built[*]}"
 compgen -G "/usr/lib/*/glusterfs/*/xlator" > /dev/null ||
     say "before gluster is used: apt-get install glusterfs-common" \
         "(libgfapi loads its translators from there, with any driver)"
 echo "$MODULES"
+if ((${#failures[@]})); then
+    printf 'error: %s\n' "${failures[@]}" >&2
+    exit "$INCOMPLETE"
+fi

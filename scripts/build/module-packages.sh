@@ -8,7 +8,8 @@
 #                                                 Debian 13's backports
 #        module-packages.sh SUITE list VERSION    for this version; fail if Debian doesn't offer it
 #        module-packages.sh SUITE build           build a package for each such line of the input
-# A package that exists is kept. If one build fails, the others are still made, and the exit status is 1.
+# A complete package that exists is kept. If one build fails, the others are still made; if one driver fails,
+# the package has the others. The exit status is then 1.
 # Each package is built and tested in a temporary overlay of the private tree, in which that QEMU is
 # installed.
 set -euo pipefail
@@ -88,19 +89,22 @@ install_qemu() {
 # write_source QEMU_VERSION QEMU_SOURCE OUR_PACKAGE: the source package of the modules, in the current
 # directory, and unpacked in source/. Debian has no binary package with QEMU's source, so it is in here.
 write_source() {
-    local name maintainer version gluster copyright=kit/usr/share/doc/libqemu-block-rs-dev/copyright
+    local name maintainer version gluster gluster_version
+    local copyright=kit/usr/share/doc/libqemu-block-rs-dev/copyright
     name=$(package_name "$1") maintainer=$(dpkg-deb -f "$3" Maintainer) version=$(dpkg-deb -f "$3" Version)
     local tar=(tar --sort=name --owner=0 --group=0 --numeric-owner "--mtime=./$copyright" -I 'gzip -n1')
     mkdir source
     "${tar[@]}" -cf source/qemu.tar.gz --exclude=./.pc -C "$2" .
-    gluster=$("$QBR_TOP/scripts/build/gluster-source.sh")
+    # Only the translator needs it.
+    gluster=$("$QBR_TOP/scripts/build/gluster-source.sh") || gluster=$(mktemp -d)
     "${tar[@]}" -cf source/gluster.tar.gz -C "$gluster" .
     "${tar[@]}" -cf "${name}_${version%-*}.orig.tar.gz" source
     cp -r "$QBR_TOP/packaging/modules" source/debian
     chmod -R u+w,go=rX source/debian
+    gluster_version=$(dpkg-query -W -f '${source:Version}' "libglusterfs0:$ARCHITECTURE")
     sed -i "s|@PACKAGE@|$name|; s|@MAINTAINER@|$maintainer|; s|@QEMU@|$1|; s|@VERSION@|$version|;
         s|@QEMU_SOURCE@|$(installed_qemu source:Version)|;
-        s|@GLUSTER_SOURCE@|$(< "$gluster/.debian-source-version")|;
+        s|@GLUSTER_SOURCE@|$gluster_version|;
         s|@RUST@|$(dpkg-deb -f "$3" Static-Built-Using)|" source/debian/control
     python3 "$QBR_TOP/packaging/copyright.py" --modules "$copyright" > source/debian/copyright
     cat > source/debian/changelog << END
@@ -144,6 +148,19 @@ build() {
     mv "$OUT/new" "$OUT/$package"
 }
 
+# lacks QEMU_VERSION: a line for each part that the package lacks. Fails if there is no package.
+lacks() {
+    local package files part reason
+    package=$(compgen -G "$OUT/$(package_name "$1")_*.deb") || return
+    files=$(dpkg-deb -c "$package")
+    for part in block-{gluster,rbd,quorum,replication}.so qbr-{hooks,replicate}-; do
+        ! grep -q "/${part}[0-9a-f]*\(\.so\)\?$" <<< "$files" || continue
+        reason=$(dpkg-deb --fsys-tarfile "$package" | tar -xO --wildcards "*/$part.missing" 2> /dev/null) ||
+            reason="see $QBR_LOG/modules-$suite.log"
+        echo "${package##*/} lacks ${part%-}: $reason"
+    done
+}
+
 case $2 in
 list)
     need_root "$@"
@@ -154,8 +171,13 @@ build)
     builds=$(cat)
     status=0
     while read -r qemu from; do
-        compgen -G "$OUT/$(package_name "$qemu")_*.deb" > /dev/null ||
-            in_overlay --build "$qemu" "$from" < /dev/null || status=1
+        if lacking=$(lacks "$qemu") && [[ -z $lacking ]]; then continue; fi
+        in_overlay --build "$qemu" "$from" < /dev/null || status=1
+        if lacking=$(lacks "$qemu") && [[ -n $lacking ]]; then
+            printf '%s\n' "error: ${lacking//$'\n'/$'\n'error: }" >&2
+            say "You can install the packages in $OUT, and use the other drivers."
+            status=1
+        fi
     done <<< "$builds"
     exit "$status"
     ;;

@@ -197,8 +197,8 @@ class Host(Booted):
     def advice(self):
         """The line that `status` prints for getting the modules."""
         done = self.run("qemu-block-rs", "status")
-        found = re.search(r"\nTo get the modules.*\n +(.*)", done.out)
-        check(done.status == 1 and found, done)
+        found = re.search(r"\nTo get .*\n +(.*)", done.out)
+        check(done.status in (1, 2) and found, done)
         return found[1]
 
     def module_packages(self):
@@ -413,7 +413,7 @@ class RollOut:
     def canary_starts_with_the_driver_of_qemu_without_modules(self):
         self.first.apt("remove", *(name for name in self.first.module_packages() if "bpo" in name))
         self.first.restart_domain("canary")
-        self.first.expect(1, plain=STOCK, canary=STOCK, exempt=STOCK, quorum=US)
+        self.first.expect(2, plain=STOCK, canary=STOCK, exempt=STOCK, quorum=US)
 
     def advice_of_status_brings_the_modules_back(self):
         done = self.repository.run_in(self.first, self.first.advice())

@@ -417,22 +417,28 @@ class Updates:
             check(re.search(line, metrics), metrics)
 
     def update_of_gluster_is_followed(self):
-        """Only Debian can sign another build of Gluster, so here the package's translator is hidden."""
+        """Only Debian can sign another build of Gluster, so here the package's files for it are hidden."""
         # Without Gluster's client no translator is missing.
         self.tree.apt("install", "glusterfs-common")
         self.wait_for_service()
-        (packaged,) = glob.glob(self.tree.path(f"{OURS}/*/qbr-replicate-*.so"))
-        os.rename(packaged, f"{packaged}.hidden")
+        packaged = glob.glob(self.tree.path(f"{OURS}/*/qbr-*-*.so"))
+        for path in packaged:
+            os.rename(path, f"{path}.hidden")
         status, found = self.status()
-        check_equal((status, found["gluster_translator_missing"]), (1, True))
+        check_equal(
+            (status, found["gluster_hooks_missing"], found["gluster_translator_missing"]), (1, True, True)
+        )
         self.tree.apt("install", "--reinstall", "libglusterfs0")
         self.wait_for_service()
-        check("new VMs get the replicate translator" in (said := self.journal()), said)
+        said = self.journal()
+        check("new VMs get our hooks" in said and "new VMs get our translator" in said, said)
         check_equal(self.status()[0], 0)
-        # The driver loads the translator before it looks for a server.
+        # The driver loads both files before it looks for a server.
         done = self.tree.run("env", "LD_DEBUG=files", "qemu-img", "info", "gluster+unix:///a/b?socket=/none")
-        check(re.search("calling init: .*/qemu-block-rs/gluster/qbr-replicate-", done.err), done)
-        os.rename(f"{packaged}.hidden", packaged)
+        for part in ("hooks", "replicate"):
+            check(re.search(f"calling init: .*/qemu-block-rs/gluster/qbr-{part}-", done.err), done)
+        for path in packaged:
+            os.rename(f"{path}.hidden", path)
 
     def update_without_network_leaves_the_driver_of_qemu(self):
         self.diskless = Emulator(self.tree, self.tree.base, "-name", "diskless")
@@ -440,7 +446,7 @@ class Updates:
             self.update_to_backports()
             check(
                 "lists could not be read"
-                in self.expect("qemu", "lists could not be read", "QEMU's own drivers"),
+                in self.expect("qemu", "lists could not be read", "QEMU's own rbd driver"),
                 "status gives no reason",
             )
 
@@ -557,7 +563,7 @@ class Updates:
         self.tree.shell("pkill", "-CONT", "-u", USER)
         self.expect(
             "qemu-block-rs",
-            "no new modules for QEMU 1:11.1",
+            "not all modules for QEMU 1:11.1",
             f"the modules for QEMU {self.stable} are selected",
         )
 

@@ -294,8 +294,8 @@ class Life:
             *glob.glob(self.tree.path(f"{MODULES}-block-rs/*/*.so")),
             self.tree.path("/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a"),
         ]
-        # Four drivers, the replicate translator, and the archive.
-        check(len(files) == 6, files)
+        # Four drivers, their stand-in, Gluster's hooks and translator, and the archive.
+        check(len(files) == 8, files)
         for path in files:
             # Debian's Rust has its own folders of the same kind in what it adds.
             with open(path, "rb") as file:

@@ -39,11 +39,12 @@ import glob, shutil, sys
 sys.path.insert(0, "/usr/lib/qemu-block-rs")
 from qemu_block_rs import rebuild
 build = rebuild.installed_build()
-rebuild.prepare(build)
+rebuild.prepare()
 ours = rebuild.machine.OURS
 for path in glob.glob(f"{ours}/*.so") + glob.glob(f"{ours}/{build.stamp}/*.so"):
     shutil.copy(path, rebuild.STAGING)
-rebuild.test_modules(sys.argv[1:])
+for driver in rebuild.machine.DRIVERS:
+    rebuild.test_module(driver, sys.argv[1:])
 """
 
 

@@ -18,6 +18,10 @@ tests:
       - { series: 'qemu_block_rs_process_driver_info{vm="stock on purpose",provider="qemu",state="ok"}', values: 1x1500 }
       - { series: 'qemu_block_rs_rebuild_failed{vm="failed"}', values: 1x1500 }
       - { series: 'qemu_block_rs_rebuild_failed{vm="built"}', values: 0x1500 }
+      - { series: 'qemu_block_rs_driver_missing{vm="missing",driver="quorum"}', values: 1x1500 }
+      - { series: 'qemu_block_rs_driver_missing{vm="rebuilt",driver="quorum"}', values: 1x5 0x1500 }
+      - { series: 'qemu_block_rs_gluster_hooks_missing{vm="missing"}', values: 1x1500 }
+      - { series: 'qemu_block_rs_gluster_hooks_missing{vm="rebuilt"}', values: 1x5 0x1500 }
       - { series: 'qemu_block_rs_gluster_translator_missing{vm="missing"}', values: 1x1500 }
       - { series: 'qemu_block_rs_gluster_translator_missing{vm="rebuilt"}', values: 1x5 0x1500 }
       - { series: 'qemu_block_rs_unread_processes{vm="incomplete"}', values: 1x1500 }
@@ -41,6 +45,8 @@ tests:
           - { labels: '{alertname="QemuDriverOutdated",vm="old"}', value: 1 }
           - { labels: '{alertname="QemuDriverNotReplaced",vm="stock"}', value: 1 }
           - { labels: '{alertname="QemuDriverRebuildFailed",vm="failed"}', value: 1 }
+          - { labels: '{alertname="QemuDriverMissing",vm="missing"}', value: 1 }
+          - { labels: '{alertname="QemuGlusterHooksMissing",vm="missing"}', value: 1 }
           - { labels: '{alertname="QemuGlusterTranslatorMissing",vm="missing"}', value: 1 }
           - { labels: '{alertname="QemuDiskMetricsIncomplete",vm="incomplete"}', value: 1 }
           - { labels: '{alertname="QemuDiskMetricsStale",vm="stale"}', value: 1 }

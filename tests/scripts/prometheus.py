@@ -30,8 +30,9 @@ sys.exit(command.main())
 STATUS = {
     "state": "warning",
     "rebuild_failed": True,
+    "gluster_hooks_missing": True,
     "gluster_translator_missing": True,
-    "drivers": {"rbd": {"provider": "qemu", "version": "1", "state": "warning"}},
+    "drivers": {"rbd": {"provider": "qemu", "version": "1", "state": "warning", "missing": True}},
     "running": [
         {
             "pid": len(name),
@@ -121,7 +122,9 @@ def series_in_the_tests_of_the_rules_are_real(folder):
     for part in (
         "qemu_block_rs_oldest_request_age_seconds{vm=",
         "qemu_block_rs_quorum_degraded{vm=",
+        'qemu_block_rs_driver_missing{driver="rbd"} 1',
         "qemu_block_rs_rebuild_failed 1",
+        "qemu_block_rs_gluster_hooks_missing 1",
         "qemu_block_rs_gluster_translator_missing 1",
         "qemu_block_rs_unread_processes 0",
         "qemu_block_rs_disk_failing{vm=",

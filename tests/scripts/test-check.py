@@ -46,7 +46,7 @@ def report_of(item, gluster):
     with (
         mock.patch.object(command, "Libvirt", return_value=libvirt),
         mock.patch.object(command.machine, "package_version", side_effect=[gluster]),
-        mock.patch.object(command.machine, "translator_name", return_value=None),
+        mock.patch.object(command.machine, "gluster_build", return_value=None),
     ):
         list(command.disks_of_vms(report))
     return " ".join(word for line in command.lines(report.result()) for word in line.split())
@@ -76,13 +76,21 @@ def gluster_disk_without_the_translator_is_a_warning():
     for gluster in ("11.1-6", None, FileNotFoundError()):
         text = report_of(ON_GLUSTER, gluster)
         assert text.startswith("WARNING: ") and "translator is missing" in text
-        assert '"Without the translator"' in text
+        assert "hooks are missing" in text and "Install qemu-block-rs-auto" in text
+
+
+def fixed_package_of_gluster_replaces_only_the_translator():
+    text = report_of(ON_GLUSTER, "11.1-6qbr3")
+    assert text.startswith("WARNING: ") and "hooks are missing" in text and "brick" not in text
 
 
 def gluster_disk_with_a_fixed_translator_is_ok():
-    with mock.patch.object(command.machine, "has_translator_beside", return_value=True):
-        texts = [report_of(ON_GLUSTER, "11.1-6")]
-    for text in (*texts, report_of(ON_GLUSTER, "11.1-6qbr3")):
+    for parts, gluster in (
+        (command.machine.GLUSTER_PARTS, "11.1-6"),
+        ([command.machine.HOOKS], "11.1-6qbr3"),
+    ):
+        with mock.patch.object(command.machine, "is_beside", lambda part, _, parts=parts: part in parts):
+            text = report_of(ON_GLUSTER, gluster)
         assert text.startswith("OK: ") and "on Gluster" in text and "brick" not in text
 
 
@@ -130,6 +138,7 @@ TESTS = [
     refused_snapshot_is_critical_only_if_it_exists,
     only_running_vms_share_an_image,
     gluster_disk_without_the_translator_is_a_warning,
+    fixed_package_of_gluster_replaces_only_the_translator,
     gluster_disk_with_a_fixed_translator_is_ok,
     host_without_gluster_disks_hears_nothing_of_the_fix,
 ]

@@ -47,7 +47,7 @@ class Bench:
             "setting",
             *(
                 f"qemu_block_rs/{module}.py"
-                for module in ("command", "status", "installation", "privileges", "processes")
+                for module in ("command", "demand", "status", "installation", "privileges", "processes")
             ),
         ):
             with open(os.path.join(TOP, "tools", name), encoding="utf-8") as file:
@@ -131,16 +131,20 @@ class Bench:
         os.link(self.path(module), self.path(f"proc/{pid}/map_files/7f00-7f10"))
 
     def install_gluster(self, build):
-        """Returns the name of our translator for this build."""
+        """Returns the names of our hooks and our translator for this build."""
         self.write(f"{LIBRARIES}/glusterfs/11.1/xlator/cluster/replicate.so", "")
         self.write(f"{LIBRARIES}/libglusterfs.so.0", "\4\0\0\0\x14\0\0\0\3\0\0\0GNU\0" + build * 20)
-        return f"qbr-replicate-{build.encode().hex() * 20}.so"
+        return [f"qbr-{part}-{build.encode().hex() * 20}.so" for part in ("hooks", "replicate")]
 
     def start_on_replicas(self, pid, module, ending="", path=DEBIANS_TRANSLATOR):
-        """A VM that has mapped Gluster's translator for replicated volumes."""
+        """A VM that has mapped our hooks, and Gluster's translator for replicated volumes."""
+        self.start_with_files(pid, module, f"/{OURS}/gluster/qbr-hooks-00.so", path + ending)
+
+    def start_with_files(self, pid, module, *paths):
+        """A VM that has also mapped these files."""
         self.start(pid, ["kvm"], module)
         with open(self.path(f"proc/{pid}/maps"), "a", encoding="utf-8") as maps:
-            maps.write(f"00008f00-00008f10 r--p 00000000 fe:00 13      {path}{ending}\n")
+            maps.writelines(f"00008f00-00008f10 r--p 00000000 fe:00 13      {path}\n" for path in paths)
 
     @contextlib.contextmanager
     def hostile(self, statements, *words, program="qemu-img"):
@@ -345,7 +349,8 @@ def replicated_volume_without_the_fixed_client_is_a_warning(bench):
 
 
 def vm_with_our_translator_is_ok(bench):
-    translator = f"{OURS}/{OLD}/{bench.install_gluster('a')}"
+    hooks, translator = (f"{OURS}/{OLD}/{name}" for name in bench.install_gluster("a"))
+    bench.write(hooks, "")
     bench.write(translator, "")
     bench.start_on_replicas(7, f"{OURS}/{OLD}/block-gluster.so", path=bench.path(translator))
     found = bench.status(0)
@@ -353,12 +358,23 @@ def vm_with_our_translator_is_ok(bench):
 
 
 def update_of_gluster_is_a_warning_until_its_translator_is_built(bench):
-    bench.write(f"{OURS}/{OLD}/{bench.install_gluster('a')}", "")
-    name = bench.install_gluster("\n")
+    for name in bench.install_gluster("a"):
+        bench.write(f"{OURS}/{OLD}/{name}", "")
+    hooks, translator = bench.install_gluster("\n")
+    bench.write(f"{OURS}/gluster/{hooks}", "")
     assert bench.status(1)["gluster_translator_missing"] is True
     assert "! our replicate translator is missing" in bench.run().stdout
-    bench.write(f"{OURS}/gluster/{name}", "")
+    bench.write(f"{OURS}/gluster/{translator}", "")
     assert bench.status(0)["gluster_translator_missing"] is False
+
+
+def vm_without_our_hooks_is_a_warning_also_with_the_fixed_package(bench):
+    bench.install_package("1.0", gluster="11.1-6qbr3")
+    bench.start_with_files(7, f"{OURS}/{OLD}/block-gluster.so", DEBIANS_TRANSLATOR)
+    (entry,) = bench.status(1)["running"]
+    assert (entry["gluster_client"], entry["gluster_hooks"]) == ("fixed", False), entry
+    text = bench.run().stdout
+    assert "a Gluster volume, without our hooks" in text and "or migrate it" in text, text
 
 
 def volume_with_one_copy_needs_no_fixed_client(bench):
@@ -633,6 +649,7 @@ TESTS = [
     replicated_volume_without_the_fixed_client_is_a_warning,
     vm_with_our_translator_is_ok,
     update_of_gluster_is_a_warning_until_its_translator_is_built,
+    vm_without_our_hooks_is_a_warning_also_with_the_fixed_package,
     volume_with_one_copy_needs_no_fixed_client,
     gluster_vm_with_the_driver_of_qemu_is_ok_and_leads_to_the_manual,
     vm_that_started_before_the_fixed_client_is_a_warning,

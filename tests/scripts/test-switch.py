@@ -24,7 +24,7 @@ class Host(base.Bench):
 
     def __init__(self, folder):
         super().__init__(folder)
-        for name in ("select", "qemu_block_rs/switch.py", "qemu_block_rs/updates.py"):
+        for name in ("select", *(f"qemu_block_rs/{module}.py" for module in ("notice", "switch", "updates"))):
             text = Path(base.TOP, "tools", name).read_text()
             for before, top in (("=", "usr"), ("=", "run"), ('"', "var")):
                 text = text.replace(f"{before}/{top}/", f"{before}{self.folder}/{top}/")
@@ -47,7 +47,11 @@ class Host(base.Bench):
     def apply(self, status=0):
         """Runs `select`, as the package's trigger does. What it says."""
         done = subprocess.run(
-            [self.path(f"{base.TOOLS}/select")], capture_output=True, text=True, check=False
+            [self.path(f"{base.TOOLS}/select")],
+            capture_output=True,
+            text=True,
+            check=False,
+            env={"PATH": f"{self.path('bin')}:/usr/bin"},
         )
         assert done.returncode == status, done
         return done.stderr + done.stdout

@@ -17,6 +17,7 @@ MODULES = {
     "metrics": "monitor.command",
     "quorum": "quorum",
     "rebuild": "rebuild",
+    "notice": "notice",
     "select-after-update": "updates",
 }
 

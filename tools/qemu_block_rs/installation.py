@@ -15,8 +15,9 @@ QEMU_MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
 # the same order.
 OURS = "/usr/lib/x86_64-linux-gnu/qemu-block-rs"
 REBUILT = f"{OURS}/rebuilt"
-# Our replicate translators that `rebuild` has built. The gluster driver also looks beside its module.
-TRANSLATORS = f"{OURS}/gluster"
+LOADER = f"{OURS}/qbr-loader.so"
+# Our files for Gluster's client that `rebuild` has built. The gluster driver also looks beside its module.
+GLUSTER_FILES = f"{OURS}/gluster"
 LIBGLUSTERFS = "/usr/lib/x86_64-linux-gnu/libglusterfs.so.0"
 # The values of QEMU_MODULE_DIR that give one VM our rbd and gluster, or QEMU's own, whatever the host has.
 OVERRIDES = {f"{TOOLS}/{name}": name for name in ("on", "off")}
@@ -24,6 +25,7 @@ SETTINGS = "/etc/default/qemu-block-rs"
 SETTING_NAMES = ("DRIVERS", "SCRATCH_IMAGES", "MIRROR", "SECURITY_MIRROR")
 RUN = "/run/qemu-block-rs"
 LAST_REBUILD = f"{RUN}/rebuild.json"
+LAST_GLUSTER_REBUILD = f"{RUN}/rebuild-gluster.json"
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
 # The drivers that QEMU loads as modules, so that the setting DRIVERS can replace them.
 SWITCHED = ("gluster", "rbd")
@@ -33,12 +35,29 @@ OUR_MARK = b"qemu-block-rs ABI"
 OUR_VERSION = re.compile(rb'"name":"qemu-block-rs","version":"([0-9A-Za-z.+~:-]{1,100})"')
 # The ELF note with a build ID, on a little-endian host.
 BUILD_ID = re.compile(rb"\x04\0\0\0\x14\0\0\0\x03\0\0\0GNU\0(.{20})", re.DOTALL)
-# What `status` and `check` say without a translator.
-GLUSTER_UNFIXED = (
-    "our replicate translator is missing for the installed Gluster, so replicated volumes are only partly "
-    "protected against a brick that returns"
+
+
+class GlusterPart(NamedTuple):
+    """A file that our gluster driver loads into Gluster's client. packaging/gluster/make-NAME builds it."""
+
+    name: str
+    prefix: str
+    # What `status` and `check` say without it.
+    loss: str
+
+
+HOOKS = GlusterPart(
+    "hooks",
+    "qbr-hooks",
+    "our hooks are missing for the installed Gluster, so a change of a volume may crash a VM",
 )
-GLUSTER_UNFIXED_ADVICE = 'Read "Without the translator" in /usr/share/doc/qemu-block-rs/docs/gluster.md.'
+TRANSLATOR = GlusterPart(
+    "translator",
+    "qbr-replicate",
+    "our replicate translator is missing for the installed Gluster, so replicated volumes are only partly "
+    "protected against a brick that returns",
+)
+GLUSTER_PARTS = (HOOKS, TRANSLATOR)
 
 
 class Binary(NamedTuple):
@@ -117,22 +136,34 @@ def has_fixed_gluster_package() -> bool:
         return False
 
 
-def translator_name() -> str | None:
-    """The name of our replicate translator for the installed libglusterfs; None without Gluster's client."""
+def gluster_build() -> str | None:
+    """The build ID of the installed libglusterfs; None without Gluster's client."""
     found = BUILD_ID.search(read(LIBGLUSTERFS) or b"")
     has_client = glob.glob(f"{os.path.dirname(LIBGLUSTERFS)}/glusterfs/*/xlator/cluster/replicate.so")
-    return f"qbr-replicate-{found[1].hex()}.so" if found and has_client else None
+    return found[1].hex() if found and has_client else None
 
 
-def has_translator_beside(module: str | None) -> bool:
-    name = translator_name()
-    return bool(name and module and os.path.exists(f"{os.path.dirname(os.path.realpath(module))}/{name}"))
+def rebuilt_part(part: GlusterPart) -> str:
+    """Where `rebuild` puts a part for the installed Gluster."""
+    return f"{GLUSTER_FILES}/{part.prefix}-{gluster_build()}.so"
 
 
-def has_gluster_fix(module: str | None) -> bool:
-    """Whether our gluster module at this path gets a replicate translator with our fix."""
-    is_rebuilt = os.path.exists(f"{TRANSLATORS}/{translator_name()}")
-    return has_translator_beside(module) or is_rebuilt or has_fixed_gluster_package()
+def is_beside(part: GlusterPart, module: str | None) -> bool:
+    name = os.path.basename(rebuilt_part(part))
+    return bool(module and os.path.exists(f"{os.path.dirname(os.path.realpath(module))}/{name}"))
+
+
+def has_part(part: GlusterPart, module: str | None) -> bool:
+    """Whether our gluster module at this path gets a part. Gluster's fixed package has no hooks."""
+    if is_beside(part, module) or os.path.exists(rebuilt_part(part)):
+        return True
+    return part is TRANSLATOR and has_fixed_gluster_package()
+
+
+def why_missing(path: str) -> str | None:
+    """Why the build of a module or a part has failed, if it was tried: the text of PATH.missing."""
+    reason = read(f"{path}.missing")
+    return None if reason is None else reason.decode(errors="replace").strip()
 
 
 def module_for(stamp: str | None, driver: str) -> str | None:
@@ -156,10 +187,10 @@ def setting(name: str, draft: str = "") -> str:
     return done.stdout.strip()
 
 
-def last_rebuild() -> dict[str, Any]:
-    """What `rebuild` did last since the boot: stamp, version (ours), result (running, done, failed, refused),
-    reason, pid, attempts, time. Or {}."""
+def last_rebuild(path: str) -> dict[str, Any]:
+    """What `rebuild` did last since the boot, for QEMU or for Gluster: stamp, version (ours), result
+    (running, done, failed, refused), reason, pid, attempts, time. Or {}."""
     try:
-        return dict(json.loads(read(LAST_REBUILD) or "{}"))
+        return dict(json.loads(read(path) or "{}"))
     except ValueError:
         return {}

@@ -31,6 +31,8 @@ MAPPED_MODULE = re.compile(
 MAPPED_REPLICATE = re.compile(
     r" /usr/lib/[\w-]+/glusterfs/[\w.]+/xlator/cluster/(?:afr|replicate)\.so( \(deleted\))?$", re.MULTILINE
 )
+# It maps its other translators when it opens a volume.
+MAPPED_TRANSLATOR = re.compile(r" /usr/lib/[\w-]+/glusterfs/[\w.]+/xlator/")
 # Bytes.
 MAX_COMMAND_LINE, MAX_MAPS, MAX_BINARY = 1 << 20, 16 << 20, 64 << 20
 # Characters of a name or path that are reported.
@@ -73,6 +75,10 @@ class Process(NamedTuple):
     # Its translator for replicated volumes: Gluster's "installed" one, one that was "replaced" since, or our
     # "fixed" one.
     replicate: str | None = None
+    # Whether it has our hooks in Gluster's client; None if it has opened no volume.
+    has_hooks: bool | None = None
+    # Whether it was started with the package's loader.
+    has_loader: bool = False
     # What monitor/figures.py has read; None if the process can't be inspected.
     disks: list[Any] | None = None
     # Whether no disk was read, as another user can write the binary.
@@ -123,9 +129,13 @@ def mapped_binary(pid: int, addresses: str, path: str, is_deleted: bool) -> mach
         return machine.binary_at(path) if not is_deleted and path in machine.installed_modules() else None
 
 
-def loaded_modules(pid: int) -> dict[str, LoadedModule] | None:
+def maps_of(pid: int) -> str:
+    """Raises OSError."""
+    return read_text(pid, "maps", MAX_MAPS)
+
+
+def loaded_modules(pid: int, maps: str) -> dict[str, LoadedModule] | None:
     """Driver -> LoadedModule; None if the process has too many mappings. Raises OSError."""
-    maps = read_text(pid, "maps", MAX_MAPS)
     if len(maps) == MAX_MAPS:
         return None
     modules: dict[str, LoadedModule] = {}
@@ -138,12 +148,10 @@ def loaded_modules(pid: int) -> dict[str, LoadedModule] | None:
     return modules
 
 
-def replicate_of(pid: int) -> str | None:
-    """Raises OSError."""
-    maps = read_text(pid, "maps", MAX_MAPS)
+def replicate_in(maps: str) -> str | None:
     if found := MAPPED_REPLICATE.search(maps):
         return "replaced" if found[1] else "installed"
-    return "fixed" if "/qbr-replicate-" in maps else None
+    return "fixed" if f"/{machine.TRANSLATOR.prefix}-" in maps else None
 
 
 def replaced_stamp(pid: int) -> str | None:
@@ -205,10 +213,14 @@ def identify(pid: int) -> Process | None:
 
 def with_modules(process: Process, _room: int) -> Process:
     """For running(). Raises OSError."""
-    modules = loaded_modules(process.pid)
+    maps = maps_of(process.pid)
+    modules = loaded_modules(process.pid, maps)
+    has_volume = "gluster" in (modules or ()) and MAPPED_TRANSLATOR.search(maps)
     return process._replace(
         modules=modules,
-        replicate=replicate_of(process.pid) if "gluster" in (modules or ()) else None,
+        replicate=replicate_in(maps) if "gluster" in (modules or ()) else None,
+        has_hooks=f"/{machine.HOOKS.prefix}-" in maps if has_volume else None,
+        has_loader=f" {machine.LOADER}" in maps,
         replaced_stamp=replaced_stamp(process.pid),
         module_dir=module_dir_of(process.pid),
     )

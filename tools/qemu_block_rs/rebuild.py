@@ -1,14 +1,15 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Build the modules for the installed build of QEMU from the ready archive, test them, and select them.
-Also build our replicate translator for the installed build of Gluster.
+Also build our hooks and our replicate translator for the installed build of Gluster.
 
 usage: rebuild [--again | --at-boot | --stop]
 
 qemu-block-rs-auto.service runs this, as root and never within dpkg. Fetching, compiling and testing are done
 by a user without rights, and only the fetch and the scratch images have a network. Until the last step
-nothing changes for QEMU, so this may fail or be killed at any time.
+nothing changes for QEMU, so this may fail or be killed at any time. If one file fails, the others are
+still installed; FILE.missing keeps the reason, and later attempts build only what is missing.
 --again: at once, also for a build that has failed or was refused before.
---at-boot: if modules are missing, start the service and wait for it.
+--at-boot: if files are missing that were not tried yet, start the service and wait for it.
 --stop: end a running rebuild, and wait for its processes; before the package is removed.
 """
 
@@ -23,10 +24,10 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from . import ceph_keys, privileges, updates
+from . import ceph_keys, demand, privileges, processes, updates
 from . import installation as machine
 from .check.disks import Client
 
@@ -43,16 +44,20 @@ NEEDED_SPACE = 2 << 30
 # Seconds without another attempt after the first, second, ... failure for one build. The timer adds up to 45
 # minutes.
 PAUSES = (0, 1 * 3600, 2 * 3600, 4 * 3600, 8 * 3600)
+# The exit status of modules.sh if a driver has failed.
+INCOMPLETE = 3
 # The error of qemu-common.sh for another minor version, without its advice for developers.
 UNTESTED = re.compile(r"the drivers were not tested with QEMU [\d.]*\d")
 
 
 class Build(NamedTuple):
-    """A build of QEMU, and the version of our package. What is not installed is empty."""
+    """A build of QEMU or Gluster: its stamp or build ID, the version of its source, the version of our
+    package, and the file with the last attempt. What is not installed is empty."""
 
     stamp: str
-    qemu: str
+    source: str
     version: str
+    record: str
 
 
 class Failed(Exception):
@@ -73,7 +78,7 @@ def say(text: str) -> None:
 
 def last_attempt(build: Build) -> dict[str, Any]:
     """What `record` has left of this build, or {}."""
-    last = machine.last_rebuild()
+    last = machine.last_rebuild(build.record)
     return (
         last
         if (last.get("stamp"), last.get("version")) == (build.stamp, build.version)
@@ -94,9 +99,9 @@ def record(build: Build, result: str, reason: str, is_new_attempt: bool = False)
         "time": time.monotonic(),
     }
     with contextlib.suppress(OSError):
-        with open(f"{machine.LAST_REBUILD}.new", "w", encoding="utf-8") as file:
+        with open(f"{build.record}.new", "w", encoding="utf-8") as file:
             json.dump(state, file)
-        os.replace(f"{machine.LAST_REBUILD}.new", machine.LAST_REBUILD)
+        os.replace(f"{build.record}.new", build.record)
 
 
 def step(build: Build, text: str, is_new_attempt: bool = False) -> None:
@@ -123,21 +128,51 @@ def installed_build() -> Build:
         machine.installed_stamp() or "",
         machine.package_version("qemu-block-extra", "source:Version") or "",
         machine.package_version("qemu-block-rs-auto") or "",
+        machine.LAST_REBUILD,
     )
 
 
-def has_modules(build: Build) -> bool:
-    if os.path.isdir(f"{machine.OURS}/{build.stamp}"):
-        return True
-    return all(
-        machine.binary_at(f"{machine.REBUILT}/{build.stamp}/block-{driver}.so").version == build.version
+def installed_gluster() -> Build:
+    return Build(
+        machine.gluster_build() or "",
+        machine.package_version("libglusterfs0", "source:Version") or "",
+        machine.package_version("qemu-block-rs-auto") or "",
+        machine.LAST_GLUSTER_REBUILD,
+    )
+
+
+def rebuilt_module(build: Build, driver: str) -> str:
+    return f"{machine.REBUILT}/{build.stamp}/block-{driver}.so"
+
+
+def needed_drivers(build: Build) -> list[str]:
+    """The drivers without a module of a package, and without one that this version has built."""
+    return [
+        driver
         for driver in machine.DRIVERS
-    )
+        if not os.path.exists(f"{machine.OURS}/{build.stamp}/block-{driver}.so")
+        and machine.binary_at(rebuilt_module(build, driver)).version != build.version
+    ]
 
 
-def run(words: list[str], environment: dict[str, str] | None, files: Sequence[int] = ()) -> bytes:
+def needed_parts(gluster: Build) -> list[machine.GlusterPart]:
+    """The same for the installed Gluster. Only our gluster module loads these files."""
+    module = machine.module_for(machine.installed_stamp(), "gluster")
+    if not module or not all(gluster):
+        return []
+    return [
+        part
+        for part in machine.GLUSTER_PARTS
+        if not machine.is_beside(part, module)
+        and machine.read(f"{machine.rebuilt_part(part)}.version") != gluster.version.encode()
+    ]
+
+
+def run(
+    words: list[str], environment: dict[str, str] | None, files: Sequence[int] = (), tolerated: int = 0
+) -> bytes:
     """The standard output of a command. If it fails, its messages go to the journal, and its last error is
-    the reason."""
+    the reason. The exit status `tolerated` raises nothing."""
     done = subprocess.run(
         words,
         env=environment,
@@ -150,6 +185,8 @@ def run(words: list[str], environment: dict[str, str] | None, files: Sequence[in
     if done.returncode:
         said = done.stderr.decode(errors="replace").strip()
         say(said)
+        if done.returncode == tolerated:
+            return done.stdout
         errors = (
             re.findall(r"^error: (.*)", said, re.MULTILINE)
             or said.splitlines()
@@ -161,7 +198,9 @@ def run(words: list[str], environment: dict[str, str] | None, files: Sequence[in
     return done.stdout
 
 
-def unprivileged(*words: str, network: bool = False, files: Sequence[int] = (), **variables: str) -> bytes:
+def unprivileged(
+    *words: str, network: bool = False, files: Sequence[int] = (), tolerated: int = 0, **variables: str
+) -> bytes:
     """Run a command as USER, with the descriptors `files`. No child of the command stays behind."""
     environment = {
         "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
@@ -174,7 +213,7 @@ def unprivileged(*words: str, network: bool = False, files: Sequence[int] = (), 
         **variables,
     }
     environment.update((name, value) for name, value in os.environ.items() if name.endswith("_proxy"))
-    return run([*privileges.confined(USER, network), *words], environment, files)
+    return run([*privileges.confined(USER, network), *words], environment, files, tolerated)
 
 
 def write(path: str, data: bytes) -> None:
@@ -196,10 +235,8 @@ def clean_up(*kept: str) -> None:
         os.rmdir(WORK)
 
 
-def prepare(build: Build) -> None:
-    # apt verifies the downloads of an earlier attempt again. Anything else may be incomplete.
-    is_repeated = os.path.isdir(f"{WORK}/downloads/{build.qemu.split(':')[-1]}")
-    clean_up(*(["downloads"] if is_repeated else []))
+def prepare(*kept: str) -> None:
+    clean_up(*kept)
     os.makedirs(CACHE, exist_ok=True)
     free = shutil.disk_usage(CACHE).free
     if free < NEEDED_SPACE:
@@ -227,16 +264,18 @@ def fetch(build: Build, settings: dict[str, str]) -> str:
         .decode()
         .strip()
     )
-    if unprivileged("cat", f"{source}/.debian-source-version").decode().strip() != build.qemu:
-        raise Failed(f"Debian's archive doesn't have the source of {build.qemu}")
+    if unprivileged("cat", f"{source}/.debian-source-version").decode().strip() != build.source:
+        raise Failed(f"Debian's archive doesn't have the source of {build.source}")
     return source
 
 
-def compile_modules(build: Build, source: str) -> None:
-    """Leave the modules in STAGING, where only root can change them."""
+def compile_modules(build: Build, source: str, drivers: list[str]) -> dict[str, str]:
+    """Leave the modules in STAGING, where only root can change them. Returns why the others have failed."""
     folder = (
         unprivileged(
             f"{PROJECT}/scripts/modules.sh",
+            *drivers,
+            tolerated=INCOMPLETE,
             QEMU_SOURCE=source,
             GLUSTER_SOURCE="none",
             QBR_ARCHIVE=ARCHIVE,
@@ -245,12 +284,22 @@ def compile_modules(build: Build, source: str) -> None:
         .decode()
         .strip()
     )
-    for driver in machine.DRIVERS:
-        # Root opens no path that USER controls.
-        write(f"{STAGING}/block-{driver}.so", unprivileged("cat", f"{folder}/block-{driver}.so"))
-        if machine.stamp_of(f"{STAGING}/block-{driver}.so") != build.stamp:
+    # Root opens no path that USER controls.
+    names = unprivileged("ls", folder).decode().split()
+    if "qbr-absent.so" in names:
+        write(f"{STAGING}/qbr-absent.so", unprivileged("cat", f"{folder}/qbr-absent.so"))
+    failures = {}
+    for driver in drivers:
+        name = f"block-{driver}.so"
+        if name not in names:
+            reason = unprivileged("cat", f"{folder}/{name}.missing").decode(errors="replace")
+            failures[driver] = processes.escaped(reason.strip())
+            continue
+        write(f"{STAGING}/{name}", unprivileged("cat", f"{folder}/{name}"))
+        if machine.stamp_of(f"{STAGING}/{name}") != build.stamp:
             raise Failed("QEMU was updated during the rebuild")
-    shutil.copy(f"{machine.OURS}/qbr-loader.so", STAGING)
+    shutil.copy(machine.LOADER, STAGING)
+    return failures
 
 
 @contextlib.contextmanager
@@ -281,10 +330,17 @@ def handed_over(image: str) -> Iterator[tuple[str, dict[str, Any]]]:
         yield image, {"files": files, "CEPH_ARGS": " ".join(access.arguments)}
 
 
-def test_modules(images: list[str]) -> None:
-    unprivileged(f"{PROJECT}/scripts/build/try-modules.sh", STAGING)
+def drivers_of(image: str) -> Sequence[str]:
+    """The drivers that a scratch image may need."""
+    return [driver for driver in machine.SWITCHED if image.startswith(driver)] or machine.SWITCHED
+
+
+def test_module(driver: str, images: list[str]) -> None:
+    unprivileged(f"{PROJECT}/scripts/build/try-modules.sh", STAGING, driver)
     pattern = 1 + os.urandom(1)[0] % 255
     for number, image in enumerate(images, 1):
+        if driver not in drivers_of(image):
+            continue
         try:
             with handed_over(image) as (name, more):
                 for command in ("write", "read"):
@@ -312,116 +368,173 @@ def test_modules(images: list[str]) -> None:
             ) from error
 
 
-def select(build: Build) -> None:
+def install(path: str, failure: str | None) -> None:
+    """Move a file from STAGING to `path`, or else leave the reason there. What an earlier version of our
+    package has built for the same build stays in use."""
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    if failure is not None:
+        write(f"{path}.missing", f"{failure}\n".encode())
+        return
+    os.replace(f"{STAGING}/{os.path.basename(path)}", path)
+    with contextlib.suppress(FileNotFoundError):
+        os.remove(f"{path}.missing")
+
+
+def select(build: Build, drivers: list[str], failures: dict[str, str]) -> None:
     """Move the modules into place, select them, and remove those of earlier builds."""
     with updates.between_updates():
         if installed_build() != build:
             raise Failed("QEMU was updated during the rebuild")
-        folder = f"{machine.REBUILT}/{build.stamp}"
-        os.makedirs(folder, exist_ok=True)
+        # Only a passed test has shown that the stand-in fits.
+        if set(drivers) - set(failures):
+            install(f"{machine.REBUILT}/{build.stamp}/qbr-absent.so", None)
         # Each module is complete and tested by itself.
-        for driver in machine.DRIVERS:
-            os.replace(f"{STAGING}/block-{driver}.so", f"{folder}/block-{driver}.so")
+        for driver in drivers:
+            install(rebuilt_module(build, driver), failures.get(driver))
         run([f"{machine.TOOLS}/select", "--locked"], None)
         for name in os.listdir(machine.REBUILT):
             if name != build.stamp:
                 shutil.rmtree(f"{machine.REBUILT}/{name}")
 
 
-def needed_translator(build: Build) -> str | None:
-    """The name of the translator for the installed Gluster, unless this version of our package has one."""
-    name = machine.translator_name()
-    is_built = machine.read(f"{machine.TRANSLATORS}/{name}.version") == build.version.encode()
-    is_packaged = machine.has_translator_beside(f"{machine.OURS}/{build.stamp}/block-gluster.so")
-    return None if is_built or is_packaged else name
+def summary(failures: dict[str, str]) -> str:
+    return "; ".join(f"{name}: {reason}" for name, reason in failures.items())
 
 
-def build_translator(build: Build, name: str) -> None:
-    """Earlier translators stay: a VM that is older than an update of Gluster may open its first volume."""
-    source = unprivileged(
-        f"{PROJECT}/scripts/build/gluster-source.sh",
-        network=True,
-        QBR_MIRROR=machine.setting("MIRROR"),
-        QBR_SECURITY_MIRROR=machine.setting("SECURITY_MIRROR"),
-    )
-    unprivileged(f"{PROJECT}/packaging/gluster/make-translator", source.decode().strip(), WORK)
-    write(f"{STAGING}/{name}", unprivileged("cat", f"{WORK}/{name}"))
+def build_modules(build: Build, drivers: list[str]) -> None:
+    """Raises Failed if any of them is missing afterwards."""
+    step(build, f"fetching the source of QEMU {build.source}", is_new_attempt=True)
+    settings = {name: machine.setting(name) for name in machine.SETTING_NAMES}
+    # apt verifies the downloads of an earlier attempt again. Anything else may be incomplete.
+    is_repeated = os.path.isdir(f"{WORK}/downloads/{build.source.split(':')[-1]}")
+    prepare(*(["downloads"] if is_repeated else []))
+    source = fetch(build, settings)
+    step(build, "compiling the modules")
+    failures = compile_modules(build, source, drivers)
+    step(build, "testing the modules")
+    for driver in drivers:
+        try:
+            if driver not in failures:
+                test_module(driver, settings["SCRATCH_IMAGES"].split())
+        except Failed as error:
+            failures[driver] = str(error)
+            # The loader would load it in the tests of the others.
+            os.remove(f"{STAGING}/block-{driver}.so")
+    select(build, drivers, failures)
+    if built := [driver for driver in drivers if driver not in failures]:
+        say(f"the modules for QEMU {build.source} are selected: {', '.join(built)}")
+    if failures:
+        raise Failed(summary(failures))
+
+
+def build_part(gluster: Build, part: machine.GlusterPart) -> str | None:
+    """Returns why the part doesn't compile. Earlier files stay: a VM that is older than an update of Gluster
+    may open its first volume."""
+    path, source, failure = machine.rebuilt_part(part), b"", None
+    if part is machine.TRANSLATOR:
+        source = unprivileged(
+            f"{PROJECT}/scripts/build/gluster-source.sh",
+            network=True,
+            QBR_MIRROR=machine.setting("MIRROR"),
+            QBR_SECURITY_MIRROR=machine.setting("SECURITY_MIRROR"),
+        )
+    name = os.path.basename(path)
+    try:
+        unprivileged(f"{PROJECT}/packaging/gluster/make-{part.name}", source.decode().strip(), WORK)
+        write(f"{STAGING}/{name}", unprivileged("cat", f"{WORK}/{name}"))
+    except Failed as error:
+        failure = str(error)
     with updates.between_updates():
-        if machine.translator_name() != name:
+        if installed_gluster() != gluster:
             raise Failed("Gluster was updated during the rebuild")
-        os.makedirs(machine.TRANSLATORS, exist_ok=True)
-        os.replace(f"{STAGING}/{name}", f"{machine.TRANSLATORS}/{name}")
-        write(f"{machine.TRANSLATORS}/{name}.version", build.version.encode())
+        install(path, failure)
+        if failure is None:
+            write(f"{path}.version", gluster.version.encode())
+            say(f"new VMs get our {part.name} for Gluster {gluster.source}")
+    return failure
 
 
-def follow_gluster(build: Build, is_prepared: bool) -> bool:
-    """Get the translator for the installed Gluster; whether nothing is missing then. The modules work without
-    it, so a failure stops nothing else."""
-    name = needed_translator(build)
-    if not name:
-        return True
-    say("building the replicate translator for Gluster")
-    try:
-        if not is_prepared:
-            prepare(build)
-        build_translator(build, name)
-    except (Failed, machine.WrongSetting, OSError) as error:
-        say(f"error: no new replicate translator for Gluster: {error}")
-        return False
-    finally:
-        if not is_prepared:
-            clean_up()
-    say("new VMs get the replicate translator")
-    return True
+def build_parts(gluster: Build, parts: list[machine.GlusterPart]) -> None:
+    """Raises Failed if any of them is missing afterwards."""
+    step(gluster, f"building our files for Gluster {gluster.source}", is_new_attempt=True)
+    prepare("downloads", "log")
+    failures = {}
+    for part in parts:
+        try:
+            if failure := build_part(gluster, part):
+                failures[part.name] = failure
+        except (Failed, machine.WrongSetting) as error:
+            failures[part.name] = str(error)
+    if failures:
+        raise Failed(summary(failures))
 
 
-def follow(build: Build, again: bool) -> bool:
-    """Get modules for a build, and the translator; whether the host has both then."""
-    if not all(build):
-        return True
-    if has_modules(build):
-        # A rebuild, or an update, may have been interrupted before it had selected them.
-        return updates.select_after_update() and follow_gluster(build, is_prepared=False)
+def attempt(build: Build, goal: str, again: bool, action: Callable[[], None]) -> bool:
+    """Run `action` if an attempt is due, and record the result. Whether it has succeeded."""
     if not again and (reason := why_not_now(last_attempt(build))):
-        say(f"error: no new modules for QEMU {build.qemu}: {reason}")
+        say(f"error: {goal}: {reason}")
         return False
     try:
-        step(build, f"fetching the source of QEMU {build.qemu}", is_new_attempt=True)
-        settings = {name: machine.setting(name) for name in machine.SETTING_NAMES}
-        prepare(build)
-        source = fetch(build, settings)
-        step(build, "compiling the modules")
-        compile_modules(build, source)
-        step(build, "testing the modules")
-        test_modules(settings["SCRATCH_IMAGES"].split())
-        has_translator = follow_gluster(build, is_prepared=True)
-        select(build)
+        action()
     except (Failed, machine.WrongSetting, OSError) as error:
         clean_up("downloads", "log")
         record(build, getattr(error, "result", Failed.result), str(error))
-        say(f"error: no new modules for QEMU {build.qemu}: {error}")
-        if not machine.module_for(build.stamp, "rbd"):
-            say(
-                "VMs start with QEMU's own drivers. Those that ask for our quorum or replication don't start."
-            )
-        else:
-            say("VMs start with the modules of an earlier version of qemu-block-rs.")
+        say(f"error: {goal}: {error}")
         return False
-    clean_up()
     record(build, "done", "")
-    say(f"the modules for QEMU {build.qemu} are selected")
-    return has_translator
+    return True
+
+
+def say_effects(build: Build) -> None:
+    for driver in needed_drivers(build):
+        if machine.module_for(build.stamp, driver):
+            say(f"VMs start with the {driver} module of an earlier version of qemu-block-rs.")
+        elif driver in demand.switchable():
+            say(f"VMs start with QEMU's own {driver} driver.")
+        else:
+            say(f"VMs that ask for our {driver} driver don't start.")
+
+
+def follow(build: Build, gluster: Build, again: bool) -> bool:
+    """Get the modules for a build of QEMU, and the files for Gluster; whether the host has all then."""
+    if not all(build):
+        return True
+    # A rebuild, or an update, may have been interrupted before it had selected them.
+    results = [updates.select_after_update()]
+    if drivers := needed_drivers(build):
+        goal = f"not all modules for QEMU {build.source} were built"
+        results.append(attempt(build, goal, again, lambda: build_modules(build, drivers)))
+        say_effects(build)
+    else:
+        # A package may have brought what the last attempt could not build.
+        record(build, "done", "")
+    if parts := needed_parts(gluster):
+        goal = f"not all files for Gluster {gluster.source} were built"
+        results.append(attempt(gluster, goal, again, lambda: build_parts(gluster, parts)))
+    if all(results):
+        clean_up()
+    return all(results)
+
+
+def is_worth_waiting(build: Build) -> bool:
+    """Whether files are missing whose build has not failed yet. The timer repeats a failed one, so that it
+    doesn't delay the other drivers' VMs at each boot."""
+    paths = [rebuilt_module(build, driver) for driver in needed_drivers(build)]
+    with contextlib.suppress(machine.WrongSetting):
+        if "gluster" in demand.drivers_in_use(machine.setting("DRIVERS").split(), []):
+            paths += map(machine.rebuilt_part, needed_parts(installed_gluster()))
+    return any(machine.why_missing(path) is None for path in paths)
 
 
 def at_boot() -> int:
     """Only the service waits for the network, so a host that has its modules boots without a delay."""
     build = installed_build()
-    if not all(build) or has_modules(build):
+    if not all(build) or not is_worth_waiting(build):
         # Not select_after_update(): a dpkg that runs at the boot may be waiting for libvirt, which waits for
         # this.
         with updates.lock(updates.SELECT_LOCK, fcntl.flock):
             return 0 if updates.dpkg_is_busy() or updates.select_locked() else 1
-    say(f"libvirt waits for the modules for QEMU {build.qemu}")
+    say(f"libvirt waits for the rebuild for QEMU {build.source}")
     return subprocess.run(["systemctl", "start", "qemu-block-rs-auto.service"], check=False).returncode
 
 
@@ -467,12 +580,12 @@ def main(words: list[str]) -> int:
         signal.signal(signal.SIGALRM, lambda *_: os.write(1, b"still running\n"))
         signal.setitimer(signal.ITIMER_REAL, 30, 30)
     with updates.lock(LOCK, fcntl.lockf):
-        done: tuple[Build, str | None] | None = None
+        done: tuple[Build, Build] | None = None
         succeeded = True
         # systemd doesn't start the service again for an update that comes while it runs.
         while True:
             updates.wait_for_dpkg()
-            build, translator = installed_build(), machine.translator_name()
-            if (build, translator) == done:
+            builds = installed_build(), installed_gluster()
+            if builds == done:
                 return 0 if succeeded else 1
-            done, succeeded = (build, translator), follow(build, bool(arguments))
+            done, succeeded = builds, follow(*builds, bool(arguments))

@@ -8,14 +8,13 @@ details.
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
 from typing import Any, NamedTuple
 
+from . import demand, processes
 from . import installation as machine
-from . import processes
 
 HELP = """usage: qemu-block-rs status [--json]
 
@@ -54,12 +53,14 @@ Entry = dict[str, Any]
 
 class Host(NamedTuple):
     """`stamp`: of the installed QEMU. `version`: of our package. `wanted`: the drivers that the settings
-    name. `has_fixed_package`: whether Gluster's own translator has our fix."""
+    name. `has_fixed_package`: whether Gluster's own translator has our fix. `in_use`: the drivers that its
+    VMs ask for."""
 
     stamp: str | None
     version: str | None
     wanted: list[str]
     has_fixed_package: bool
+    in_use: set[str]
 
 
 class Selection(NamedTuple):
@@ -72,13 +73,17 @@ class Selection(NamedTuple):
     version: str | None
 
 
-def rebuild_state(host: Host) -> tuple[bool, str]:
-    """Whether the last rebuild for this QEMU has failed, and what is being done about modules that are
-    missing or outdated."""
-    if not os.path.exists(f"{machine.TOOLS}/rebuild"):
+def has_rebuild() -> bool:
+    return os.path.exists(f"{machine.TOOLS}/rebuild")
+
+
+def rebuild_state(path: str, stamp: str | None, host: Host) -> tuple[bool, str]:
+    """Whether the last rebuild for a build of QEMU or Gluster has failed, and what is being done about files
+    that are missing or outdated. `path`: its record."""
+    if not has_rebuild():
         return False, NO_REBUILD
-    last = machine.last_rebuild()
-    if (last.get("stamp"), last.get("version")) != (host.stamp, host.version) or last["result"] == "done":
+    last = machine.last_rebuild(path)
+    if (last.get("stamp"), last.get("version")) != (stamp, host.version) or last["result"] == "done":
         return False, "qemu-block-rs-auto.service will build it"
     if last["result"] != "running":
         return True, f"the rebuild has failed: {last['reason']}"
@@ -87,12 +92,23 @@ def rebuild_state(host: Host) -> tuple[bool, str]:
     return True, f"the rebuild was killed while {last['reason']}"
 
 
-def rebuild_progress(host: Host) -> str:
-    return rebuild_state(host)[1]
+def why_not_built(driver: str, host: Host) -> str:
+    for folder in (machine.REBUILT, machine.OURS):
+        if reason := machine.why_missing(f"{folder}/{host.stamp}/block-{driver}.so"):
+            return f"its build has failed: {reason}"
+    return rebuild_state(machine.LAST_REBUILD, host.stamp, host)[1]
 
 
-def why_no_module(host: Host) -> str:
-    return f"there is no module for this build of QEMU; {rebuild_progress(host)}"
+def why_no_module(driver: str, host: Host) -> str:
+    return f"there is no module for this build of QEMU; {why_not_built(driver, host)}"
+
+
+def part_problem(part: machine.GlusterPart, host: Host) -> Entry:
+    if reason := machine.why_missing(machine.rebuilt_part(part)):
+        cause = f"its build has failed: {reason}"
+    else:
+        cause = rebuild_state(machine.LAST_GLUSTER_REBUILD, machine.gluster_build(), host)[1]
+    return {"state": WARNING, "reason": f"{part.loss}; {cause}"}
 
 
 def is_outdated(binary: machine.Binary, host: Host) -> bool:
@@ -101,12 +117,12 @@ def is_outdated(binary: machine.Binary, host: Host) -> bool:
     return binary.version not in (None, host.version)
 
 
-def our_selection(provider: str, module: str, host: Host) -> Selection:
+def our_selection(provider: str, driver: str, module: str, host: Host) -> Selection:
     binary = machine.binary_at(module)
     if is_outdated(binary, host):
         # The module of a package hides a rebuilt one.
         advice = (
-            rebuild_progress(host)
+            why_not_built(driver, host)
             if module.startswith(f"{machine.REBUILT}/")
             else "upgrade or remove its package, qemu-block-rs-modules-*"
         )
@@ -132,13 +148,14 @@ def our_selection(provider: str, module: str, host: Host) -> Selection:
 def selection(driver: str, host: Host) -> Selection:
     """What a QEMU that is started now uses for a driver."""
     link, ours = f"{machine.QEMU_MODULES}/block-{driver}.so", machine.module_for(host.stamp, driver)
-    is_built_in = driver in ("quorum", "replication")
-    if is_built_in or (
-        driver == "gluster" and not os.path.exists(link) and not os.path.exists(f"{link}.distrib")
-    ):
+    if driver not in demand.switchable():
         if ours:
-            return our_selection(ON_REQUEST, ours, host)
-        return Selection(QEMU if is_built_in else NOBODY, WARNING, why_no_module(host), None, None)
+            return our_selection(ON_REQUEST, driver, ours, host)
+        provider = QEMU if driver in demand.BUILT_IN else NOBODY
+        if driver in host.in_use:
+            reason = f"VMs that ask for it don't start, as {why_no_module(driver, host)}"
+            return Selection(provider, CRITICAL, reason, None, None)
+        return Selection(provider, WARNING, why_no_module(driver, host), None, None)
     module = os.path.realpath(link)
     binary = machine.binary_at(module)
     if binary.stamp != host.stamp:
@@ -153,14 +170,19 @@ def selection(driver: str, host: Host) -> Selection:
         reason = f"but it is not in DRIVERS; run `qemu-block-rs disable {driver}`, or `enable {driver}`"
         return Selection(US, WARNING, reason, module, binary.version)
     if binary.is_ours:
-        return our_selection(US, module, host)
+        return our_selection(US, driver, module, host)
+    if driver not in host.wanted and driver in host.in_use and not ours:
+        reason = f"also for the VMs with QEMU_MODULE_DIR={machine.TOOLS}/on, as {why_no_module(driver, host)}"
+        return Selection(QEMU, WARNING, reason, module, None)
     if driver not in host.wanted:
         reason = f"not in DRIVERS; `qemu-block-rs enable {driver}` switches to ours"
         return Selection(QEMU, OK, reason, module, None)
     if not os.path.islink(link):
         reason = f"{link} is not the package's link"
+    elif ours:
+        reason = "ours is not selected; `qemu-block-rs select` does that"
     else:
-        reason = "ours is not selected; `qemu-block-rs select` does that" if ours else why_no_module(host)
+        reason = why_no_module(driver, host)
     return Selection(QEMU, WARNING, f"without our protections, as {reason}", module, None)
 
 
@@ -191,9 +213,16 @@ def gluster_client(process: processes.Process, host: Host) -> str | None:
     return process.replicate
 
 
+def lacks_hooks(entry: Entry) -> bool:
+    """Whether a process has opened a volume with our current gluster driver, but without our hooks."""
+    if entry["gluster_hooks"] is not False:
+        return False
+    return bool(entry["drivers"]["gluster"]["provider"] == US and not entry["drivers"]["gluster"]["reason"])
+
+
 def override_of(module_dir: str | None) -> tuple[str | None, bool]:
     """What a value of QEMU_MODULE_DIR asks for ("on", "off" or None), and whether it is mistyped."""
-    path = re.sub("^/+", "/", os.path.normpath(module_dir or ""))
+    path = demand.normal_path(module_dir)
     override = machine.OVERRIDES.get(path)
     # Only in the package's own directory is another value certain to be wrong. Elsewhere there can be modules
     # that were built by hand.
@@ -210,6 +239,7 @@ def process_entry(process: processes.Process, host: Host, selected: dict[str, En
         "module_dir": process.module_dir,
         "override": override,
         "gluster_client": gluster_client(process, host),
+        "gluster_hooks": process.has_hooks,
     }
     if process.modules is None:
         return {**entry, "state": UNKNOWN, "drivers": None, "cannot_load": None}
@@ -226,6 +256,8 @@ def process_entry(process: processes.Process, host: Host, selected: dict[str, En
     cannot_load = [driver for driver in machine.SWITCHED if is_of_another_build and driver not in drivers]
     states = {WARNING if is_mistyped else OK, *(loaded["state"] for loaded in drivers.values())}
     if entry["gluster_client"] in ("unfixed", "replaced") and drivers["gluster"]["provider"] == US:
+        states.add(WARNING)
+    if lacks_hooks({**entry, "drivers": drivers}):
         states.add(WARNING)
     # QEMU aborts if it has refused one of its own modules, and then loads any module. Ours are only refused.
     states |= {
@@ -251,23 +283,26 @@ def read_settings() -> tuple[dict[str, str], set[str]]:
     return settings, wrong
 
 
-def translator_advice() -> str:
-    if os.path.exists(f"{machine.TOOLS}/rebuild"):
-        return "qemu-block-rs-auto.service will build it; `qemu-block-rs rebuild` tries now, and shows errors"
-    return machine.GLUSTER_UNFIXED_ADVICE.removesuffix(".")
+def driver_entry(driver: str, host: Host) -> Entry:
+    is_missing = driver in host.in_use and not machine.module_for(host.stamp, driver)
+    selected = selection(driver, host)
+    # A module that was put there by hand serves as well.
+    return {**selected._asdict(), "missing": is_missing and selected.provider != US}
 
 
 def report() -> Entry:
     settings, wrong = read_settings()
+    # With a wrong value, `select` changes nothing.
+    wanted = settings["DRIVERS"].split() if "DRIVERS" in settings else machine.selected_drivers()
+    found, unfinished = processes.running(processes.with_modules)
     host = Host(
         machine.installed_stamp(),
         machine.package_version("qemu-block-rs"),
-        # With a wrong value, `select` changes nothing.
-        settings["DRIVERS"].split() if "DRIVERS" in settings else machine.selected_drivers(),
+        wanted,
         machine.has_fixed_gluster_package(),
+        demand.drivers_in_use(wanted, found),
     )
-    drivers = {driver: selection(driver, host)._asdict() for driver in machine.DRIVERS} if host.stamp else {}
-    found, unfinished = processes.running(processes.with_modules)
+    drivers = {driver: driver_entry(driver, host) for driver in machine.DRIVERS} if host.stamp else {}
     running = [process_entry(process, host, drivers) for process in found]
     problems = [{"state": WARNING, "reason": reason} for reason in sorted(wrong)]
     qemu = machine.package_version("qemu-block-extra")
@@ -277,22 +312,24 @@ def report() -> Entry:
         advice = "reinstall qemu-block-extra" if qemu else "only Debian's qemu-block-extra can be switched"
         problems.append({"state": state, "reason": f"{machine.QEMU_MODULES} has no rbd module; {advice}"})
     problems += [{"state": UNKNOWN, "reason": reason} for reason in unfinished]
-    has_fix = machine.has_gluster_fix(machine.module_for(host.stamp, "gluster"))
-    is_ours = drivers.get("gluster", {}).get("provider") == US
-    lacks_translator = bool(is_ours and not has_fix and machine.translator_name())
-    if lacks_translator:
-        problems.append({"state": WARNING, "reason": f"{machine.GLUSTER_UNFIXED}. {translator_advice()}"})
+    module = machine.module_for(host.stamp, "gluster")
+    if drivers and drivers["gluster"]["provider"] == US:
+        module = drivers["gluster"]["module"]
+    needs_parts = module and "gluster" in host.in_use and machine.gluster_build()
+    lacking = [part for part in machine.GLUSTER_PARTS if needs_parts and not machine.has_part(part, module)]
+    problems += [part_problem(part, host) for part in lacking]
     uses_gluster = any("gluster" in (process.modules or ()) for process in found)
     return {
         "state": worst({entry["state"] for entry in [*problems, *drivers.values(), *running]}),
         "version": host.version,
         "qemu": {"version": qemu, "stamp": host.stamp},
-        "rebuild_failed": rebuild_state(host)[0],
+        "rebuild_failed": rebuild_state(machine.LAST_REBUILD, host.stamp, host)[0],
         "problems": problems,
         "drivers": drivers,
         "running": running,
-        "gluster_fix": has_fix if uses_gluster else None,
-        "gluster_translator_missing": lacks_translator,
+        "gluster_fix": machine.has_part(machine.TRANSLATOR, module) if uses_gluster else None,
+        "gluster_hooks_missing": machine.HOOKS in lacking,
+        "gluster_translator_missing": machine.TRANSLATOR in lacking,
     }
 
 
@@ -322,6 +359,8 @@ def process_line(entry: Entry) -> str:
         f"{drivers or 'no module of these drivers is loaded'}"
     )
     line += GLUSTER_CLIENTS.get(entry["gluster_client"], "")
+    if lacks_hooks(entry):
+        line += "; a Gluster volume, without our hooks"
     if entry["override"]:
         line += f"; overridden: {entry['override']}"
     elif entry["module_dir"]:
@@ -334,7 +373,7 @@ def process_line(entry: Entry) -> str:
 
 
 def advice(version: str | None) -> list[str]:
-    """How to get the modules in the way that the packages came: from a repository, or from the source."""
+    """How to get what is missing in the way that the packages came: from a repository, or from the source."""
     sudo = "sudo " if shutil.which("sudo") else ""
     if subprocess.run(
         ["apt-cache", "show", "qemu-block-rs-modules"], capture_output=True, check=False
@@ -342,19 +381,21 @@ def advice(version: str | None) -> list[str]:
         return [
             "To get the modules, run scripts/repository.sh on the build host, and then on this host:",
             f"  {sudo}apt-get update && {sudo}apt-get install qemu-block-rs-modules",
+            "The package qemu-block-rs-auto builds them on this host, and also follows updates of Gluster.",
         ]
     suite = "bookworm" if "+deb12" in (version or "") else "trixie"
-    packages = f"./build/deb/{suite}/qemu-block-rs{{_,-modules-}}*.deb"
     return [
-        "To get the modules, run this in the source directory of qemu-block-rs:",
-        f"  scripts/deb.sh {suite} && {sudo}apt-get install {packages}",
+        "To get what is missing, now and after each update, run this in qemu-block-rs's source directory:",
+        f"  scripts/deb.sh {suite} && {sudo}apt-get install ./build/deb/{suite}/*.deb",
     ]
 
 
-def is_restart_due(process: Entry, selected: dict[str, Entry]) -> bool:
-    """Whether a process has a wrong module, and would get the right one now."""
+def is_restart_due(process: Entry, found: Entry) -> bool:
+    """Whether a process has a wrong module or no hooks, and would get what is right now."""
+    if lacks_hooks(process) and not found["gluster_hooks_missing"]:
+        return True
     return any(
-        loaded["reason"] and selected.get(driver, {}).get("state") == OK
+        loaded["reason"] and found["drivers"].get(driver, {}).get("state") == OK
         for driver, loaded in (process["drivers"] or {}).items()
     )
 
@@ -373,11 +414,13 @@ def text(found: Entry) -> str:
         marked(entry, f"{driver:<12} {SHOWN[entry['provider']]:<14} {entry['reason']}")
         for driver, entry in found["drivers"].items()
     ]
-    if any(entry["reason"].endswith(NO_REBUILD) for entry in found["drivers"].values()):
+    if any(
+        entry["reason"].endswith(NO_REBUILD) for entry in [*found["problems"], *found["drivers"].values()]
+    ):
         lines += ["", *advice(found["version"])]
     lines += ["", "Running:"]
     lines += [marked(entry, process_line(entry)) for entry in found["running"]] or ["  no QEMU process"]
-    if any(is_restart_due(entry, found["drivers"]) for entry in found["running"]):
+    if any(is_restart_due(entry, found) for entry in found["running"]):
         lines += ["", "A running VM keeps its drivers. Shut each marked VM down and start it, or migrate it."]
     if any(entry["gluster_client"] in GLUSTER_CLIENTS for entry in found["running"]):
         lines += ["", *GLUSTER_ADVICE]

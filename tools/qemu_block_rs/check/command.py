@@ -355,6 +355,14 @@ def check_readable(report: Report, conf: str | None, uid: int | None, subjects: 
             report.add(kinds.CLOSED_CONFIGURATION, subject, text)
 
 
+def gluster_findings(modules: str | None) -> list[kinds.Finding]:
+    module = machine.module_for(machine.installed_stamp(), "gluster")
+    if modules:
+        module = f"{modules}/block-gluster.so"
+    lacking = [part for part in machine.GLUSTER_PARTS if not machine.has_part(part, module)]
+    return [kinds.GLUSTER_MISSING[part] for part in lacking] or [kinds.GLUSTER_COMPLETE]
+
+
 def disks_of_vms(report: Report, modules: str | None = None) -> Iterator[Disk]:
     """`modules`: the directory of our modules, if they are not the package's."""
     libvirt = Libvirt()
@@ -366,16 +374,15 @@ def disks_of_vms(report: Report, modules: str | None = None) -> Iterator[Disk]:
             items += [item._replace(uid=uid) if isinstance(item, Disk) else item for item in found]
         except Failure as failure:
             items.append(Unchecked({"vm": vm}, str(failure)))
-    has_fix = any(isinstance(item, OnGluster) for item in items) and machine.has_gluster_fix(
-        f"{modules}/block-gluster.so" if modules else machine.module_for(machine.installed_stamp(), "gluster")
-    )
+    on_gluster = gluster_findings(modules) if any(isinstance(item, OnGluster) for item in items) else []
     for item in items:
         if isinstance(item, Unchecked):
             report.add(kinds.NOT_CHECKED, item.subject, item.reason)
         elif isinstance(item, UnknownChain):
             report.add(kinds.SHUT_OFF, item.subject)
         elif isinstance(item, OnGluster):
-            report.add(kinds.GLUSTER_FIXED if has_fix else kinds.GLUSTER_UNFIXED, item.subject)
+            for finding in on_gluster:
+                report.add(finding, item.subject)
         else:
             yield item._replace(is_running=item.vm in libvirt.names)
 

@@ -126,7 +126,8 @@ class Driver:
                 },
             )
         except CommandError as error:
-            loaded = (processes.loaded_modules(self._monitor.pid) or {}).get("rbd")
+            pid = self._monitor.pid
+            loaded = (processes.loaded_modules(pid, processes.maps_of(pid)) or {}).get("rbd")
             if not loaded or loaded.path != self._module.path[: processes.MAX_TEXT]:
                 raise Failure(f"QEMU doesn't load {self._module.path}: {error}") from None
 

@@ -64,15 +64,21 @@ SETTING = Finding(
     "",
     "Remove the setting, or do without its effect. The VM starts, and logs this warning.",
 )
-GLUSTER_FIXED = Finding(
+GLUSTER_COMPLETE = Finding(
     "gluster",
     "ok",
     "the image is on Gluster, and was not opened",
-    "Read the rows on gluster in differences.md.",
+    "Start its VM as a canary before you switch the host.",
 )
-GLUSTER_UNFIXED = Finding(
-    "gluster-translator", "warning", machine.GLUSTER_UNFIXED, machine.GLUSTER_UNFIXED_ADVICE
-)
+GLUSTER_MISSING = {
+    part: Finding(
+        f"gluster-{part.name}",
+        "warning",
+        part.loss,
+        "Install qemu-block-rs-auto. If it is installed, `qemu-block-rs rebuild` shows why the build fails.",
+    )
+    for part in machine.GLUSTER_PARTS
+}
 SHUT_OFF = Finding(
     "shut-off",
     "ok",
@@ -234,7 +240,7 @@ DIFFERENCES = (
         lambda case: case.takes_lock() and reads_ahead(case.image),
         "a VM that owns the exclusive lock reads ahead, in every cache mode",
         "If a program changes the image without the lock, or you remove the locks of running VMs, set "
-        "rbd_cache=false for the image or the pool.",
+        "rbd_readahead_max_bytes=0 for the image or the pool.",
     ),
     difference(
         "no-lock",

@@ -70,7 +70,9 @@ FAMILIES = {
     "status": ("gauge", "1 for the state that qemu-block-rs status reports."),
     "driver_info": ("gauge", "Who provides a driver to a QEMU that starts now."),
     "process_driver_info": ("gauge", "Who provides a driver that a running QEMU has loaded."),
-    "rebuild_failed": ("gauge", "1 if the modules for the installed QEMU could not be built."),
+    "driver_missing": ("gauge", "1 if this host uses a driver, and has no module for the installed QEMU."),
+    "rebuild_failed": ("gauge", "1 if a module for the installed QEMU could not be built."),
+    "gluster_hooks_missing": ("gauge", "1 if no hooks fit the installed Gluster."),
     "gluster_translator_missing": ("gauge", "1 if no replicate translator fits the installed Gluster."),
 }
 # The name of a series without PREFIX, its labels, and its value.
@@ -157,10 +159,11 @@ def disk_samples(disk: Disk) -> Samples:
 def status_samples(status: dict[str, Any]) -> Samples:
     for state in ("ok", "warning", "critical", "unknown"):
         yield "status", labels_text(state=state), int(status["state"] == state)
-    for name in ("rebuild_failed", "gluster_translator_missing"):
+    for name in ("rebuild_failed", "gluster_hooks_missing", "gluster_translator_missing"):
         if name in status:
             yield name, "", int(status[name])
     for driver, entry in status.get("drivers", {}).items():
+        yield "driver_missing", labels_text(driver=driver), int(entry["missing"])
         yield (
             "driver_info",
             labels_text(
