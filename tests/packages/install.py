@@ -22,7 +22,7 @@ sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
 sys.dont_write_bytecode = True
 
 from fleet import STOCK, US, Host  # noqa: E402
-from follow import DEADLINE, PACKAGES, QEMU, create_bare_tree  # noqa: E402
+from follow import DEADLINE, PACKAGES, QEMU, SERVICE, create_bare_tree, poll  # noqa: E402
 from lib import manual  # noqa: E402
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, TOP, Tree, kill_all  # noqa: E402
@@ -124,8 +124,15 @@ class Installation:
     def status_works_without_root(self):
         self.paste("qemu-block-rs status")
 
-    def advice_of_status_brings_the_modules_for_a_newer_qemu(self):
+    def update_of_qemu_is_followed(self):
         self.host.apt("install", "--no-install-recommends", "-t", "trixie-backports", *QEMU)
+        poll(lambda: SERVICE not in self.host.shell("systemctl", "list-jobs"), "the end of the rebuild")
+        self.host.libvirt.virsh("start", "web")
+        self.host.expect(0, web=US)
+        self.host.libvirt.virsh("destroy", "web")
+
+    def advice_of_status_brings_the_modules_for_a_newer_qemu(self):
+        self.host.apt("remove", "qemu-block-rs-auto")
         advice = self.host.advice()
         check_equal([advice], commands(manual.block("host-update")))
         said = self.paste(advice)
@@ -152,6 +159,7 @@ class Installation:
         packages_are_installed_and_the_check_passes,
         vm_gets_our_driver_after_the_switch,
         status_works_without_root,
+        update_of_qemu_is_followed,
         advice_of_status_brings_the_modules_for_a_newer_qemu,
         readme_has_the_way_back,
         qemu_that_debian_does_not_offer_is_refused_before_the_build,
