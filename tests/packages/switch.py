@@ -94,10 +94,10 @@ class Operator:
         self.host.restart_domain("web")
         self.host.expect(0, web=STOCK)
 
-    def core_dump_names_our_functions_with_the_dbgsym_package(self):
+    def core_dump_names_our_functions_and_lines_with_the_dbgsym_package(self):
         def frames():
             said = self.host.shell("gdb", "-batch", "-ex", "thread apply all bt", "qemu-io", "/root/core")
-            return re.findall(r"(?m)^#\d+ .* in (qemu_block_rs::\S+)", said)
+            return re.findall(r"(?m)^#\d+ .*(?:qemu_block_rs::| at \S*src/\S+\.rs:).*", said)
 
         self.host.apt("install", "gdb")
         # As if librados had crashed in a read.
@@ -110,7 +110,8 @@ class Operator:
         check_equal(frames(), [])
         self.host.apt("install", *glob.glob(f"{PACKAGES}/{self.host.modules_package()}-dbgsym_*.deb"))
         found = frames()
-        check(any(name.startswith("qemu_block_rs::driver::rbd::") for name in found), found)
+        check(any("qemu_block_rs::driver::rbd::" in frame for frame in found), found)
+        check(any(re.search(r"src/driver/rbd/\S+\.rs:[1-9]", frame) for frame in found), found)
         print("# " + "\n# ".join(found))
 
     def installed_manual_has_no_dead_link(self):
@@ -169,7 +170,7 @@ class Operator:
         user_without_root_is_told_so,
         disable_leads_back_and_status_warns_until_the_restart,
         reinstalled_qemu_is_not_switched_without_the_setting,
-        core_dump_names_our_functions_with_the_dbgsym_package,
+        core_dump_names_our_functions_and_lines_with_the_dbgsym_package,
         installed_manual_has_no_dead_link,
         no_package_removes_the_qemu_of_proxmox,
         tools_work_without_the_qemu_of_debian,
