@@ -304,7 +304,8 @@ def packages():
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("domains", ALL, 1, "python3 tests/packages/domains.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("install", ALL, 1, "python3 tests/packages/install.py", ("deb-trixie",), drivers=("rbd",))
-    for name, words in (("switch", "switch.py"), ("life", "run.py trixie"), ("follow", "follow.py")):
+    scripts = {"switch": "switch.py", "life": "run.py trixie", "follow": "follow.py", "updates": "updates.py"}
+    for name, words in scripts.items():
         yield Step(name, ALL, 1, f"python3 tests/packages/{words}", ("deb-trixie",), drivers=("rbd",))
     yield Step("lintian", ALL, 1, "scripts/test/lintian.sh trixie", ("deb-trixie",), drivers=())
     yield Step("upgrade", ALL, 1, "python3 tests/packages/upgrade.py", ("deb-trixie",))
