@@ -122,6 +122,35 @@ def boot_waits_only_for_what_has_not_failed_yet(host):
 
 
 @TESTS.append
+def boot_waits_for_a_driver_in_use_although_its_build_has_failed(host):
+    host.broken = {"rbd"}
+    host.follow(False)
+    assert host.delays_boot()
+
+
+@TESTS.append
+def boot_does_not_wait_again_for_a_source_of_gluster_that_cannot_be_fetched(host):
+    host.install_gluster("a")
+    host.broken = {"gluster-source.sh"}
+    host.follow(False)
+    assert not host.delays_boot()
+
+
+@TESTS.append
+def module_of_an_earlier_version_keeps_its_files_for_gluster(host):
+    host.install_gluster("a")
+    host.follow(True)
+    host.install_package("2.0")
+    host.broken = {"gluster"}
+    assert "new VMs get our" not in host.follow(False)
+    host.install_gluster("b")
+    assert "new VMs get our translator" in host.follow(False)
+    host.broken = set()
+    host.install_gluster("a")
+    assert "new VMs get our translator" in host.follow(True)
+
+
+@TESTS.append
 def scratch_image_fails_only_its_own_driver(host):
     host.settings.write_text('DRIVERS="gluster rbd"\nSCRATCH_IMAGES=gluster://a/b/c\n')
     host.broken = {"gluster://a/b/c"}

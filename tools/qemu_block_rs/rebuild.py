@@ -9,7 +9,7 @@ by a user without rights, and only the fetch and the scratch images have a netwo
 nothing changes for QEMU, so this may fail or be killed at any time. If one file fails, the others are
 still installed; FILE.missing keeps the reason, and later attempts build only what is missing.
 --again: at once, also for a build that has failed or was refused before.
---at-boot: if files are missing that were not tried yet, start the service and wait for it.
+--at-boot: if the host's VMs lack a module, or a missing file was not tried yet, start the service and wait.
 --stop: end a running rebuild, and wait for its processes; before the package is removed.
 """
 
@@ -156,16 +156,18 @@ def needed_drivers(build: Build) -> list[str]:
 
 
 def needed_parts(gluster: Build) -> list[machine.GlusterPart]:
-    """The same for the installed Gluster. Only our gluster module loads these files."""
+    """The same for the installed Gluster. Only our gluster module loads these files, so a module of an
+    earlier version keeps those that were built with it."""
     module = machine.module_for(machine.installed_stamp(), "gluster")
     if not module or not all(gluster):
         return []
-    return [
-        part
-        for part in machine.GLUSTER_PARTS
-        if not machine.is_beside(part, module)
-        and machine.read(f"{machine.rebuilt_part(part)}.version") != gluster.version.encode()
-    ]
+    is_current = machine.binary_at(module).version == gluster.version
+
+    def is_needed(part: machine.GlusterPart) -> bool:
+        version = machine.read(f"{machine.rebuilt_part(part)}.version")
+        return not version or (is_current and version != gluster.version.encode())
+
+    return [part for part in machine.GLUSTER_PARTS if not machine.is_beside(part, module) and is_needed(part)]
 
 
 def run(
@@ -428,21 +430,21 @@ def build_modules(build: Build, drivers: list[str]) -> None:
 
 
 def build_part(gluster: Build, part: machine.GlusterPart) -> str | None:
-    """Returns why the part doesn't compile. Earlier files stay: a VM that is older than an update of Gluster
+    """Returns why the part can't be built. Earlier files stay: a VM that is older than an update of Gluster
     may open its first volume."""
     path, source, failure = machine.rebuilt_part(part), b"", None
-    if part is machine.TRANSLATOR:
-        source = unprivileged(
-            f"{PROJECT}/scripts/build/gluster-source.sh",
-            network=True,
-            QBR_MIRROR=machine.setting("MIRROR"),
-            QBR_SECURITY_MIRROR=machine.setting("SECURITY_MIRROR"),
-        )
     name = os.path.basename(path)
     try:
+        if part is machine.TRANSLATOR:
+            source = unprivileged(
+                f"{PROJECT}/scripts/build/gluster-source.sh",
+                network=True,
+                QBR_MIRROR=machine.setting("MIRROR"),
+                QBR_SECURITY_MIRROR=machine.setting("SECURITY_MIRROR"),
+            )
         unprivileged(f"{PROJECT}/packaging/gluster/make-{part.name}", source.decode().strip(), WORK)
         write(f"{STAGING}/{name}", unprivileged("cat", f"{WORK}/{name}"))
-    except Failed as error:
+    except (Failed, machine.WrongSetting) as error:
         failure = str(error)
     with updates.between_updates():
         if installed_gluster() != gluster:
@@ -463,7 +465,7 @@ def build_parts(gluster: Build, parts: list[machine.GlusterPart]) -> None:
         try:
             if failure := build_part(gluster, part):
                 failures[part.name] = failure
-        except (Failed, machine.WrongSetting) as error:
+        except Failed as error:
             failures[part.name] = str(error)
     if failures:
         raise Failed(summary(failures))
@@ -517,13 +519,15 @@ def follow(build: Build, gluster: Build, again: bool) -> bool:
 
 
 def is_worth_waiting(build: Build) -> bool:
-    """Whether files are missing whose build has not failed yet. The timer repeats a failed one, so that it
-    doesn't delay the other drivers' VMs at each boot."""
-    paths = [rebuilt_module(build, driver) for driver in needed_drivers(build)]
+    """Whether the host's VMs lack a module, or another file is missing whose build has not failed yet. A
+    module is worth each attempt, as the cause of its failure may have passed. The timer repeats the rest."""
+    needed, in_use = needed_drivers(build), set(machine.DRIVERS)
     with contextlib.suppress(machine.WrongSetting):
-        if "gluster" in demand.drivers_in_use(machine.setting("DRIVERS").split(), []):
-            paths += map(machine.rebuilt_part, needed_parts(installed_gluster()))
-    return any(machine.why_missing(path) is None for path in paths)
+        in_use = demand.drivers_in_use(machine.setting("DRIVERS").split(), [])
+    paths = [rebuilt_module(build, driver) for driver in needed]
+    if "gluster" in in_use:
+        paths += map(machine.rebuilt_part, needed_parts(installed_gluster()))
+    return not in_use.isdisjoint(needed) or any(machine.why_missing(path) is None for path in paths)
 
 
 def at_boot() -> int:
