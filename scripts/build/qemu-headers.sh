@@ -39,14 +39,14 @@ need_packages $(qemu_packages "$(< "$src/VERSION")")
 # enumeration.
 options=(--target-list= --without-default-features --disable-system --disable-user --enable-tools
     --enable-modules
-    --enable-replication --enable-zstd
+    --enable-zstd
     --disable-docs --disable-install-blobs
         --with-pkgversion="${pkgversion:-Debian $(qemu_source_version "$src")}")
-# These two move the members of AioContext. The installed program shows whether it has them.
-for feature in linux-aio:libaio linux-io-uring:liburing; do
-    if [[ -z $release || $(readelf -d /usr/bin/qemu-img) == *"[${feature#*:}.so"* ]]; then
-        options+=("--enable-${feature%:*}")
-    fi
+# Two of these move the members of AioContext, and the quorum calls the third. The installed program shows
+# whether it has them.
+imports=$([[ -z $release ]] || readelf -W --dynamic --dyn-syms /usr/bin/qemu-img)
+for feature in linux-aio:libaio.so linux-io-uring:liburing.so replication:replication_new; do
+    [[ -n $release && $imports != *"${feature#*:}"* ]] || options+=("--enable-${feature%:*}")
 done
 if grep -qs -- '^# --enable-blkio' "$src/debian/control"; then
     blkio=$(blkio_packages "$(< "$src/VERSION")")

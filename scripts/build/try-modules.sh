@@ -67,5 +67,6 @@ esac
 for absent in quorum replication; do
     [[ $absent != "$driver" ]] || continue
     qemu qemu-img info --image-opts "${!absent}"
-    [[ $status == 1 && $said == *"has no $absent module"* ]] || fail "QEMU's own $absent is not refused"
+    [[ $status == 1 && $said == *@("has no $absent module"|"Unknown driver '$absent'")* ]] ||
+        fail "QEMU's own $absent is not refused"
 done
