@@ -56,6 +56,8 @@ add() {
         <<< "$(dpkg-deb --show --showformat '${Package} ${Version} ${Architecture}' "$2")"
     have=$(published "$1" "$architecture" "$name" '${version}')
     [[ $have != "$version" ]] || return 0
+    # An earlier run has published more of these modules.
+    [[ ${have%~part*} != "${version%~part*}" ]] || dpkg --compare-versions "$have" lt "$version" || return 0
     dpkg --compare-versions "$have" lt "$version" ||
         die "$REPOSITORY has $name $have, which is newer than $version of this checkout"
     repository --export=silent-never includedeb "$1" "$2"

@@ -141,6 +141,8 @@ build() {
         die "the modules for QEMU $qemu could not be built"
     run_logged "lintian-modules-$suite" lintian --allow-root --fail-on error ./*.deb ||
         die "lintian finds errors in the package for QEMU $qemu"
+    # An incomplete package has another version.
+    rm -f "$OUT/$(package_name "$qemu")"{,-dbgsym}_*.deb
     install -m 644 -t "$OUT" ./*.dsc ./*.tar.* ./*-dbgsym_*.deb
     # An interrupted copy must not count as a package.
     package=$(echo "$(package_name "$qemu")"_*.deb)

@@ -150,6 +150,10 @@ class Changes:
             mkdir qemu; tar -xf qemu.tar.gz -C qemu; (cd qemu; sh -e /edit); tar -cf qemu.tar.gz -C qemu .
             dpkg-buildpackage -us -uc -b; dpkg -i ../{name}_*.deb"""
         self.tree.shell("sh", "-ec", script)
+        # So a repository takes the complete package of a later run.
+        (complete,) = glob.glob(f"{PACKAGES}/{name}_*.deb")
+        installed = self.tree.shell("dpkg-query", "-W", "-f", "${Version}", name)
+        self.tree.shell("dpkg", "--compare-versions", installed, "lt", complete.split("_")[-2])
         self.expect_all_but_the_quorum()
 
     STEPS = (
