@@ -24,7 +24,7 @@ TOOL_FEATURES=(linux-aio linux-io-uring zstd gnutls glusterfs coroutine-pool ico
     bochs cloop dmg parallels qcow1 qed replication vdi vhdx vmdk vpc vvfat)
 # What QEMU's own driver of that name needs is not asked for: there is Debian's own build to compare with.
 [[ -n ${STOCK:-} ]] || TOOL_FEATURES+=(rbd)
-SYSTEM_FEATURES=(kvm tcg fdt vnc slirp pixman vhost-net vhost-user vhost-kernel vhost-vdpa tpm)
+SYSTEM_FEATURES=(kvm tcg hmp fdt vnc slirp pixman vhost-net vhost-user vhost-kernel vhost-vdpa tpm)
 
 need_build "$@"
 version=${QEMU:-10.0}
