@@ -129,6 +129,35 @@ def boot_waits_for_a_driver_in_use_although_its_build_has_failed(host):
 
 
 @TESTS.append
+def boot_does_not_wait_again_while_an_earlier_module_serves(host):
+    host.follow(True)
+    host.install_package("2.0")
+    host.broken = {"rbd"}
+    host.follow(False)
+    assert not host.delays_boot()
+
+
+@TESTS.append
+def boot_does_not_wait_for_an_unused_driver_that_its_package_lacks(host):
+    host.add_modules(base.NEW, "1.0")
+    module = host.path(f"{base.OURS}/{base.NEW}/block-quorum.so")
+    os.remove(module)
+    host.write(f"{module}.missing", "it doesn't fit\n")
+    assert not host.delays_boot()
+
+
+@TESTS.append
+def boot_waits_again_for_the_quorum_of_a_vm_but_not_for_replication(host):
+    with mock.patch.object(host.rebuild.demand, "drivers_in_use", lambda *_: {"quorum", "replication"}):
+        host.broken = {"quorum", "replication"}
+        host.follow(False)
+        assert host.delays_boot()
+        host.broken = {"replication"}
+        host.follow(False)
+        assert not host.delays_boot()
+
+
+@TESTS.append
 def boot_does_not_wait_again_for_a_source_of_gluster_that_cannot_be_fetched(host):
     host.install_gluster("a")
     host.broken = {"gluster-source.sh"}
@@ -140,6 +169,8 @@ def boot_does_not_wait_again_for_a_source_of_gluster_that_cannot_be_fetched(host
 def module_of_an_earlier_version_keeps_its_files_for_gluster(host):
     host.install_gluster("a")
     host.follow(True)
+    # A file that was built by hand has no version.
+    os.remove(f"{host.rebuild.machine.rebuilt_part(host.rebuild.machine.TRANSLATOR)}.version")
     host.install_package("2.0")
     host.broken = {"gluster"}
     assert "new VMs get our" not in host.follow(False)

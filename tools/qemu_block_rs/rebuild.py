@@ -164,8 +164,9 @@ def needed_parts(gluster: Build) -> list[machine.GlusterPart]:
     is_current = machine.binary_at(module).version == gluster.version
 
     def is_needed(part: machine.GlusterPart) -> bool:
-        version = machine.read(f"{machine.rebuilt_part(part)}.version")
-        return not version or (is_current and version != gluster.version.encode())
+        path = machine.rebuilt_part(part)
+        is_outdated = machine.read(f"{path}.version") != gluster.version.encode()
+        return not os.path.exists(path) or (is_current and is_outdated)
 
     return [part for part in machine.GLUSTER_PARTS if not machine.is_beside(part, module) and is_needed(part)]
 
@@ -518,16 +519,25 @@ def follow(build: Build, gluster: Build, again: bool) -> bool:
     return all(results)
 
 
+def is_awaited(build: Build, driver: str, in_use: set[str]) -> bool:
+    """Whether a boot waits for a needed module. After a failure it does so only if VMs have no other module,
+    as the cause may have passed. Each user of the loader counts for replication, but a COLO pair never starts
+    at a boot."""
+    paths = (rebuilt_module(build, driver), f"{machine.OURS}/{build.stamp}/block-{driver}.so")
+    if all(machine.why_missing(path) is None for path in paths):
+        return True
+    return driver in in_use and driver != "replication" and not machine.module_for(build.stamp, driver)
+
+
 def is_worth_waiting(build: Build) -> bool:
-    """Whether the host's VMs lack a module, or another file is missing whose build has not failed yet. A
-    module is worth each attempt, as the cause of its failure may have passed. The timer repeats the rest."""
-    needed, in_use = needed_drivers(build), set(machine.DRIVERS)
+    """Whether a module is awaited, or a file for Gluster was not tried yet. The timer repeats the rest."""
+    in_use = set(machine.DRIVERS)
     with contextlib.suppress(machine.WrongSetting):
         in_use = demand.drivers_in_use(machine.setting("DRIVERS").split(), [])
-    paths = [rebuilt_module(build, driver) for driver in needed]
-    if "gluster" in in_use:
-        paths += map(machine.rebuilt_part, needed_parts(installed_gluster()))
-    return not in_use.isdisjoint(needed) or any(machine.why_missing(path) is None for path in paths)
+    parts = needed_parts(installed_gluster()) if "gluster" in in_use else []
+    return any(is_awaited(build, driver, in_use) for driver in needed_drivers(build)) or any(
+        machine.why_missing(machine.rebuilt_part(part)) is None for part in parts
+    )
 
 
 def at_boot() -> int:
