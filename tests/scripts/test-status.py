@@ -251,7 +251,7 @@ def advice_names_only_packages_that_can_be_had(bench):
     for number, suite in ((12, "bookworm"), (13, "trixie")):
         bench.install_package(f"1.0-1+deb{number}")
         (line,) = advice()
-        assert line.startswith(f"  scripts/deb.sh {suite}; ") and f" ./build/deb/{suite}/" in line, line
+        assert line.startswith(f"  scripts/deb.sh {suite} && ") and f" ./build/deb/{suite}/" in line, line
     bench.offer("Package: qemu-block-rs-modules")
     (line,) = advice()
     assert line.endswith("apt-get install qemu-block-rs-modules"), line

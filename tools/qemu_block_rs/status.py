@@ -386,8 +386,7 @@ def advice(version: str | None) -> list[str]:
     suite = "bookworm" if "+deb12" in (version or "") else "trixie"
     return [
         "To get what is missing, now and after each update, run this in qemu-block-rs's source directory:",
-        # deb.sh also fails if its packages lack only one driver.
-        f"  scripts/deb.sh {suite}; {sudo}apt-get install ./build/deb/{suite}/*.deb",
+        f"  scripts/deb.sh {suite} && {sudo}apt-get install ./build/deb/{suite}/*.deb",
     ]
 
 
