@@ -24,10 +24,33 @@ QEMU_BUILD_BUG_ON(QBR_REPLICATION_SECONDARY != REPLICATION_MODE_SECONDARY);
 
 /* --- The replication core ------------------------------------------------------------------------------- */
 
+/* The ReplicationState of each open node. */
+static GSList *qbr_replications;
+
+/* The core starts one node after the other, and undoes nothing when one refuses. */
+static bool qbr_may_all_start(Error **errp)
+{
+    ERRP_GUARD();
+    GSList *entry;
+
+    for (entry = qbr_replications; entry && !*errp; entry = entry->next) {
+        BlockDriverState *bs = ((ReplicationState *) entry->data)->opaque;
+        AioContext *ctx = bdrv_get_aio_context(bs);
+
+        qbr_context_lock(ctx);
+        qbr_replication_check_start(bs, errp);
+        qbr_context_unlock(ctx);
+    }
+    return !*errp;
+}
+
 static void qbr_ops_start(ReplicationState *rs, ReplicationMode mode, Error **errp)
 {
     AioContext *ctx = bdrv_get_aio_context(rs->opaque);
 
+    if (mode == REPLICATION_MODE_SECONDARY && !qbr_may_all_start(errp)) {
+        return;
+    }
     qbr_context_lock(ctx);
     qbr_replication_start(rs->opaque, mode, errp);
     qbr_context_unlock(ctx);
@@ -69,11 +92,15 @@ static ReplicationOps qbr_replication_ops = {
 
 ReplicationState *qbr_host_replication_new(BlockDriverState *bs)
 {
-    return replication_new(bs, &qbr_replication_ops);
+    ReplicationState *state = replication_new(bs, &qbr_replication_ops);
+
+    qbr_replications = g_slist_prepend(qbr_replications, state);
+    return state;
 }
 
 void qbr_host_replication_remove(ReplicationState *state)
 {
+    qbr_replications = g_slist_remove(qbr_replications, state);
     replication_remove(state);
 }
 

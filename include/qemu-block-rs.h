@@ -1090,6 +1090,16 @@ void qbr_replication_start(BlockDriverState *bs,
                            Error **errp);
 
 /*
+ Checks that @bs would not refuse a start as a secondary, unless it is running or is a primary. Call it for
+ all nodes before such a start, which empties disks. Main loop. On failure @errp is set.
+
+ # Safety
+ Pointers as the replication core passes them.
+ */
+void qbr_replication_check_start(BlockDriverState *bs,
+                                 Error **errp);
+
+/*
  Makes a checkpoint: a secondary drops its own guest's writes, and shows the primary's data. Main loop. On
  failure @errp is set.
 

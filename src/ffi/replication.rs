@@ -284,6 +284,18 @@ pub unsafe extern "C" fn qbr_replication_start(
     unsafe { operation(c"qbr_replication_start", bs, errp, body) }
 }
 
+/// Checks that @bs would not refuse a start as a secondary, unless it is running or is a primary. Call it for
+/// all nodes before such a start, which empties disks. Main loop. On failure @errp is set.
+///
+/// # Safety
+/// Pointers as the replication core passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_replication_check_start(bs: *mut BlockDriverState, errp: *mut *mut Error) {
+    let body = |bs: Bs, replication: &Replication| replication.check_start(bs);
+    // SAFETY: the caller's promise.
+    unsafe { operation(c"qbr_replication_check_start", bs, errp, body) }
+}
+
 /// Makes a checkpoint: a secondary drops its own guest's writes, and shows the primary's data. Main loop. On
 /// failure @errp is set.
 ///

@@ -239,6 +239,12 @@ impl Status {
     pub fn stop(self, failover: bool) -> Result<Action, StageError> {
         match self.stage {
             Stage::Running => Ok(Action::Perform),
+            // DIVERGES: the failover of a stopped secondary merges its disks; the C driver reports success,
+            // and leaves the guest's writes in the active disk.
+            // Test: `failover_of_a_stopped_secondary_merges`.
+            Stage::Done(End::Stopped | End::Missed) if failover && self.mode == Mode::Secondary => {
+                Ok(Action::Perform)
+            }
             Stage::Failover | Stage::Done(_) => Ok(Action::Ignore),
             // DIVERGES: a failover passes over a node that was never started, or whose failover has failed.
             // QEMU's replication core stops at the first error, so an error here would keep the other nodes
@@ -283,6 +289,12 @@ impl Status {
         // reports an error until the failover ends.
         // Test: `replication_failover_tells_no_error_while_it_runs`.
         Self { stage: Stage::Failover, ..self }
+    }
+
+    /// The state after a failover could not get at the disks. It can be repeated.
+    #[must_use]
+    pub fn failover_refused(self, errno: Errno) -> Self {
+        Self { error: self.error.or(Some(errno)), ..self }
     }
 
     /// The state after a failover has ended with `result`.
@@ -430,8 +442,9 @@ mod tests {
         let not = Err(StageError::NotRunning);
         for mode in [Mode::Primary, Mode::Secondary] {
             check(mode, |s| s.stop(false), [not, ACT, IGNORE, not, IGNORE, IGNORE, IGNORE]);
-            check(mode, |s| s.stop(true), [IGNORE, ACT, IGNORE, IGNORE, IGNORE, IGNORE, IGNORE]);
         }
+        check(Mode::Primary, |s| s.stop(true), [IGNORE, ACT, IGNORE, IGNORE, IGNORE, IGNORE, IGNORE]);
+        check(Mode::Secondary, |s| s.stop(true), [IGNORE, ACT, IGNORE, IGNORE, ACT, ACT, IGNORE]);
     }
 
     #[test]

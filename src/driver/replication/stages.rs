@@ -37,6 +37,22 @@ impl Replication {
         started
     }
 
+    /// Checks that a secondary which isn't running could start, and changes nothing.
+    ///
+    /// # Errors
+    /// If its stage or its disks forbid the start.
+    // DIVERGES: no secondary starts, and so empties its disks, while another one of the process would refuse;
+    // the C driver starts one after the other. Test: `refused_start_empties_no_disk_of_the_secondary`.
+    pub fn check_start(&self, bs: Bs) -> Result<(), Error> {
+        let now = self.status.now();
+        if now.mode == Mode::Primary || now.stage == Stage::Running {
+            return Ok(());
+        }
+        now.start(Mode::Secondary)?;
+        check_writable(bs)?;
+        check_disks(&bs.examine_disks())
+    }
+
     fn do_start(&self, bs: Bs, wanted: Mode) -> Result<(), Error> {
         match &self.options {
             Options::Secondary { top_id } => {
@@ -63,19 +79,23 @@ impl Replication {
         check_writable(bs)?;
         let disks = bs.examine_disks();
         check_disks(&disks)?;
-        let (hidden, secondary) = (disks.hidden_read_only, disks.secondary_read_only);
-        bs.reopen_disks(hidden, secondary, true).map_err(Error::Host)?;
-        self.held().was_read_only = (hidden, secondary);
-        let (hidden, secondary) = bs.attach_disks().map_err(Error::Host)?;
-        {
-            let mut held = self.held();
-            (held.hidden, held.secondary) = (Some(hidden), Some(secondary));
-        }
+        let (hidden, secondary) = self.attach_disks(bs, &disks)?;
         let blocker = bs.block_top(top_id).ok_or(Error::Disks("No top_bs or it is invalid"))?;
         self.held().blocker = Some(blocker);
         let backup = bs.start_backup(secondary, hidden).map_err(Error::Host)?;
         self.held().backup = Some(backup);
         Ok(hidden)
+    }
+
+    /// Makes the hidden and the secondary disk writable children, and returns them.
+    fn attach_disks(&self, bs: Bs, disks: &Disks) -> Result<(Child, Child), Error> {
+        let (hidden, secondary) = (disks.hidden_read_only, disks.secondary_read_only);
+        bs.reopen_disks(hidden, secondary, true).map_err(Error::Host)?;
+        self.held().was_read_only = (hidden, secondary);
+        let (hidden, secondary) = bs.attach_disks().map_err(Error::Host)?;
+        let mut held = self.held();
+        (held.hidden, held.secondary) = (Some(hidden), Some(secondary));
+        Ok((hidden, secondary))
     }
 
     /// Makes a checkpoint.
@@ -173,9 +193,10 @@ impl Replication {
     }
 
     fn begin_failover(&self, bs: Bs) -> Result<(), Error> {
-        // After this error the replication keeps running, and the failover can be repeated.
-        check_writable(bs).inspect_err(|error| self.status.step(|now| now.failed(error.errno())))?;
-        let secondary = self.held().secondary.ok_or(Errno::EIO)?;
+        // After this error the stage stays, and the failover can be repeated.
+        let secondary = self
+            .secondary_disk(bs)
+            .inspect_err(|error| self.status.step(|now| now.failover_refused(error.errno())))?;
         self.end_backup(bs);
         self.status.step(Status::failing_over);
         // DIVERGES: a failover that can't begin has failed; in the C driver it seems to run for ever, and
@@ -186,6 +207,17 @@ impl Replication {
         })?;
         self.held().commit = Some(job);
         Ok(())
+    }
+
+    /// The disk into which a failover merges. A stopped secondary takes its disks again.
+    fn secondary_disk(&self, bs: Bs) -> Result<Child, Error> {
+        check_writable(bs)?;
+        let attached = self.held().secondary;
+        if let Some(secondary) = attached {
+            return Ok(secondary);
+        }
+        let (_, secondary) = self.attach_disks(bs, &bs.examine_disks()).inspect_err(|_| self.release(bs))?;
+        Ok(secondary)
     }
 
     /// Records that the failover has failed.

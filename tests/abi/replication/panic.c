@@ -47,6 +47,16 @@ static int64_t call_start(struct scene *scene)
     return 0;
 }
 
+static int64_t call_check_start(struct scene *scene)
+{
+    Error *error = NULL;
+
+    qbr_replication_check_start(&scene->node.bs, &error);
+    scene->message = error ? "set" : NULL;
+    error_free(error);
+    return 0;
+}
+
 static int64_t call_checkpoint(struct scene *scene)
 {
     scene->message = side_checkpoint(&scene->node);
@@ -107,6 +117,7 @@ static const struct export known[] = {
     { "qbr_replication_co_pwrite_zeroes", call_co_pwrite_zeroes, -EIO, false, POISONED },
     { "qbr_replication_child_perm", call_child_perm, 0, false, POISONED },
     { "qbr_replication_start", call_start, 0, true, POISONED },
+    { "qbr_replication_check_start", call_check_start, 0, true, POISONED },
     { "qbr_replication_checkpoint", call_checkpoint, 0, true, POISONED },
     { "qbr_replication_get_error", call_get_error, 0, true, POISONED },
     { "qbr_replication_stop", call_stop, 0, true, POISONED },

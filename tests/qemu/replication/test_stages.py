@@ -21,6 +21,7 @@ from lib.replication import (
     file_of,
     image,
     is_read_only,
+    quorum_over,
     raw_image,
     refused,
     start,
@@ -65,6 +66,61 @@ def secondary_that_was_written_since_its_stop_does_not_start(t):
         reply = refused(start, machine, False)
         content.compare(guest, "after the start")
         check("has written since the stop" in reply, reply)
+
+
+def secondary_with_a_second_disk(t, content):
+    """A Secondary, whose second disk has nodes with a "2" at the end of their names."""
+    secondary = Secondary(t, content)
+    machine, below = secondary.machine, "disk2"
+    machine.add({"driver": "raw", "node-name": below, "file": file_of(raw_image(t, below, content))})
+    machine.export(below)
+    for name in ("hidden2", "active2"):
+        machine.add({"driver": "qcow2", "node-name": name, "file": file_of(image(t, name)), "backing": below})
+        below = name
+    machine.add(
+        {"driver": "replication", "node-name": "r2", "mode": "secondary", "top-id": "top2", "file": below}
+    )
+    machine.add(quorum_over("r2", "top2"))
+    machine.export("top2")
+    return secondary
+
+
+@test(core=True)
+def refused_start_empties_no_disk_of_the_secondary(t):
+    for written, other in (("top", "top2"), ("top2", "top")):
+        content = Content("two disks")
+        secondary = secondary_with_a_second_disk(t, content.bytes)
+        with (
+            secondary.machine as machine,
+            Client(t.work, secondary.socket, written) as on_written,
+            Client(t.work, secondary.socket, other) as on_other,
+        ):
+            start(machine, False)
+            content.change(on_other)
+            stop(machine, False, False)
+            on_written.write(0, bytes(512))
+            check("has written since the stop" in refused(start, machine, False), "another refusal")
+            content.compare(on_other, f"after a start that {written} has refused")
+
+
+@test(core=True)
+def failover_of_a_stopped_secondary_merges(t):
+    for writes_after_the_stop in (0, 5):
+        content = Content("merged")
+        secondary = Secondary(t, content.bytes)
+        with secondary.machine as machine, secondary.client() as guest:
+            start(machine, False)
+            content.change(guest)
+            stop(machine, False, False)
+            for _ in range(writes_after_the_stop):
+                content.change(guest)
+            secondary.cut()
+            secondary.fail_over()
+            check(status(machine) is None, status(machine))
+            content.compare(guest, "after the failover")
+            check(machine.quit() == 0, machine.output())
+        with open(secondary.disk, "rb") as file:
+            check(file.read() == content.bytes, "the secondary disk lacks writes of its guest")
 
 
 @test(core=True)
