@@ -278,9 +278,18 @@ static inline void qbr_same_image_drained_end(void *node)
 #if QBR_QEMU_AT_LEAST(8, 0)
 #define qbr_send_quorum_report_bad(type, error, node, sector, sectors) \
     qapi_event_send_quorum_report_bad(type, error, node, sector, sectors)
+#define qbr_qmp_add_child(parent, node, errp) qmp_x_blockdev_change(parent, NULL, node, errp)
 #else
+#define qbr_qmp_add_child(parent, node, errp) qmp_x_blockdev_change(parent, false, NULL, true, node, errp)
 #define qbr_send_quorum_report_bad(type, error, node, sector, sectors) \
     qapi_event_send_quorum_report_bad(type, (error) != NULL, error, node, sector, sectors)
+#endif
+
+/* Since 8.2 an NBD request has the header that its connection has negotiated. */
+#if QBR_QEMU_AT_LEAST(8, 2)
+#define QBR_NBD_SET_MODE(request, info) ((request).mode = (info).mode)
+#else
+#define QBR_NBD_SET_MODE(request, info) ((void) (info))
 #endif
 
 /* Since 11.2 a property can name its type in the QAPI schema. Ours are not in the schema. */

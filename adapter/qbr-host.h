@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 37u
+#define QBR_HOST_VERSION 38u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -337,6 +337,13 @@ QBR_HOST_API void qbr_host_quorum_accept_migrations(void);
  */
 QBR_HOST_API void qbr_host_quorum_guard_migrations(QbrQuorumNode *node);
 /*
+ * The child @name could not be opened. If its options name an NBD server, the child is opened and added when
+ * that server has the export and qbr_quorum_wants_late_child() agrees. In the open.
+ */
+QBR_HOST_API void qbr_host_quorum_await_child(QbrQuorumNode *node, const char *name);
+/* Ends the wait for all such children. Main loop. */
+QBR_HOST_API void qbr_host_quorum_forget_children(QbrQuorumNode *node);
+/*
  * Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. In the open, and in
  * qbr_quorum_co_prepare_resync().
  */
@@ -407,6 +414,10 @@ QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
 QBR_HOST_API bool qbr_host_child_hides_reconnects(BdrvChild *child);
 /* Whether a format that caches its tables, such as qcow2, is above a remote node. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_has_remote_format(BdrvChild *child);
+/* Whether the child's node, or a node with its data, has cache.no-flush. With the graph locked. */
+QBR_HOST_API bool qbr_host_child_ignores_flushes(BdrvChild *child);
+/* Turns cache.no-flush off for these nodes. Main loop; no request is in flight. */
+QBR_HOST_API void qbr_host_child_allow_flushes(BdrvChild *child);
 /* Whether the child's image is on a Gluster volume. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_on_gluster(BdrvChild *child);
 /*
@@ -421,11 +432,11 @@ QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
 QBR_HOST_API bool qbr_host_child_disconnect(BdrvChild *child);
 /*
  * Has the kernel discard what the server of an NBD child has not received, when the current connection is
- * closed or the process dies. Turns TCP keepalive on, without which a request that a dead host had received
- * would wait for ever. Does nothing for other children. In a request, while the child has no other operation
- * that could make it reconnect.
+ * closed or the process dies. Has the kernel end a TCP connection whose other host acknowledges nothing for
+ * @timeout_ms, and returns whether it will. Does nothing for other children. In a request, while the child
+ * has no other operation that could make it reconnect.
  */
-QBR_HOST_API void qbr_host_child_set_socket_options(BdrvChild *child);
+QBR_HOST_API bool qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms);
 /* The absolute file name, or the URI, of the child's image; never NULL. Main loop. */
 QBR_HOST_API char *qbr_host_child_filename(BdrvChild *child);
 

@@ -5,11 +5,14 @@
 #include "qemu/osdep.h"
 
 #include "block/block_int.h"
+#include "block/nbd.h"
+#include "block/qdict.h"
 #include "block/replication.h"
 #include "io/channel-socket.h"
 #include "io/channel-tls.h"
 #include "migration/vmstate.h"
 #include "qapi/error.h"
+#include "qapi/qapi-commands-block-core.h"
 #include "qapi/qapi-commands-yank.h"
 #include "qapi/visitor.h"
 #include "qemu/coroutine.h"
@@ -36,6 +39,9 @@ struct QbrQuorumNode {
     QEMUTimer *watch_timer;
     QEMUTimer *resync_timer;
     QEMUTimer *probe_timer;
+    /* The QbrLateChild of each child that the node waits for, and their timer, if there has been one. */
+    GSList *late_children;
+    QEMUTimer *late_timer;
     /* The value of the property. */
     uint64_t resync_speed;
     bool guards_migrations;
@@ -533,6 +539,8 @@ void qbr_host_quorum_unregister(QbrQuorumNode *node)
     timer_free(node->watch_timer);
     timer_free(node->resync_timer);
     timer_free(node->probe_timer);
+    timer_free(node->late_timer);
+    qbr_host_quorum_forget_children(node);
     object_unparent(node->object);
     object_unref(node->object);
     node->bs = NULL;
@@ -621,6 +629,36 @@ bool GRAPH_RDLOCK qbr_host_child_has_remote_format(BdrvChild *child)
     return false;
 }
 
+/* A backing file is not written. */
+static bool qbr_is_written(BdrvChild *child)
+{
+    return !(child->role & BDRV_CHILD_COW);
+}
+
+bool GRAPH_RDLOCK qbr_host_child_ignores_flushes(BdrvChild *child)
+{
+    BdrvChild *below;
+
+    QLIST_FOREACH(below, &child->bs->children, next) {
+        if (qbr_is_written(below) && qbr_host_child_ignores_flushes(below)) {
+            return true;
+        }
+    }
+    return child->bs->open_flags & BDRV_O_NO_FLUSH;
+}
+
+void GRAPH_RDLOCK qbr_host_child_allow_flushes(BdrvChild *child)
+{
+    BdrvChild *below;
+
+    child->bs->open_flags &= ~BDRV_O_NO_FLUSH;
+    QLIST_FOREACH(below, &child->bs->children, next) {
+        if (qbr_is_written(below)) {
+            qbr_host_child_allow_flushes(below);
+        }
+    }
+}
+
 bool GRAPH_RDLOCK qbr_host_child_is_on_gluster(BdrvChild *child)
 {
     return qbr_has_driver(qbr_protocol_node(child), "gluster");
@@ -638,11 +676,11 @@ static int GRAPH_RDLOCK qbr_nbd_socket(BdrvChild *child)
     return object_dynamic_cast(channel, TYPE_QIO_CHANNEL_SOCKET) ? ((QIOChannelSocket *) channel)->fd : -1;
 }
 
-void GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child)
+bool GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms)
 {
     const struct linger at_once = { .l_onoff = 1, .l_linger = 0 };
-    /* A host that has rebooted answers the next probe with a reset. Any other outage may last ten minutes. */
-    const int on = 1, seconds = 5, probes = 127;
+    /* Without keepalive, a request that a dead host has acknowledged would wait for ever. */
+    const int on = 1, seconds = 1;
     int fd = qbr_nbd_socket(child);
 
     if (fd >= 0 && setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof(at_once)) < 0) {
@@ -650,12 +688,17 @@ void GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child)
                     child->bs->node_name, strerror(errno));
     }
     /* A Unix socket refuses the first option, and needs none of them. */
-    if (fd >= 0 && setsockopt(fd, IPPROTO_TCP, TCP_KEEPCNT, &probes, sizeof(probes)) == 0 &&
-        (setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &seconds, sizeof(seconds)) < 0 ||
-         setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &seconds, sizeof(seconds)) < 0 ||
-         setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on)) < 0)) {
-        warn_report("node '%s': TCP keepalive can't be turned on: %s", child->bs->node_name, strerror(errno));
+    if (fd < 0 || setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &seconds, sizeof(seconds)) < 0) {
+        return false;
     }
+    if (setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &seconds, sizeof(seconds)) < 0 ||
+        setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on)) < 0 ||
+        setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &timeout_ms, sizeof(timeout_ms)) < 0) {
+        warn_report("node '%s': the connection can't get a timeout: %s", child->bs->node_name,
+                    strerror(errno));
+        return false;
+    }
+    return true;
 }
 
 /*
@@ -721,4 +764,200 @@ char * GRAPH_RDLOCK qbr_host_child_filename(BdrvChild *child)
         return g_build_filename(folder, bs->filename, NULL);
     }
     return g_strdup(bs->filename);
+}
+
+/* --- Children whose server boots late ------------------------------------------------------------------- */
+
+/* Only programs with a monitor can add a child. */
+#pragma weak qmp_x_blockdev_change
+
+#define QBR_LATE_POLL_MS 1000
+/* After an open that has failed, so many polls are left out. An open blocks the main loop. */
+#define QBR_LATE_PAUSE 60
+
+typedef struct QbrLateChild {
+    QDict *options;
+    /* Tries the server in a thread. */
+    NBDClientConnection *connection;
+    bool has_answered;
+    unsigned pause;
+} QbrLateChild;
+
+static void qbr_late_child_free(void *opaque)
+{
+    QbrLateChild *late = opaque;
+
+    nbd_client_connection_release(late->connection);
+    qobject_unref(late->options);
+    g_free(late);
+}
+
+void qbr_host_quorum_forget_children(QbrQuorumNode *node)
+{
+    g_slist_free_full(g_steal_pointer(&node->late_children), qbr_late_child_free);
+}
+
+/* Takes the result of the last attempt to connect, or begins one. It never yields. */
+static void coroutine_fn qbr_late_poll_entry(void *opaque)
+{
+    QbrLateChild *late = opaque;
+    NBDRequest goodbye = { .type = NBD_CMD_DISC };
+    NBDExportInfo info;
+    QIOChannel *channel = nbd_co_establish_connection(late->connection, &info, false, NULL);
+
+    late->has_answered = channel;
+    if (channel) {
+        QBR_NBD_SET_MODE(goodbye, info);
+        nbd_send_request(channel, &goodbye);
+        qio_channel_close(channel, NULL);
+        object_unref(OBJECT(channel));
+    }
+}
+
+/* Whether the operator has added the image of @bs to the quorum meanwhile. */
+static bool GRAPH_RDLOCK qbr_has_image(BlockDriverState *quorum, BlockDriverState *bs)
+{
+    BdrvChild *child;
+
+    while (bdrv_primary_bs(bs)) {
+        bs = bdrv_primary_bs(bs);
+    }
+    bdrv_refresh_filename(bs);
+    QLIST_FOREACH(child, &quorum->children, next) {
+        g_autofree char *name = qbr_host_child_filename(child);
+
+        if (g_str_equal(name, bs->filename)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether the quorum has the child now. */
+static bool qbr_add_late_child(BlockDriverState *quorum, QbrLateChild *late)
+{
+    int flags = quorum->open_flags & (BDRV_O_RDWR | BDRV_O_NOCACHE);
+    const char *name = qdict_get_try_str(late->options, "node-name");
+    BlockDriverState *bs;
+    Error *error = NULL;
+    bool is_there;
+
+    /* The operator is adding the child. */
+    if (name && bdrv_find_node(name)) {
+        return false;
+    }
+    qbr_context_lock(qemu_get_aio_context());
+    bs = bdrv_open(NULL, NULL, qdict_clone_shallow(late->options), flags | BDRV_O_UNMAP, &error);
+    qbr_context_unlock(qemu_get_aio_context());
+    if (bs) {
+        bdrv_graph_rdlock_main_loop();
+        is_there = qbr_has_image(quorum, bs);
+        bdrv_graph_rdunlock_main_loop();
+        if (!is_there) {
+            qbr_qmp_add_child(quorum->node_name, bs->node_name, &error);
+        }
+        bdrv_unref(bs);
+    }
+    if (error) {
+        warn_reportf_err(error, "quorum node '%s': a missing child answers, but can't be added: ",
+                         quorum->node_name);
+        return false;
+    }
+    return true;
+}
+
+/* Unlike the node's other timers, this one never runs within another operation of the main loop. */
+static void qbr_late_timer_cb(void *opaque)
+{
+    QbrQuorumNode *node = opaque;
+    BlockDriverState *bs = node->bs;
+    GSList *entry;
+    bool is_wanted;
+
+    bdrv_graph_rdlock_main_loop();
+    is_wanted = qbr_quorum_wants_late_child(bs);
+    bdrv_graph_rdunlock_main_loop();
+    if (node->late_children) {
+        timer_mod(node->late_timer, qemu_clock_get_ms(QEMU_CLOCK_REALTIME) + QBR_LATE_POLL_MS);
+    }
+    for (entry = node->late_children; entry && is_wanted; entry = entry->next) {
+        QbrLateChild *late = entry->data;
+
+        if (late->pause) {
+            late->pause--;
+            continue;
+        }
+        qemu_coroutine_enter(qemu_coroutine_create(qbr_late_poll_entry, late));
+        if (late->has_answered) {
+            /* The open runs the event loop, in which the last parent may let go of the quorum. */
+            bdrv_ref(bs);
+            late->pause = QBR_LATE_PAUSE;
+            if (qbr_add_late_child(bs, late)) {
+                node->late_children = g_slist_remove(node->late_children, late);
+                qbr_late_child_free(late);
+            }
+            bdrv_unref(bs);
+            return;
+        }
+    }
+}
+
+static const char *qbr_option(QDict *options, const char *prefix, const char *name)
+{
+    g_autofree char *key = g_strconcat(prefix, name, NULL);
+
+    return qdict_get_try_str(options, key);
+}
+
+/* For the NBD node whose @options begin with @prefix. NULL if they name no server. */
+static NBDClientConnection *qbr_nbd_connection(QDict *options, const char *prefix)
+{
+    const char *host = qbr_option(options, prefix, "server.host") ?: qbr_option(options, prefix, "host");
+    const char *port = qbr_option(options, prefix, "server.port") ?: qbr_option(options, prefix, "port");
+    const char *path = qbr_option(options, prefix, "server.path") ?: qbr_option(options, prefix, "path");
+    const char *id = qbr_option(options, prefix, "tls-creds");
+    Object *credentials = id ? object_resolve_path_component(object_get_objects_root(), id) : NULL;
+    SocketAddress address = { .type = path ? SOCKET_ADDRESS_TYPE_UNIX : SOCKET_ADDRESS_TYPE_INET };
+
+    if (g_strcmp0(qbr_option(options, prefix, "driver"), "nbd") || !(host || path)) {
+        return NULL;
+    }
+    if (path) {
+        address.u.q_unix.path = (char *) path;
+    } else {
+        address.u.inet.host = (char *) host;
+        address.u.inet.port = (char *) (port ?: stringify(NBD_DEFAULT_PORT));
+    }
+    credentials = object_dynamic_cast(credentials, TYPE_QCRYPTO_TLS_CREDS);
+    return nbd_client_connection_new(&address, true, qbr_option(options, prefix, "export"), NULL,
+                                     (QCryptoTLSCreds *) credentials,
+                                     qbr_option(options, prefix, "tls-hostname") ?: host);
+}
+
+void qbr_host_quorum_await_child(QbrQuorumNode *node, const char *name)
+{
+    /* The failed open has consumed the driver's copy of the options. */
+    g_autoptr(QDict) all = qdict_clone_shallow(node->bs->options);
+    g_autoptr(QDict) options = NULL;
+    g_autofree char *start = g_strconcat(name, ".", NULL);
+    g_autofree char *timeout = NULL;
+    const char *prefix;
+    NBDClientConnection *connection;
+    QbrLateChild *late;
+
+    qdict_extract_subqdict(all, &options, start);
+    prefix = qdict_haskey(options, "file.driver") ? "file." : "";
+    connection = qmp_x_blockdev_change ? qbr_nbd_connection(options, prefix) : NULL;
+    if (!connection) {
+        return;
+    }
+    /* The server may hang right after its answer. */
+    timeout = g_strconcat(prefix, "open-timeout", NULL);
+    qdict_put_str(options, timeout, "2");
+    late = g_new0(QbrLateChild, 1);
+    late->options = g_steal_pointer(&options);
+    late->connection = connection;
+    node->late_children = g_slist_append(node->late_children, late);
+    node->late_timer = node->late_timer ?: timer_new_ms(QEMU_CLOCK_REALTIME, qbr_late_timer_cb, node);
+    timer_mod(node->late_timer, qemu_clock_get_ms(QEMU_CLOCK_REALTIME) + QBR_LATE_POLL_MS);
 }

@@ -636,6 +636,14 @@ void qbr_quorum_co_probe(BlockDriverState *bs,
                          bool is_periodic);
 
 /*
+ Whether a child of `qbr_host_quorum_await_child()` may be added now. Main loop, outside of coroutines.
+
+ # Safety
+ `bs` is NULL or a quorum node.
+ */
+bool qbr_quorum_wants_late_child(BlockDriverState *bs);
+
+/*
  Calls `qbr_host_quorum_report_child()` with @list for each child. Main loop. On failure @errp is set.
 
  # Safety

@@ -355,6 +355,11 @@ pub unsafe extern "C" fn qbr_quorum_add_child(
         let name = quorum.name_for_another_child(unsafe { Bs::from_raw(node) })?;
         // SAFETY: this is the `.bdrv_add_child` callback, and the node is valid.
         let child = unsafe { parent.attach_child(node, &name) }.map_err(QuorumError::Child)?;
+        if let Err(error) = quorum.check_attached(child) {
+            // SAFETY: this callback has the locks of `.bdrv_del_child`, and the child is in no list yet.
+            unsafe { parent.detach_child(child) };
+            return Err(error);
+        }
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
         unsafe { quorum.children().update(|children| children.add(child)) };
         quorum.child_added(child);
@@ -561,6 +566,17 @@ pub unsafe extern "C" fn qbr_quorum_co_probe(bs: *mut BlockDriverState, is_perio
     };
     // SAFETY: the caller's promise.
     unsafe { guard::request(c"qbr_quorum_co_probe", bs, body) };
+}
+
+/// Whether a child of `qbr_host_quorum_await_child()` may be added now. Main loop, outside of coroutines.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_wants_late_child(bs: *mut BlockDriverState) -> bool {
+    let body = |_: Bs, quorum: &Quorum| quorum.wants_late_child();
+    // SAFETY: the caller's promise.
+    unsafe { guard::query(c"qbr_quorum_wants_late_child", bs, |_| false, body) }
 }
 
 /// Calls `qbr_host_quorum_report_child()` with @list for each child. Main loop. On failure @errp is set.

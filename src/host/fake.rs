@@ -140,7 +140,11 @@ absent! {
     qbr_host_child_has_remote_format(child: *mut BdrvChild) -> bool;
     qbr_host_child_is_on_gluster(child: *mut BdrvChild) -> bool;
     qbr_host_child_disconnect(child: *mut BdrvChild) -> bool;
-    qbr_host_child_set_socket_options(child: *mut BdrvChild);
+    qbr_host_child_set_socket_options(child: *mut BdrvChild, timeout_ms: u32) -> bool;
+    qbr_host_child_ignores_flushes(child: *mut BdrvChild) -> bool;
+    qbr_host_child_allow_flushes(child: *mut BdrvChild);
+    qbr_host_quorum_await_child(node: *mut QbrQuorumNode, name: *const c_char);
+    qbr_host_quorum_forget_children(node: *mut QbrQuorumNode);
     qbr_host_child_yank(child: *mut BdrvChild) -> bool;
     qbr_host_quorum_schedule_resync(node: *mut QbrQuorumNode, delay_ms: u32);
     qbr_host_quorum_report_scrub(answer: *mut c_void, report: *const QbrScrubReport);

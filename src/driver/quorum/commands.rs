@@ -4,14 +4,14 @@
 //! The operator's commands: which children may be added and removed, and the values of the property `resync`.
 //! Main loop.
 
-use super::error::{Error, MEMBER_IS_NEEDED};
+use super::error::{Error, Hazard, MEMBER_IS_NEEDED};
 use super::ledger::{ChildId, Event, Ranges};
 use super::metadata::Metadata;
 use super::mirror::{Mirror, Replica};
 use super::roster::{Change, Flaw};
 use crate::host::Mutex;
 use crate::host::graph::Child;
-use crate::host::qemu::Bs;
+use crate::host::qemu::{self, Bs};
 
 /// What one command leaves for the next.
 #[derive(Debug, Default)]
@@ -95,6 +95,18 @@ impl Commands {
         }
         Ok(())
     }
+}
+
+/// Checks that no option of a member can hide a loss of writes. A node that never writes needs no check.
+pub(super) fn check_member(mirror: &Mirror, child: Child) -> Result<(), Error> {
+    if !mirror.bs().is_writable() && !mirror.bs().is_inactive() {
+        return Ok(());
+    }
+    // `qemu-img convert` opens its target with `cache.no-flush`, unless it is told otherwise.
+    if qemu::is_qemu_img() {
+        child.allow_flushes();
+    }
+    Hazard::of(child).map_or(Ok(()), |option| Err(Error::Hazard { node: child.node_name(), option }))
 }
 
 /// Checks that the node can do without `child`.

@@ -7,12 +7,48 @@ use super::options::OptionsError;
 use super::superblock::MAX_MEMBERS;
 use crate::errno::{Errno, ToErrno};
 use crate::host::HostError;
+use crate::host::graph::Child;
 
 /// Why a member can't be removed, given up or overwritten, and what the operator can do instead.
 pub(super) const MEMBER_IS_NEEDED: &str = "no other member is known to have all its data; keep its server \
     running, or bring it back, and wait for the resync; if the member was yanked, restart QEMU; if its disk \
     is lost, shut the VM down, run 'qemu-block-rs quorum choose', and replace the members that it lists as \
     missing, or add new ones";
+
+/// An option with which a child can lose writes unnoticed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Hazard {
+    /// NBD repeats the requests in flight on a new connection, and reports no error.
+    #[error(
+        "has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss of \
+         unflushed writes; set reconnect-delay=0"
+    )]
+    ReconnectDelay,
+    /// The format's cached tables outlive the server's cache.
+    #[error(
+        "has an image format above a remote server, and can lose data unnoticed when the server crashes; \
+         let the server open the format, or replace the member by a raw one"
+    )]
+    RemoteFormat,
+    /// The block layer drops flushes and FUA.
+    #[error(
+        "has cache.no-flush, so neither its data nor its superblock is durable; choose another cache mode"
+    )]
+    NoFlush,
+}
+
+impl Hazard {
+    /// The first hazard of a member.
+    pub(super) fn of(child: Child) -> Option<Self> {
+        if child.hides_reconnects() {
+            Some(Self::ReconnectDelay)
+        } else if child.has_remote_format() {
+            Some(Self::RemoteFormat)
+        } else {
+            child.ignores_flushes().then_some(Self::NoFlush)
+        }
+    }
+}
 
 /// An error of the quorum driver.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +77,14 @@ pub enum Error {
          read-only one"
     )]
     WrongMode,
+    /// A member has an option that can hide a loss.
+    #[error("Cannot use node '{node}' as a member: it {option}")]
+    Hazard {
+        /// The name of the member's node.
+        node: String,
+        /// The option.
+        option: Hazard,
+    },
     /// The format has no room for another member.
     #[error("A set has at most {MAX_MEMBERS} members")]
     TooManyMembers,
@@ -165,6 +209,7 @@ impl ToErrno for Error {
             Self::Child(_)
             | Self::Assembly(_)
             | Self::WrongMode
+            | Self::Hazard { .. }
             | Self::TooManyMembers
             | Self::LastCurrent(_)
             | Self::AddToBlkverify

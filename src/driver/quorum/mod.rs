@@ -48,7 +48,7 @@ mod resync;
 mod roster;
 mod settings;
 
-pub use error::Error;
+pub use error::{Error, Hazard};
 pub use mirror::{Children, Removed};
 pub use node::Quorum;
 pub use options::{Action, Options, ReadPattern};

@@ -8,8 +8,8 @@ use super::commands::{self, Commands};
 use super::error::Error;
 use super::fanout::Fanout;
 use super::metadata::{self, Metadata, Opening, Start};
-use super::mirror::{Children, Mirror, Removed};
-use super::options::{Action, Options, ReadPattern};
+use super::mirror::{Children, Mirror, Removed, Replica};
+use super::options::{Action, Options, OptionsError, ReadPattern};
 use super::probe::{self, Probes};
 use super::report::{self, Report};
 use super::requests::{BlockStatus, Requests};
@@ -19,7 +19,7 @@ use super::settings::Settings;
 use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
 use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions, ScrubReport};
-use crate::host::qemu::Bs;
+use crate::host::qemu::{self, Bs};
 use crate::host::stats::Stats;
 use crate::host::{Flags, HostError, Request};
 use crate::iov::GuestIov;
@@ -75,7 +75,7 @@ impl Quorum {
     ///
     /// # Errors
     /// That of the first plain child that could not be opened. If plain children differ in their length. If
-    /// the superblocks don't allow an open, or can't be written.
+    /// the superblocks don't allow an open, or can't be written. If a member could hide a loss.
     // DIVERGES: a set is opened without the members that it can do without; the C driver fails if a child
     // can't be opened. Test: `two_of_three_start_without_any_one_member_which_rejoins_later`.
     pub fn open(&self, action: Option<Action>, unopened: Vec<(String, HostError)>) -> Result<(), Error> {
@@ -103,8 +103,15 @@ impl Quorum {
                 "quorum node '{}': {name} can't be opened, and is left out: {error}",
                 mirror.bs().name()
             ));
+            node.await_child(&name);
+        }
+        if mirror.options().needs_members && can_read && !is_set {
+            return Err(OptionsError::NoMembers.into());
         }
         if is_set {
+            for replica in mirror.replicas().iter().filter(|_| action.is_none()) {
+                commands::check_member(mirror, replica.child)?;
+            }
             mirror.set_size(0);
             node.guard_migrations();
             // The locks on the images come before the superblocks are read.
@@ -151,6 +158,14 @@ impl Quorum {
     /// Ends the session of a set, or warns of the plain children that are stale. Main loop, outside of
     /// coroutines; no request is in flight.
     pub fn close(&self) {
+        self.end_session();
+        if !self.metadata().kept().is_empty() {
+            // qemu-img and a VM that ends ignore the result of their last flush.
+            qemu::fail_exit_status();
+        }
+    }
+
+    fn end_session(&self) {
         let mirror = self.mirror();
         if !mirror.may_write() {
             return;
@@ -170,7 +185,7 @@ impl Quorum {
     /// VM has the set: the next activation would take it from that VM.
     pub fn inactivate(&self) -> Result<(), Error> {
         let _drained = self.mirror().bs().drain();
-        self.close();
+        self.end_session();
         (self.metadata().kept().is_empty() && !self.mirror().has_rival())
             .then_some(())
             .ok_or(Errno::EIO.into())
@@ -308,6 +323,31 @@ impl Quorum {
     /// node.
     pub fn name_for_another_child(&self, node: Bs) -> Result<String, Error> {
         self.commands.check_addition(self.mirror(), node)
+    }
+
+    /// Checks a child that was just attached, before it is recorded.
+    ///
+    /// # Errors
+    /// If it would be a member that could hide a loss.
+    pub fn check_attached(&self, child: Child) -> Result<(), Error> {
+        if self.mirror().has_superblocks() { commands::check_member(self.mirror(), child) } else { Ok(()) }
+    }
+
+    /// Whether a child that could not be opened with the node may be added now. Main loop.
+    #[must_use]
+    pub fn wants_late_child(&self) -> bool {
+        let mirror = self.mirror();
+        if !mirror.is_ready() {
+            return false;
+        }
+        // The operator has added these members, or has given them up.
+        if self.metadata().missing().iter().all(|missing| !missing.name.is_empty()) {
+            mirror.node().forget_children();
+            return false;
+        }
+        // An addition drains the node, which would cost a silent member its connection.
+        let may_delay = |replica: &Replica| replica.is_slow() || replica.is_silent();
+        !mirror.node().is_quiesced() && !mirror.replicas().iter().any(may_delay)
     }
 
     /// Records a new child. In a set its superblock decides what it is. A plain child counts as equal to the

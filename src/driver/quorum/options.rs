@@ -21,6 +21,8 @@ pub enum ReadPattern {
 pub struct Options {
     /// How many children have to agree, or succeed; at least 1.
     pub threshold: usize,
+    /// Whether the threshold was given with a minus sign, which says that the children are members.
+    pub needs_members: bool,
     /// How reads are answered.
     pub pattern: ReadPattern,
     /// Whether the process exits when the two children differ.
@@ -42,6 +44,8 @@ pub enum Action {
     },
     /// Takes the data of the first child for right.
     Choose,
+    /// Opens the set as usual, whichever owner it has had.
+    Adopt,
     /// Logs the superblocks.
     Examine,
 }
@@ -63,13 +67,14 @@ impl Action {
         match (name.as_slice(), size, chunk) {
             (b"", None, None) => Ok(None),
             (b"choose", None, None) => Ok(Some(Self::Choose)),
+            (b"adopt", None, None) => Ok(Some(Self::Adopt)),
             (b"examine", None, None) => Ok(Some(Self::Examine)),
             (b"create", Some(size), _) => {
                 Ok(Some(Self::Create { size, chunk: chunk.unwrap_or(DEFAULT_CHUNK) }))
             }
             _ => Err(OptionsError::Value {
                 key: "superblock",
-                expected: "'create' with a superblock-size, or 'choose' or 'examine' without",
+                expected: "'create' with a superblock-size, or 'choose', 'adopt' or 'examine' without",
                 value: String::from_utf8_lossy(&name).into_owned(),
             }),
         }
@@ -100,6 +105,12 @@ pub enum OptionsError {
     /// The threshold is missing, or less than 1.
     #[error("parameter 'vote-threshold' expects a value >= 1")]
     ThresholdTooLow,
+    /// The threshold is negative, and the children are plain.
+    #[error(
+        "parameter 'vote-threshold' expects a value >= 1, as the children are not the members of a set; \
+         check them with 'qemu-block-rs quorum examine'"
+    )]
+    NoMembers,
     /// A threshold that can't be reached.
     #[error("vote-threshold {threshold} may not exceed the children count {children}")]
     ThresholdTooHigh {
@@ -124,7 +135,7 @@ impl ToErrno for OptionsError {
             | Self::Value { .. }
             | Self::Blkverify
             | Self::RewriteWithBlkverify => Errno::EINVAL,
-            Self::ThresholdTooLow | Self::ThresholdTooHigh { .. } => Errno::ERANGE,
+            Self::ThresholdTooLow | Self::NoMembers | Self::ThresholdTooHigh { .. } => Errno::ERANGE,
         }
     }
 }
@@ -140,7 +151,10 @@ impl Options {
             Some(0) => return Err(OptionsError::NoChildren),
             Some(count) => count,
         };
-        let threshold = value(source, "vote-threshold", "a number", parse_threshold)?.unwrap_or(0);
+        // DIVERGES: a negative threshold says that the children are members. The C driver refuses it, and so
+        // never shows a guest their superblocks. Test: `qemus_driver_refuses_the_command_line_of_a_set`.
+        let (threshold, needs_members) =
+            value(source, "vote-threshold", "a number", parse_threshold)?.unwrap_or((0, false));
         let blkverify = value(source, "blkverify", "'on' or 'off'", parse_bool)?.unwrap_or(false);
         let rewrite_corrupted =
             value(source, "rewrite-corrupted", "'on' or 'off'", parse_bool)?.unwrap_or(false);
@@ -175,13 +189,14 @@ impl Options {
         if blkverify && rewrite_corrupted {
             return Err(OptionsError::RewriteWithBlkverify);
         }
-        Ok(Self { threshold, pattern, blkverify, rewrite_corrupted })
+        Ok(Self { threshold, needs_members, pattern, blkverify, rewrite_corrupted })
     }
 }
 
-/// Parses a threshold. A negative number becomes 0, like a missing threshold.
-fn parse_threshold(text: &[u8]) -> Option<u64> {
-    parse_number(text).map(|number| if text.starts_with(b"-") { 0 } else { number })
+/// Parses a threshold, and tells whether it has a minus sign.
+fn parse_threshold(text: &[u8]) -> Option<(u64, bool)> {
+    let is_negative = text.starts_with(b"-");
+    parse_number(text).map(|number| (if is_negative { number.wrapping_neg() } else { number }, is_negative))
 }
 
 /// Takes an option and parses it; `None` if it was not given.
@@ -213,6 +228,7 @@ mod tests {
     fn parse_of_the_threshold_alone_gives_the_defaults() {
         let expected = Options {
             threshold: 2,
+            needs_members: false,
             pattern: ReadPattern::Quorum,
             blkverify: false,
             rewrite_corrupted: false,
@@ -237,8 +253,11 @@ mod tests {
     }
 
     #[test]
-    fn parse_of_a_threshold_below_zero_is_too_low() {
-        assert_eq!(parse(&[("vote-threshold", "-1")], 3), Err(OptionsError::ThresholdTooLow));
+    fn parse_of_a_threshold_below_zero_asks_for_members() {
+        let options = parse(&[("vote-threshold", "-2")], 3).unwrap();
+        assert_eq!((options.threshold, options.needs_members), (2, true));
+        assert_eq!(parse(&[("vote-threshold", "-0")], 3), Err(OptionsError::ThresholdTooLow));
+        assert!(matches!(parse(&[("vote-threshold", "-4")], 3), Err(OptionsError::ThresholdTooHigh { .. })));
     }
 
     #[test]
@@ -298,8 +317,13 @@ mod tests {
             ("blkverify", "on"),
             ("rewrite-corrupted", "on"),
         ];
-        let expected =
-            Options { threshold: 1, pattern: ReadPattern::Fifo, blkverify: false, rewrite_corrupted: false };
+        let expected = Options {
+            threshold: 1,
+            needs_members: false,
+            pattern: ReadPattern::Fifo,
+            blkverify: false,
+            rewrite_corrupted: false,
+        };
         assert_eq!(parse(&options, 3), Ok(expected));
     }
 }

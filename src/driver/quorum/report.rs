@@ -3,6 +3,7 @@
 
 //! What the operator sees of the children: their states, and messages when these change. Main loop.
 
+use super::error::Hazard;
 use super::ledger::{ChildId, Event, Health, Ranges};
 use super::metadata::{Metadata, Missing};
 use super::mirror::{Mirror, Replica};
@@ -231,8 +232,8 @@ impl Report {
             if !said.missing.contains(id) {
                 said.missing.push(*id);
                 mirror.stats().warning(&format!(
-                    "quorum node '{name}' is degraded: the member {node} is missing; add it when it is back, \
-                     or give it up with 'qom-set /quorum/{name} resync lost:{node}'"
+                    "quorum node '{name}' is degraded: the member {node} is missing; bring it back, or give \
+                     it up with 'qom-set /quorum/{name} resync lost:{node}'"
                 ));
             }
         }
@@ -314,16 +315,13 @@ impl Report {
         }
     }
 
-    /// Warns once of a child that can hide a crash of its server.
+    /// Warns once of a child that can hide a crash of its server: a plain child, or a member whose node a
+    /// block job or a reopen has changed.
     pub(super) fn warn_of_hidden_losses(&self, mirror: &Mirror, replica: &Replica) {
-        let problem = if replica.child.hides_reconnects() && !replica.child.is_replication() {
-            "has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss \
-             of unflushed writes; set reconnect-delay=0"
-        } else if mirror.has_superblocks() && replica.child.has_remote_format() {
-            "has an image format above a remote server, and can lose data unnoticed when the server crashes; \
-             replace it with a raw member"
-        } else {
-            return;
+        let problem = match Hazard::of(replica.child) {
+            Some(hazard) if mirror.has_superblocks() && mirror.bs().is_writable() => hazard,
+            Some(hazard @ Hazard::ReconnectDelay) if !replica.child.is_replication() => hazard,
+            _ => return,
         };
         let mut said = self.0.lock();
         if !said.hiding.contains(&replica.id) {

@@ -11,6 +11,7 @@ use super::options::OptionsError;
 
 const TIMEOUT: &str = "QBR_QUORUM_TIMEOUT";
 const PLAIN: &str = "QBR_QUORUM_PLAIN";
+const OWNER: &str = "QBR_QUORUM_OWNER";
 
 /// Half of the 30 s after which a Linux guest gives up on a SCSI command.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -22,6 +23,9 @@ pub struct Settings {
     pub timeout: Option<Duration>,
     /// Whether the operator says that the children are plain, whatever their first bytes are.
     pub is_plain: bool,
+    /// Stands for a daemon that is restarted without an operator. Its sessions begin with this number, and it
+    /// opens no set whose last session doesn't.
+    pub owner: Option<u32>,
 }
 
 impl Settings {
@@ -32,7 +36,15 @@ impl Settings {
     pub fn from_environment(node: &str) -> Result<Self, OptionsError> {
         let value = |key| env::var_os(key).map(|value| value.to_string_lossy().into_owned());
         let is_plain = value(PLAIN).is_some_and(|nodes| nodes.split(',').any(|name| name.trim() == node));
-        Ok(Self { is_plain, ..Self::parse(value(TIMEOUT))? })
+        let parse_owner = |value: String| {
+            value.parse().map_err(|_| OptionsError::Value {
+                key: OWNER,
+                expected: "a number of 32 bits",
+                value,
+            })
+        };
+        let owner = value(OWNER).map(parse_owner).transpose()?;
+        Ok(Self { is_plain, owner, ..Self::parse(value(TIMEOUT))? })
     }
 
     fn parse(timeout: Option<String>) -> Result<Self, OptionsError> {
@@ -44,7 +56,7 @@ impl Settings {
                 )?
             }
         };
-        Ok(Self { timeout: (!timeout.is_zero()).then_some(timeout), is_plain: false })
+        Ok(Self { timeout: (!timeout.is_zero()).then_some(timeout), is_plain: false, owner: None })
     }
 }
 
@@ -58,7 +70,7 @@ mod tests {
 
     #[test]
     fn parse_of_nothing_gives_15_seconds() {
-        let expected = Settings { timeout: Some(Duration::from_secs(15)), is_plain: false };
+        let expected = Settings { timeout: Some(Duration::from_secs(15)), is_plain: false, owner: None };
         assert_eq!(Settings::parse(None), Ok(expected));
     }
 

@@ -80,7 +80,7 @@ impl Bs {
     /// Detaches a child.
     ///
     /// # Safety
-    /// The caller is the `.bdrv_del_child` callback, and the child is not used any more.
+    /// The caller is the `.bdrv_del_child` or `.bdrv_add_child` callback, and the child is not used any more.
     pub unsafe fn detach_child(self, child: Child) {
         // SAFETY: the caller's promise.
         unsafe { raw::qbr_host_child_detach(self.as_raw(), child.as_raw()) }

@@ -5,6 +5,7 @@
 
 use std::ffi::{CStr, c_char, c_int};
 use std::ptr::{self, NonNull};
+use std::time::Duration;
 
 use crate::errno::Errno;
 use crate::host::error::HostError;
@@ -211,11 +212,26 @@ impl Child {
     }
 
     /// Has the kernel discard the requests that the server of an NBD child has not received, when the current
-    /// connection is closed or the process dies, and turns TCP keepalive on. In a request, while the child
-    /// has no other operation that could make it reconnect.
-    pub fn set_socket_options(self) {
+    /// connection is closed, the process dies, or the server's host is unreachable for `timeout`. Returns
+    /// whether the connection has that timeout. In a request, while the child has no other operation that
+    /// could make it reconnect.
+    pub fn set_socket_options(self, timeout: Duration) -> bool {
+        let milliseconds = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         // SAFETY: valid by the constructor's contract.
-        unsafe { raw::qbr_host_child_set_socket_options(self.as_raw()) }
+        unsafe { raw::qbr_host_child_set_socket_options(self.as_raw(), milliseconds) }
+    }
+
+    /// Whether the child's node, or a node below it, has `cache.no-flush`.
+    #[must_use]
+    pub fn ignores_flushes(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_ignores_flushes(self.as_raw()) }
+    }
+
+    /// Turns `cache.no-flush` off for these nodes. In the parent's open.
+    pub fn allow_flushes(self) {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_allow_flushes(self.as_raw()) }
     }
 
     /// The alignment in bytes that the child's node needs for fast write-zeroes, if it supports them.

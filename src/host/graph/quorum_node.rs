@@ -79,6 +79,19 @@ impl QuorumNode {
         unsafe { raw::qbr_host_quorum_guard_migrations(self.0) }
     }
 
+    /// Adds the child with this `name`, which could not be opened, when its server answers. In the open.
+    pub fn await_child(&self, name: &str) {
+        let name = c_text(name);
+        // SAFETY: the node is registered, and the string lives until the call returns.
+        unsafe { raw::qbr_host_quorum_await_child(self.0, name.as_ptr()) }
+    }
+
+    /// Ends the wait for all such children. Main loop.
+    pub fn forget_children(&self) {
+        // SAFETY: the node is registered.
+        unsafe { raw::qbr_host_quorum_forget_children(self.0) }
+    }
+
     /// Has the block layer ask for the node's permissions on its children again. Only in the open, and in
     /// `qbr_quorum_co_prepare_resync`.
     ///

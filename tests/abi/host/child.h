@@ -55,6 +55,8 @@ struct disk {
     bool is_remote, is_nbd, is_yanked;
     /* Whether it has a reconnect-delay. */
     bool hides_reconnects;
+    /* Whether it has cache.no-flush. */
+    bool ignores_flushes;
     bool is_on_gluster;
     /* Reads fail that touch these bytes, until they are written. */
     int64_t bad_offset, bad_bytes;

@@ -57,6 +57,17 @@ void qbr_host_quorum_guard_migrations(QbrQuorumNode *node)
     CHECK(node->bs->is_registered);
 }
 
+/* No disk here has a server that could come later. */
+void qbr_host_quorum_await_child(QbrQuorumNode *node, const char *name)
+{
+    CHECK(node->bs->is_registered && name);
+}
+
+void qbr_host_quorum_forget_children(QbrQuorumNode *node)
+{
+    CHECK(node->bs->is_registered);
+}
+
 int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
 {
     BlockDriverState *bs = node->bs;
@@ -180,9 +191,20 @@ bool qbr_host_child_is_on_gluster(BdrvChild *child)
     return child_disk(child)->is_on_gluster;
 }
 
-void qbr_host_child_set_socket_options(BdrvChild *child)
+bool qbr_host_child_ignores_flushes(BdrvChild *child)
 {
-    CHECK(qbr_host_in_coroutine() && child_disk(child));
+    return child_disk(child)->ignores_flushes;
+}
+
+void qbr_host_child_allow_flushes(BdrvChild *child)
+{
+    child_disk(child)->ignores_flushes = false;
+}
+
+bool qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms)
+{
+    CHECK(qbr_host_in_coroutine() && timeout_ms);
+    return child_disk(child)->is_nbd;
 }
 
 bool qbr_host_child_yank(BdrvChild *child)

@@ -135,13 +135,36 @@ TEST(changes_that_miss_the_threshold_give_the_error_that_most_have_and_a_failure
     }
 }
 
-TEST(write_passes_its_flags_and_the_guests_own_memory_on)
+static QEMUIOVector *changing;
+
+static void change_the_page(const QbrChildIo *io)
+{
+    (void)io;
+    ++*(unsigned char *)changing->iov[0].iov_base;
+}
+
+TEST(children_that_vote_get_the_same_bytes_while_the_guest_changes_them)
+{
+    struct voters voters;
+
+    changing = qiov_of_news(BYTES);
+    voters_open(&voters, 3, LENGTH, "vote-threshold=#2");
+    for (unsigned i = 0; i < 3; i++) {
+        voters.disk[i]->on_write = change_the_page;
+    }
+    CHECK_INT(quorum_write(&voters.bs, 512, changing), 0);
+    CHECK(voters_agree(&voters));
+    voters_close(&voters);
+    qiov_free(changing);
+}
+
+TEST(write_passes_its_flags_and_without_votes_the_guests_own_memory_on)
 {
     QEMUIOVector *qiov = qiov_of_news(BYTES);
     struct voters voters;
     unsigned i;
 
-    voters_open(&voters, 3, LENGTH, "vote-threshold=#2");
+    voters_open(&voters, 3, LENGTH, "vote-threshold=#2,read-pattern=fifo");
     CHECK_INT(quorum_run((struct quorum_request) {
         .op = Q_WRITE, .bs = &voters.bs, .offset = 512, .bytes = BYTES, .qiov = qiov,
         .flags = QBR_REQ_WRITE_UNCHANGED }), 0);

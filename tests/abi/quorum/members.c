@@ -7,6 +7,8 @@
 #include <endian.h>
 #include <stdio.h>
 
+#include "../host/clock.h"
+
 #define BYTES 4096
 #define CHUNK 65536
 #define LENGTH (8 * CHUNK)
@@ -670,6 +672,47 @@ TEST(writes_of_a_guest_that_never_flushes_become_durable_within_seconds)
     finish(&voters);
 }
 
+TEST(copy_of_a_member_is_recognised_as_older_although_the_guest_has_kept_to_one_chunk)
+{
+    struct voters voters;
+    struct image copy;
+
+    create(&voters, 2, ONE);
+    write_durably(&voters, 0);
+    copy = image_of(voters.disk[0]);
+    for (unsigned milliseconds = 0; milliseconds < 12000; milliseconds += voters.bs.round_delay) {
+        write_durably(&voters, BYTES);
+        CHECK(quorum_rounds(&voters.bs, 1));
+    }
+    crash(&voters);
+    restore(voters.disk[0], copy);
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "was exchanged");
+    finish(&voters);
+}
+
+TEST(session_whose_host_was_suspended_during_a_takeover_writes_nothing)
+{
+    struct voters voters;
+    struct image claimed[2], before;
+
+    /* These disks have the claims of another session. */
+    create(&voters, 2, ONE);
+    for (unsigned i = 0; i < 2; i++) {
+        claimed[i] = image_of(voters.disk[i]);
+    }
+    finish(&voters);
+    create(&voters, 2, ONE);
+    write_durably(&voters, 0);
+    for (unsigned i = 0; i < 2; i++) {
+        restore(voters.disk[i], claimed[i]);
+    }
+    before = image_of(voters.disk[0]);
+    clock_suspend(3600);
+    CHECK(quorum_write_news(&voters.bs, BYTES, BYTES) < 0);
+    check_unchanged(voters.disk[0], before);
+    finish(&voters);
+}
+
 TEST(plain_children_get_no_flush_that_the_guest_has_not_sent)
 {
     struct voters voters;
@@ -922,6 +965,25 @@ TEST(write_continues_when_two_of_three_hosts_return_from_a_power_cut)
         CHECK(reads_news(&voters, 0));
         power_on_and_finish(&voters);
     }
+}
+
+TEST(members_get_overlapping_writes_one_after_the_other)
+{
+    struct quorum_request *first, *second;
+    struct voters voters;
+    unsigned calls;
+
+    create(&voters, 2, ONE);
+    write_durably(&voters, 0);
+    disk_hang(voters.disk[1]);
+    first = start(&voters, Q_ZERO, 0);
+    calls = voters_calls(&voters, QBR_CHILD_WRITE_ZEROES);
+    second = start(&voters, Q_ZERO, BYTES / 2);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE_ZEROES), calls);
+    disk_resume(voters.disk[1]);
+    check_succeeds_within(&voters, first, 1);
+    check_succeeds_within(&voters, second, 1);
+    finish(&voters);
 }
 
 TEST(write_that_waits_for_a_silent_member_continues_when_another_one_returns)
@@ -1487,6 +1549,11 @@ TEST(copy_that_is_one_record_behind_gets_the_chunks_that_its_own_record_marks)
     write_durably(&voters, 0);
     old = image_of(voters.disk[0]);
     write_durably(&voters, BYTES);
+    /* The copy has read the header last, after the record of one sweep. The next record clears the mark. */
+    while (!memcmp(old.bytes, voters.disk[0]->durable, DATA_OFFSET)) {
+        CHECK(quorum_rounds(&voters.bs, 1));
+    }
+    memcpy(old.bytes, voters.disk[0]->durable, DATA_OFFSET);
     heal(&voters);
     crash(&voters);
     restore(voters.disk[0], old);
@@ -2221,7 +2288,7 @@ TEST(sector_that_was_read_before_the_vm_ran_stays)
     disk_fail_some(voters.disk[0], QBR_CHILD_READ, 0, 1, EIO);
     CHECK(reads_news(&voters, 0));
     vm_is_running = true;
-    pass_seconds(&voters, 4);
+    pass_seconds(&voters, 7);
     heal(&voters);
     CHECK(reads_news(&voters, 0));
     finish(&voters);
@@ -2242,7 +2309,7 @@ TEST(session_that_can_not_begin_fails_the_request_and_begins_later)
     CHECK_INT(quorum_finish(rq), -EIO);
     CHECK_CONTAINS(warnings_keep(0), "may have had newer data");
     disk_restart(voters.disk[1]);
-    check_succeeds_within(&voters, start(&voters, Q_ZERO, 0), 4);
+    check_succeeds_within(&voters, start(&voters, Q_ZERO, 0), 7);
     heal(&voters);
     finish(&voters);
 }
@@ -2274,7 +2341,7 @@ TEST(vm_writes_nothing_if_data_has_changed_that_it_has_read_before_it_ran)
     corrupt_durably(voters.disk[0], DATA_OFFSET);
     corrupt_durably(voters.disk[1], DATA_OFFSET);
     rq = start(&voters, Q_ZERO, 0);
-    pass_seconds(&voters, 4);
+    pass_seconds(&voters, 7);
     CHECK_INT(quorum_finish(rq), -EIO);
     CHECK_CONTAINS(warnings_keep(0), "start this VM again");
     CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), -EIO);

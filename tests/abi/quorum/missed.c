@@ -188,6 +188,8 @@ TEST(child_that_was_repaired_has_missed_nothing)
 
     voters_open(&voters, 2, LENGTH, "vote-threshold=#1,rewrite-corrupted=?on");
     write_news(&voters, 0);
+    /* The write was a copy too. */
+    voters.disk[0]->repairs = 0;
     check_news(&voters);
     CHECK_INT(voters.disk[0]->repairs, 1);
     disk_lose(voters.disk[1]);

@@ -158,6 +158,11 @@ static int64_t call_query_scrub(struct scene *scene)
     return 0;
 }
 
+static int64_t call_wants_late_child(struct scene *scene)
+{
+    return qbr_quorum_wants_late_child(&scene->voters.bs);
+}
+
 REQUEST(co_resync, Q_RESYNC)
 REQUEST(co_probe, Q_PROBE)
 REQUEST(co_truncate, Q_TRUNCATE)
@@ -198,6 +203,7 @@ static const struct export known[] = {
     { "qbr_quorum_set_resync_speed", call_set_resync_speed, 0, true, POISONED },
     { "qbr_quorum_request_scrub", call_request_scrub, 0, true, POISONED },
     { "qbr_quorum_query_scrub", call_query_scrub, 0, true, POISONED },
+    { "qbr_quorum_wants_late_child", call_wants_late_child, 0, false, POISONED },
 };
 
 static unsigned calls(const struct scene *scene)

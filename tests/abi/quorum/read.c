@@ -279,7 +279,7 @@ TEST(quorum_read_without_memory_fails_and_the_next_one_works)
     memory_runs_out(true);
     CHECK_INT(quorum_read(&voters.bs, 0, qiov), -ENOMEM);
     CHECK_INT(quorum_read(&voters.bs, 0, qiov), -ENOMEM);
-    CHECK_INT(quorum_write(&voters.bs, 8192, qiov), 0);
+    CHECK_INT(quorum_write(&voters.bs, 8192, qiov), -ENOMEM);
     memory_runs_out(false);
     check_read(&voters.bs, 0, (const size_t[]) { BYTES, 0 });
     voters_close(&voters);

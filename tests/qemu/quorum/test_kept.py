@@ -154,7 +154,7 @@ def migration_fails_and_quit_ends_while_no_server_has_a_write(t):
             60,
             "the failure of the migration",
         )
-        check_equal(source.quit(), 0)
+        check_equal(source.quit(), 1)
         check("too few members work to flush the last writes, 4096 bytes" in source.output(), source.output())
 
 

@@ -29,8 +29,8 @@ def dead_hosts_are_reported_and_the_guest_continues_when_two_return(t):
             cut_power(network, hosts)
             guest.submit(WRITE, BLOCK, data=NEW)
             for name in "abc":
-                wait_for_message(qemu, f"(node '{name}') does not answer")
-            check_equal(set(states(qemu).values()), {"silent"})
+                wait_for_message(qemu, f"(node '{name}') has failed")
+            check(not guest.has_reply(0), "the guest doesn't wait")
             for host in hosts[:2]:
                 host.boot()
             began = time.monotonic()

@@ -10,7 +10,7 @@ from lib.qmp import Machine
 from lib.quorum import quorum_node
 from lib.virtio import Mix, QueueGuest, storm
 from .test_faults import FIFO, MIB, NEW, cluster, fill, guest_of, states
-from .test_members import HEADER, OLD, members, wait_until_in_sync
+from .test_members import HEADER, OLD, act, members, wait_until_in_sync
 
 QUICK = {"QBR_QUORUM_TIMEOUT": "1"}
 
@@ -102,11 +102,15 @@ def stopped_server_is_removed_without_a_yank_of_the_operator_and_resynced_when_i
 @test()
 def drain_in_an_iothread_does_not_wait_for_the_reconnect_delay_of_a_dead_member(t):
     with (
-        members(t, "abc", 2) as (_, a, b, c),
+        cluster(t, "abc", HEADER + 4 * MIB) as (_, a, b, c),
         QueueGuest(t.cell, t.work, 1, variables=QUICK) as vm,
     ):
-        vm.add(quorum_node([a.node(), b.node() | {"reconnect-delay": 600}, c.node()], 2))
-        disk, mix = vm.disk("q", queues=1), Mix(1, 32, kinds="w")
+        act(t, [a.node(), b.node(), c.node()], 2, "create", superblock_size=4 * MIB)
+        # Only a set that is never written may have that option.
+        vm.add(
+            quorum_node([a.node(), b.node() | {"reconnect-delay": 600}, c.node()], 2, **{"read-only": True})
+        )
+        disk, mix = vm.disk("q", queues=1), Mix(1, 32, kinds="r")
         storm({disk: mix}, 20)
         b.kill()
         storm({disk: mix}, 20)

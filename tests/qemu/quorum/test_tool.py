@@ -213,15 +213,15 @@ def export_does_not_overwrite_a_member_of_a_running_vm(t):
 
 
 @test()
-def format_above_a_remote_member_is_refused_and_an_open_warns_of_it(t):
+def format_above_a_remote_member_is_refused(t):
     create(t, "qcow2:old")
-    with Server(t, "a", 4 * SIZE, content(t, "old")) as a, Daemon(t.cell, t.work) as daemon:
+    with Server(t, "a", 4 * SIZE, content(t, "old")) as a:
         member = {"driver": "qcow2", "file": a.node()}
         for name in (f"qcow2:{a.uri()}", "json:" + json.dumps(member)):
             refused(t, "format above a remote server", "create", "--force", "--size", "1M", name)
             refused(t, "format above a remote server", "add", "--force", "--new", name, "qcow2:old")
-        daemon.add(quorum_node([member], 1))
-        check_equal(daemon.output().count("format above a remote server"), 1)
+        # The way out for such a set.
+        tool(t, "export", "--to", "plain", f"qcow2:{a.uri()}")
 
 
 @test()

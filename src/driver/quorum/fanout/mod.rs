@@ -34,6 +34,8 @@ use crate::range::ByteRange;
 pub(crate) struct Fanout {
     settings: Settings,
     pool: Pool<ChildOperations>,
+    /// Writes have their own buffers, as a read that has buffers may wait for a write.
+    copies: Pool<ChildOperations>,
     repairs: Repairs,
     watch: Watch,
     mirror: Mirror,
@@ -45,7 +47,7 @@ impl Fanout {
         if mirror.options().rewrite_corrupted {
             repairs.start_tracking();
         }
-        Self { settings, pool: Pool::new(), repairs, watch: Watch::default(), mirror }
+        Self { settings, pool: Pool::new(), copies: Pool::new(), repairs, watch: Watch::default(), mirror }
     }
 
     #[inline]
@@ -76,10 +78,30 @@ impl Fanout {
         rq: &Request,
         bytes: usize,
     ) -> Result<PoolGuard<'_, ChildOperations>, Errno> {
+        self.acquire(&self.pool, rq, bytes).await
+    }
+
+    /// Like [`Fanout::buffers`], for the copy of a guest's write.
+    #[inline]
+    pub(crate) async fn buffers_for_write(
+        &self,
+        rq: &Request,
+        bytes: usize,
+    ) -> Result<PoolGuard<'_, ChildOperations>, Errno> {
+        self.acquire(&self.copies, rq, bytes).await
+    }
+
+    #[inline]
+    async fn acquire<'a>(
+        &self,
+        pool: &'a Pool<ChildOperations>,
+        rq: &Request,
+        bytes: usize,
+    ) -> Result<PoolGuard<'a, ChildOperations>, Errno> {
         let count = self.mirror.replicas().len();
-        match self.pool.try_acquire(count, bytes)? {
+        match pool.try_acquire(count, bytes)? {
             Some(operations) => Ok(operations),
-            None => self.pool.acquire(rq, count, bytes).await,
+            None => pool.acquire(rq, count, bytes).await,
         }
     }
 

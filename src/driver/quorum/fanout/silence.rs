@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::watch::{TICK, TICKS_PER_SECOND};
 use crate::driver::quorum::ledger::{ChildId, Event, Health};
-use crate::driver::quorum::mirror::{Delay, Mirror, Replica};
+use crate::driver::quorum::mirror::{Delay, Mirror, Replica, SEND_TIMEOUT};
 use crate::errno::Errno;
 use crate::host::graph::{QuorumEvent, Running};
 
@@ -124,7 +124,7 @@ impl<'a> Silence<'a> {
         }
         for (_, replica) in pending.iter().filter(|(_, replica)| !replica.works() && !replica.is_slow()) {
             // An identification has a new connection, which lacks the keepalive.
-            replica.child.set_socket_options();
+            replica.child.set_socket_options(SEND_TIMEOUT);
         }
         self.delays = pending.iter().map(|(_, replica)| replica.delay(waited >= timeout)).collect();
     }

@@ -54,7 +54,9 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening<'_>
     // No round of the resync may use what an inactive node has read.
     metadata.mirror().set_loaded(false);
     mirror.decide(Kind::Set);
-    let session = u64::try_from(random()? >> 64).unwrap_or_default();
+    let number = u64::try_from(random()? >> 64).unwrap_or_default();
+    let session =
+        metadata.fanout().settings().owner.map_or(number, |owner| u64::from(owner) << 32 | number >> 32);
     let has_observed = matches!(opening, Opening::AfterReads(_));
     let bad_labels = match opening {
         Opening::Action(Action::Examine) => return examine(metadata, rq).await,
@@ -67,7 +69,7 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening<'_>
             let assembly = Assembly::choose(&winner, &candidates(&headers), session);
             load(metadata, &assembly.map_err(|refusal| refused(mirror, &refusal, &headers))?, session, began)
         }
-        Opening::Fresh | Opening::BeforeVm(_) | Opening::AfterReads(_) => {
+        Opening::Fresh | Opening::BeforeVm(_) | Opening::AfterReads(_) | Opening::Action(Action::Adopt) => {
             let (assembly, began) = take_over(metadata, rq, session, opening).await?;
             let lacking =
                 |replica: &Replica| (replica.id, mirror.ledger().lacking(replica.id, ByteRange::ALL));
@@ -110,6 +112,11 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening<'_>
     Ok(())
 }
 
+/// The owner of a session, if the session has one. Otherwise the number is random.
+fn owner(session: u64) -> u32 {
+    u32::try_from(session >> 32).unwrap_or_default()
+}
+
 /// Makes all further requests fail.
 fn give_up(mirror: &Mirror, reason: &str) -> Error {
     mirror.supersede();
@@ -139,6 +146,15 @@ async fn take_over(
         return Err(give_up(
             mirror,
             "another process has opened the set since this VM was started; stop this VM",
+        ));
+    }
+    let is_of_another =
+        metadata.fanout().settings().owner.is_some_and(|own| own != owner(assembly.last_session()));
+    if is_of_another && !matches!(opening, Opening::Action(Action::Adopt)) {
+        return Err(Error::Assembly(
+            "another host or program has opened the set since this daemon had it; if the set is to run here \
+             again, run 'qemu-block-rs quorum serve NAME'"
+                .to_owned(),
         ));
     }
     // Files and devices have locks.
@@ -372,6 +388,7 @@ fn describe(candidate: &Result<Candidate, Errno>) -> Value {
         "chunk-size": record.chunk, "vote-threshold": record.threshold, "closed": record.is_closed,
         "intent-bytes": record.intent.bytes_within(ByteRange::ALL),
         "missed-bytes": record.missed.bytes_within(ByteRange::ALL),
+        "owner": owner(record.written.session),
         "members": members.collect::<Vec<_>>(),
     })
 }

@@ -13,7 +13,7 @@ use super::lease::Lease;
 use super::plain::Plain;
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Ranges, Stamp};
-use crate::driver::quorum::mirror::{Mirror, Replica};
+use crate::driver::quorum::mirror::{Mirror, Replica, SEND_TIMEOUT};
 use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
 use crate::driver::quorum::superblock::{
     Candidate, DATA_OFFSET, Damage, Foreign, Header, Membership, Standing, Uuid,
@@ -323,8 +323,8 @@ impl Metadata {
         Ok(self.mirror().end_write(write.range, began, &self.fanout.failed_children(&operations)))
     }
 
-    /// Whether a request that has failed is worth another attempt. While a member is silent the request
-    /// doesn't fail: it waits until that member answers, or enough other members work.
+    /// Whether a request that has failed is worth another attempt. While a member is silent or cut off
+    /// the request doesn't fail: it waits until that member answers, or enough other members work.
     #[cold]
     pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp, retries: &mut Retries) -> bool {
         let mirror = self.mirror();
@@ -334,7 +334,10 @@ impl Metadata {
                 return false;
             }
             // Look at the members first: one may answer at any time.
-            let is_hopeful = mirror.replicas().iter().any(Replica::is_silent) || has_answered();
+            let is_awaited = |replica: &Replica| {
+                replica.is_silent() || replica.link.is_cut(clock::since_boot(), mirror.node().is_quiesced())
+            };
+            let is_hopeful = mirror.replicas().iter().any(is_awaited) || has_answered();
             if !is_hopeful || self.fanout.wait(rq, RETRY, has_answered).await.is_err() {
                 return false;
             }
@@ -468,7 +471,10 @@ impl Metadata {
             *since = Some(since.saturating_add(elapsed)).filter(|since| *since < SWEEP).unwrap_or_default();
             since.is_zero() && !elapsed.is_zero()
         };
-        let sweeps = is_due && self.ask(Membership::can_clear) == Some(true);
+        // Only a newer record shows that a copy of a member is old, so a guest that keeps writing to marked
+        // chunks gets one too.
+        let sweeps =
+            is_due && self.ask(|set, ledger| set.was_written() || set.can_clear(ledger)) == Some(true);
         if sweeps || (is_due && !self.kept.is_empty()) || self.ask(is_outdated) == Some(true) {
             let _flushed = self.flush(rq, None).await;
             self.with_set(|set| sweeps.then(|| set.review()));
@@ -482,8 +488,9 @@ impl Metadata {
 
     /// Reads the claim of a member that works, which shows a failure of the member, or another session.
     pub(crate) async fn heartbeat(&self, rq: &Request, replica: &Replica) {
-        let began = clock::coarse();
-        match header::heartbeat(rq, &self.fanout, replica.id).await {
+        let began = clock::since_boot();
+        match header::heartbeat(rq, &self.fanout, replica.id).await.inspect(|_| replica.link.answered(began))
+        {
             Some(claim) if Some(claim) == self.with_set(|set| set.session()) => self.lease.renew(began),
             Some(_) => self.confirm(rq).await,
             None => {}
@@ -507,7 +514,7 @@ impl Metadata {
         if session.is_none() || !mirror.is_ready() || !mirror.may_write() {
             return;
         }
-        let began = clock::coarse();
+        let began = clock::since_boot();
         let claims = header::read_claims(rq, &self.fanout).await.unwrap_or_default();
         let (own, others): (Vec<_>, Vec<_>) =
             claims.into_iter().partition(|(_, (_, claim))| Some(*claim) == session);
@@ -550,7 +557,7 @@ impl Metadata {
         if has_bad_label {
             header::rewrite_label(rq, &self.fanout, child, label).await?;
         }
-        let began = clock::coarse();
+        let began = clock::since_boot();
         header::write_claim(rq, &self.fanout, child, label, session).await?;
         self.state.lock().claimed.insert(label.member);
         self.lease.renew(began);
@@ -698,7 +705,10 @@ impl Metadata {
         if finding == Finding::Member {
             // Otherwise a write of this session could reach the member in a later session, and overwrite
             // newer data.
-            replica.child.set_socket_options();
+            let has_timeout = replica.child.set_socket_options(SEND_TIMEOUT);
+            replica.link.connected(has_timeout, clock::since_boot());
+        } else if finding != Finding::Nothing {
+            replica.link.connected(false, clock::since_boot());
         }
         let old = mirror.note(replica.id, Change::Found(finding, began));
         let Finding::Flaw(flaw) = finding else { return };

@@ -8,6 +8,7 @@
 //! atomics that let reads avoid the mutex, and wakes the resync.
 
 mod children;
+mod link;
 mod replica;
 mod vacancies;
 
@@ -19,6 +20,7 @@ use std::time::Duration;
 use vacancies::Vacancies;
 
 pub use children::{Children, Removed};
+pub(crate) use link::SEND_TIMEOUT;
 pub(crate) use replica::{Delay, Replica, new_id};
 pub(crate) use vacancies::Vacancy;
 
@@ -28,10 +30,10 @@ use super::roster::{Change, Finding, Flaw, Kind, Role, Roster};
 use super::superblock::{DATA_OFFSET, Foreign};
 use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
-use crate::host::Mutex;
 use crate::host::graph::{Child, FailedOp, Failure, Failures, GraphLocked, ImageId, QuorumNode};
-use crate::host::qemu::Bs;
+use crate::host::qemu::{self, Bs};
 use crate::host::stats::Stats;
+use crate::host::{Mutex, clock};
 use crate::range::ByteRange;
 
 /// The time from a change to the round of the resync that it starts. It also limits the rate of messages
@@ -616,6 +618,7 @@ impl Mirror {
             return None;
         }
         replica.note_error(errno);
+        replica.link.failed(clock::since_boot());
         if op == FailedOp::Read && range.offset() >= self.data_offset() {
             replica.note_unreadable(range.shift(self.data_offset().saturating_neg()));
         }
@@ -642,6 +645,8 @@ impl Mirror {
         let Losses { ranges, children } = state.ledger.take_losses();
         if let Some(offset) = ranges.first_offset().filter(|_| !state.has_warned) {
             state.has_warned = true;
+            // qemu-img and a VM that ends ignore the result of their last flush.
+            qemu::fail_exit_status();
             self.stats.warning(&format!(
                 "quorum node '{}': the last writes to {} bytes from offset {offset} on may be lost, as each \
                  child that had them has failed; if a server has crashed, scrub the children, and \

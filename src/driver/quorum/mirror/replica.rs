@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use super::link::Link;
 use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges};
 use crate::driver::quorum::roster::{Role, Roster};
 use crate::errno::Errno;
@@ -44,6 +45,7 @@ pub(crate) struct Replica {
     pub(crate) row: usize,
     /// The file name of the child's image when it was attached.
     pub(super) key: String,
+    pub(crate) link: Link,
     /// Copies of the answers of the ledger and the roster; see [`Replica::publish`].
     refusal: AtomicI32,
     works: AtomicBool,
@@ -99,6 +101,7 @@ impl Replica {
             name: child.name(),
             row,
             key: child.filename(),
+            link: Link::default(),
             refusal: AtomicI32::new(0),
             works: AtomicBool::new(true),
             is_silent: AtomicBool::new(false),

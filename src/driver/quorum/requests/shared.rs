@@ -14,8 +14,8 @@ use crate::host::graph::QuorumEvent;
 /// Carries out the requests to a node.
 #[derive(Debug)]
 pub(crate) struct Requests {
-    /// Each change of the guest shares its range. A read whose children differ takes its range alone, as a
-    /// write in flight would explain the difference.
+    /// Each change of the guest takes its range, and shares it on plain children. A read whose children
+    /// differ takes its range alone, as a write in flight would explain the difference.
     pub(super) changes: RangeLock,
     pub(super) metadata: Metadata,
 }

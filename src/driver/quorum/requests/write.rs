@@ -15,6 +15,7 @@ use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::Writing;
 use crate::driver::quorum::ledger::Stamp;
 use crate::driver::quorum::metadata::{self, Content, FlushFailure, Intent, Retries};
+use crate::driver::quorum::options::ReadPattern;
 use crate::driver::quorum::roster::Kind;
 use crate::driver::quorum::superblock::LABEL_MAGIC;
 use crate::errno::Errno;
@@ -174,7 +175,12 @@ impl Requests {
         source: Option<(&GuestIov<'_>, usize)>,
     ) -> Result<Change<'_>, Error> {
         // Before the room: a read that has the range may wait for all writes with room.
-        let shared = self.changes.lock_shared(rq, range.offsets()).await?;
+        let guard = if self.mirror().has_superblocks() {
+            // Members could apply overlapping writes in different orders.
+            self.changes.lock(rq, range.offsets()).await?
+        } else {
+            self.changes.lock_shared(rq, range.offsets()).await?
+        };
         let (kept, mut room) = (self.metadata.kept(), None);
         while self.mirror().has_superblocks() {
             room = kept.take_room(rq, range, source).await?;
@@ -187,7 +193,7 @@ impl Requests {
         }
         let intent = self.mark(rq, range).await?;
         let writing = self.fanout().repairs().exclude(rq, range).await?;
-        Ok(Change { _writing: writing, _intent: intent, room, _range: shared })
+        Ok(Change { _writing: writing, _intent: intent, room, _range: guard })
     }
 
     /// Applies one change to all children. `source` is that of [`Requests::begin_change`].
@@ -206,12 +212,17 @@ impl Requests {
         };
         // The guest may change its memory at any time, so only a copy can be checked.
         let is_checked = range.offset() == 0 && matches!(self.mirror().kind(), Kind::Plain | Kind::Undecided);
+        // DIVERGES: children whose reads are compared get one copy of a write; the C driver gives each the
+        // guest's memory, and a page that changes meanwhile makes them differ.
+        // Test: `children_that_vote_get_the_same_bytes_of_a_page_that_changes`.
+        let is_compared =
+            self.mirror().options().pattern == ReadPattern::Quorum && self.mirror().replicas().len() > 1;
         let bounced = match op {
-            Op::Write(iov, flags) if is_checked => Some((iov, flags)),
+            Op::Write(iov, flags) if is_checked || is_compared => Some((iov, flags)),
             _ => None,
         };
         let mut operations = match bounced {
-            Some(_) => self.fanout().buffers(rq, range.len()).await?,
+            Some(_) => self.fanout().buffers_for_write(rq, range.len()).await?,
             None => self.fanout().slots()?,
         };
         let op = bounced.map_or(op, |(_, flags)| Op::Copy { from: 0, flags });
@@ -220,7 +231,7 @@ impl Requests {
             operations.fill(0, iov)?;
             // DIVERGES: a write that would make plain children look like members fails; the C driver knows no
             // superblocks. Test: `guest_can_not_write_a_label_to_plain_children`.
-            if operations.bytes(0, 0, range.len())?.starts_with(LABEL_MAGIC) {
+            if is_checked && operations.bytes(0, 0, range.len())?.starts_with(LABEL_MAGIC) {
                 return Err(Errno::EPERM);
             }
             Ok(())

@@ -230,6 +230,11 @@ impl Assembly {
         self.record.is_closed
     }
 
+    /// The session that has written the newest record.
+    pub(crate) fn last_session(&self) -> u64 {
+        self.record.written.session
+    }
+
     /// The headers of the children that are members.
     pub(crate) fn headers(&self) -> impl Iterator<Item = (ChildId, &Header)> {
         let members = self.children.iter().filter(|(_, standing)| !matches!(standing, Standing::Foreign(_)));

@@ -316,6 +316,11 @@ impl Membership {
         !self.record.intent.is_empty()
     }
 
+    /// Whether a write has ended since the last [`Membership::forget_writes`].
+    pub(crate) fn was_written(&self) -> bool {
+        !self.touched.is_empty()
+    }
+
     /// Whether a flush and a [`Membership::review`] would clear marks: those of idle chunks, or of chunks
     /// that the resync has copied.
     pub(crate) fn can_clear(&self, ledger: &Ledger) -> bool {
