@@ -22,5 +22,5 @@ qemu-system-x86_64 -enable-kvm -cpu qemu64,kvmclock=on -m 512 -smp 1 -qmp stdio 
    -object iothread,id=iothread1 \
    -object colo-compare,id=comp0,primary_in=compare0-0,secondary_in=compare1,\
 outdev=compare_out0,iothread=iothread1 \
-   -drive if=ide,id=colo-disk0,driver=quorum,read-pattern=fifo,vote-threshold=1,\
+   -drive if=ide,id=colo-disk0,node-name=quorum0,driver=quorum,read-pattern=fifo,vote-threshold=1,\
 children.0.file.filename="$imagefolder"/primary.qcow2,children.0.driver=qcow2 -S

@@ -13,6 +13,9 @@
 # With "rbd=1" on the kernel's command line it maps an image instead, which the first line of its first disk
 # names in the form of /sys/bus/rbd/add. It copies the image to its second disk, and says "guest: the image is
 # copied". It needs QEMU's user network.
+#
+# With "address=ADDRESS/BITS" it serves port 7000 instead. For a line with a number it writes a file, flushes
+# it, and answers the number. For "list" it reads its disk again, and answers the numbers of its files.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -39,7 +42,7 @@ while read -r module; do insmod "/modules/$module"; done < /modules/order
 until [ -b /dev/vda ]; do sleep 0.1; done
 if [ -n "$rbd" ]; then
     mount -t sysfs sys /sys
-    while read -r module; do insmod "/modules/$module"; done < /modules/rbd-order
+    cat /modules/net-order /modules/rbd-order | while read -r module; do insmod "/modules/$module"; done
     # The cluster is on the host's loopback. The guest's own stays down.
     echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
     ip address add 10.0.2.15/24 dev eth0
@@ -50,7 +53,24 @@ if [ -n "$rbd" ]; then
     poweroff -f
 fi
 mount -t ext4 /dev/vda /disk || echo "guest: the disk can't be mounted"
+if [ -n "$address" ]; then
+    while read -r module; do insmod "/modules/$module"; done < /modules/net-order
+    ip address add "$address" dev eth0
+    ip link set eth0 up
+    cd /disk && mkdir -p numbers && exec nc -ll -p 7000 -e /serve
+fi
 exec switch_root /disk /init
+END
+cat > "$folder/serve" << 'END'
+#!/bin/busybox sh
+while read -r line; do
+    if [ "$line" = list ]; then
+        echo 3 > /proc/sys/vm/drop_caches
+        sha256sum -c sums > /dev/null && echo $(cat numbers/*) || echo damaged
+    else
+        echo "$line" > "numbers/$line" && sync && echo "$line"
+    fi
+done
 END
 cat > "$folder/disk-init" << 'END'
 #!/bin/busybox sh
@@ -86,7 +106,7 @@ run_logged "guest-$suite" "${ONLINE[@]}" "$QBR_TOP/scripts/servers/in-root" "$su
     depmod -b kernel "$release"
     mkdir -p initrd/{bin,dev,disk,modules,proc,sys}
     cp /bin/busybox initrd/bin/
-    cp init initrd/
+    cp init serve initrd/
     # add_modules LIST NAME...
     add_modules() {
         for wanted in "${@:2}"; do
@@ -102,8 +122,9 @@ run_logged "guest-$suite" "${ONLINE[@]}" "$QBR_TOP/scripts/servers/in-root" "$su
         touch "initrd/modules/$1"
     }
     add_modules order virtio_pci virtio_blk ext4 crc32c_generic
-    add_modules rbd-order virtio_net cbc rbd
-    chmod 755 initrd/init disk-init
+    add_modules net-order virtio_net
+    add_modules rbd-order cbc rbd
+    chmod 755 initrd/init initrd/serve disk-init
     (cd initrd && find . | busybox cpio -o -H newc | gzip -1 > ../initrd.gz)
     mkdir -p disk/{bin,dev,proc,files}
     cp /bin/busybox disk/bin/
@@ -113,7 +134,7 @@ run_logged "guest-$suite" "${ONLINE[@]}" "$QBR_TOP/scripts/servers/in-root" "$su
     (cd disk && sha256sum files/* > sums)
     truncate -s 64M disk.raw
     mke2fs -q -t ext4 -d disk disk.raw
-    rm -rf kernel initrd disk init disk-init
+    rm -rf kernel initrd disk init serve disk-init
     mv initrd.gz initrd
 ' || die "the guest could not be made"
 touch "$folder/.complete"

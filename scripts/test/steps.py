@@ -354,6 +354,16 @@ def cells(host):
     options = "--cell debian13-forky --jobs 1 --sides ours --effort repeat --seed 937094361 --only 1 2 2f"
     command, needs = f"python3 tests/differential/run.py rbd {options}", ("build@debian13-forky",)
     yield Step("differential-eio@debian13-forky", ALL, 0.3, command, needs, drivers=("rbd",))
+    # Whole COLO, with a Linux guest.
+    yield qemu_tests(
+        "replication-colo",
+        ALL,
+        2,
+        "debian13-backports",
+        "replication",
+        "trixie-backports",
+        "--topic replication/colo",
+    )
     # What needs an emulator that is built here.
     yield qemu_tests("rbd-own", ALL, 0.5, "qemu-10.0", "rbd", host, "--own")
     # It counts at the OSD, so it has a cluster of its own.

@@ -3,29 +3,12 @@
 image."""
 
 import hashlib
-import os
 import subprocess
 
-from lib.cell import TOP
-from lib.harness import Skip, check, test, wait_for
+from lib.harness import check, test, wait_for
+from lib.linux import guest_files
 from lib.model import compare
 from lib.rbd import MIB, POOL, exported, fill, plain, some_bytes, spec, url
-
-
-def guest_files(t):
-    """Kernel, initrd and disk of a small guest."""
-    t.needs_native_qemu("the guest would be emulated twice")
-    if t.cell.suite is None:
-        raise Skip("the guest is booted in the distribution's QEMU")
-    done = subprocess.run(
-        [os.path.join(TOP, "scripts", "test", "guest.sh"), t.cell.suite],
-        capture_output=True,
-        text=True,
-        timeout=600,
-        check=False,
-    )
-    check(done.returncode == 0, done.stderr[-1500:])
-    return done.stdout.strip()
 
 
 class Boot:

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The set-up of QEMU's documents for COLO, command for command, as examples/colo has it."""
 
+import functools
 import json
 import os
 import re
@@ -32,6 +33,7 @@ def documented():
     blocks = {
         "server": manual.example("colo/server.json"),
         "connect": manual.example("colo/connect.json"),
+        "start": manual.example("colo/start.json"),
         "primary alone": manual.example("colo/primary-alone.json"),
         "secondary alone": manual.example("colo/secondary-alone.json"),
         "copy": manual.example("colo/copy.json"),
@@ -70,6 +72,8 @@ class Page:
                 "execute": "x-blockdev-change",
                 "arguments": {"parent": "colo-disk0", "node": "replication0"},
             }
+            # A replication node takes no writes before its start, so the quorum can't copy the disk.
+            self.commands["connect"] = self.commands["connect"][::2]
             for commands in self.commands.values():
                 for at, command in enumerate(commands):
                     if command["execute"] == "blockdev-add":
@@ -129,7 +133,8 @@ class Page:
         )
 
     def say(self, machine, name, part=slice(None), colo=True):
-        """Give a monitor a set of commands, or part of it."""
+        """Give a monitor a set of commands, or part of it. The query of the children is repeated until the
+        disk is copied."""
         for command in self.commands[name][part]:
             if not colo and command["execute"] in COLO:
                 continue
@@ -140,6 +145,12 @@ class Page:
             if "capabilities" in arguments and self.cell.version < (11, 0):
                 arguments["capabilities"].remove({"capability": "return-path", "state": True})
             machine.raw(command["execute"], arguments)
+            if command["execute"] == "qom-get":
+                wait_for(functools.partial(is_copied, machine, arguments), 120, "the copy of the disk")
+
+
+def is_copied(machine, query):
+    return [child["state"] for child in machine.raw("qom-get", query)] == ["assumed-equal"] * 2
 
 
 def node_of(machine):
@@ -216,6 +227,7 @@ def start_colo(page, secondary_folder, primary_folder):
         try:
             page.say(secondary, "server")
             page.say(primary, "connect")
+            page.say(primary, "start")
             wait_for_colo(primary, secondary)
             follow(primary, secondary, "11")
             return primary, secondary
@@ -328,6 +340,20 @@ def documented_commands_work_on_both_sides(t, has_replication_node=False):
                 page.say(primary, "go on alone")
                 check(holds(primary, "11", "0"), "the data is not there")
                 check(primary.quit() == 0, primary.output())
+
+
+@test(core=True)
+def documented_commands_give_a_secondary_with_another_disk_the_primarys_data(t):
+    page = Page(t)
+    folders = page.folder(), page.folder()
+    for folder, command in zip(folders, ("write -P 0x11 0 64k", "write -P 0x22 0 128k")):
+        t.io(os.path.join(folder, "primary.qcow2"), command, options=("-f", "qcow2"))
+    with page.secondary(folders[1], False) as secondary, page.primary(folders[0], False) as primary:
+        page.say(secondary, "server", colo=False)
+        page.say(primary, "connect", colo=False)
+        page.say(secondary, "begin", slice(1))
+        primary.command("xen-set-replication", enable=True, primary=True)
+        check(holds(secondary, "11", "0") and holds(secondary, "00", "64k"), "the secondary has its old data")
 
 
 @test(core=True)
