@@ -26,6 +26,14 @@ groups:
         annotations:
           summary: "A child of the quorum {{ $labels.node }} of {{ $labels.vm }} is missing or not in sync"
           description: "On {{ $labels.instance }}, run: qemu-block-rs disk {{ or $labels.pid $labels.vm }}/{{ $labels.node }}"
+      - alert: QemuQuorumNotServed
+        expr: qemu_block_rs_quorum_served == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The set {{ $labels.set }} is not served, so its VM is paused or can't start"
+          description: "On {{ $labels.instance }}, run: journalctl -u qemu-block-rs-quorum@{{ $labels.set }}"
       - alert: QemuDriverOutdated
         expr: qemu_block_rs_process_driver_info{provider="qemu-block-rs", state="warning"}
         for: 1d

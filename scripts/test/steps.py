@@ -301,6 +301,7 @@ def packages():
     deb = f'QBR_ARCHIVE="{archive}" scripts/deb.sh --tree trixie'
     yield Step("deb-trixie", SETUP, 1, deb, ("build@debian13",))
     yield Step("fleet", ALL, 1, "python3 tests/packages/fleet.py", ("deb-trixie",), drivers=("quorum", "rbd"))
+    yield Step("mirror", ALL, 1, "python3 tests/packages/mirror.py", ("deb-trixie",), drivers=("quorum",))
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("domains", ALL, 1, "python3 tests/packages/domains.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("install", ALL, 1, "python3 tests/packages/install.py", ("deb-trixie",), drivers=("rbd",))

@@ -12,6 +12,8 @@ tests:
       - { series: 'qemu_block_rs_disk_failing{vm="one error"}', values: 1 0x1500 }
       - { series: 'qemu_block_rs_quorum_degraded{vm="degraded"}', values: 1x1500 }
       - { series: 'qemu_block_rs_quorum_degraded{vm="healthy"}', values: 0x1500 }
+      - { series: 'qemu_block_rs_quorum_served{vm="down",set="a"}', values: 0x1500 }
+      - { series: 'qemu_block_rs_quorum_served{vm="restarted",set="b"}', values: 0 1x1500 }
       - { series: 'qemu_block_rs_process_driver_info{vm="old",provider="qemu-block-rs",state="warning"}', values: 1x1500 }
       - { series: 'qemu_block_rs_process_driver_info{vm="new",provider="qemu-block-rs",state="ok"}', values: 1x1500 }
       - { series: 'qemu_block_rs_process_driver_info{vm="stock",provider="qemu",state="warning"}', values: 1x1500 }
@@ -42,6 +44,7 @@ tests:
           - { labels: '{alertname="QemuDiskStalled",vm="stalled"}', value: 1 }
           - { labels: '{alertname="QemuDiskFailing",vm="failing"}', value: 1 }
           - { labels: '{alertname="QemuQuorumDegraded",vm="degraded"}', value: 1 }
+          - { labels: '{alertname="QemuQuorumNotServed",vm="down"}', value: 1 }
           - { labels: '{alertname="QemuDriverOutdated",vm="old"}', value: 1 }
           - { labels: '{alertname="QemuDriverNotReplaced",vm="stock"}', value: 1 }
           - { labels: '{alertname="QemuDriverRebuildFailed",vm="failed"}', value: 1 }

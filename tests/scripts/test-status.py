@@ -7,6 +7,7 @@ Hostile processes are real ones, to which that /proc has a link.
 """
 
 import contextlib
+import glob
 import json
 import os
 import resource
@@ -49,6 +50,7 @@ class Bench:
                 f"qemu_block_rs/{module}.py"
                 for module in ("command", "demand", "status", "installation", "privileges", "processes")
             ),
+            *glob.glob("qemu_block_rs/monitor/*.py", root_dir=os.path.join(TOP, "tools")),
         ):
             with open(os.path.join(TOP, "tools", name), encoding="utf-8") as file:
                 text = file.read()

@@ -15,7 +15,7 @@ MODULES = {
     "top": "monitor.command",
     "disk": "monitor.command",
     "metrics": "monitor.command",
-    "quorum": "quorum",
+    "quorum": "quorum.command",
     "rebuild": "rebuild",
     "notice": "notice",
     "select-after-update": "updates",

@@ -57,6 +57,8 @@ def of_domain(domain: ElementTree.Element) -> Iterator[str]:
 def drivers_in_use(wanted: list[str], running: Iterable[processes.Process]) -> set[str]:
     """The drivers that a VM of this host asks for at its next start. `wanted`: the setting DRIVERS."""
     found = set(wanted).intersection(switchable())
+    if machine.enabled_sets():
+        found.add("quorum")
     for process in running:
         found.update(of_process(process))
     for path in glob.glob(f"{DOMAINS}/*.xml"):

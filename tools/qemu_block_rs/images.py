@@ -3,6 +3,7 @@
 images."""
 
 import contextlib
+import copy
 import json
 import os
 import re
@@ -157,6 +158,24 @@ class Image:
     def __str__(self) -> str:
         return self.name
 
+    def address(self) -> str:
+        """A short name for the operator. An NBD export, a file or a device has the same one however it was
+        given."""
+        options = dict(flattened(self.options))
+        prefix = "file." if options.get("driver") == "raw" else ""
+        own = {key.removeprefix(prefix): value for key, value in options.items() if key.startswith(prefix)}
+        if self.filename:
+            return self.filename if self.format == "raw" else self.name
+        if own.get("driver") == "nbd" and (host := own.get("server.host")):
+            port = own.get("server.port", "10809")
+            server = (f"[{host}]" if ":" in host else host) + ("" if port == "10809" else f":{port}")
+            return f"nbd://{server}/{urllib.parse.quote(own.get('export', ''))}"
+        return (
+            own["filename"]
+            if own.get("driver") in ("file", "host_device") and "filename" in own
+            else self.name
+        )
+
     def is_local(self) -> bool:
         """Whether the image is a file or a device, which QEMU locks."""
         return not self.name.startswith("json:") and not re.match(r"[^/]*:", self.filename)
@@ -263,6 +282,12 @@ class Qemu:
     def __init__(self, objects: Iterable[str] = (), **variables: str) -> None:
         self._variables = variables
         self._objects = [word for text in objects for word in ("--object", text)]
+
+    def with_variables(self, **variables: str) -> "Qemu":
+        """The same, with more variables."""
+        other = copy.copy(self)
+        other._variables = {**self._variables, **variables}
+        return other
 
     def start(self, command: str, *arguments: str, **popen: Any) -> subprocess.Popen[str]:
         """Starts a program, which gets SIGTERM if this process dies. `command` includes the subcommand of

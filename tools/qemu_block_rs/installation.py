@@ -26,6 +26,13 @@ SETTING_NAMES = ("DRIVERS", "SCRATCH_IMAGES", "MIRROR", "SECURITY_MIRROR")
 RUN = "/run/qemu-block-rs"
 LAST_REBUILD = f"{RUN}/rebuild.json"
 LAST_GLUSTER_REBUILD = f"{RUN}/rebuild-gluster.json"
+# The served sets of the quorum. Each has a file NAME.conf, a unit, and a directory with its sockets, in which
+# a file appears when the daemon has opened the set.
+SETS = "/etc/qemu-block-rs/quorum"
+SET_UNIT = "qemu-block-rs-quorum@{}.service"
+SET_SOCKETS = "/run/qemu-block-rs-quorum"
+SET_READY = "ready"
+ENABLED_UNITS = "/etc/systemd/system/multi-user.target.wants"
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
 # The drivers that QEMU loads as modules, so that the setting DRIVERS can replace them.
 SWITCHED = ("gluster", "rbd")
@@ -194,3 +201,17 @@ def last_rebuild(path: str) -> dict[str, Any]:
         return dict(json.loads(read(path) or "{}"))
     except ValueError:
         return {}
+
+
+def set_names() -> list[str]:
+    """The sets that have a definition."""
+    return sorted(name.removesuffix(".conf") for name in glob.glob("*.conf", root_dir=SETS))
+
+
+def enabled_sets() -> list[str]:
+    """The sets whose units start at each boot."""
+    return [name for name in set_names() if os.path.lexists(f"{ENABLED_UNITS}/{SET_UNIT.format(name)}")]
+
+
+def is_served(name: str) -> bool:
+    return os.path.exists(f"{SET_SOCKETS}/{name}/{SET_READY}")

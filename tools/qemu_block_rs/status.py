@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from . import demand, processes
 from . import installation as machine
+from .monitor import survey
 
 HELP = """usage: qemu-block-rs status [--json]
 
@@ -290,6 +291,25 @@ def driver_entry(driver: str, host: Host) -> Entry:
     return {**selected._asdict(), "missing": is_missing and selected.provider != US}
 
 
+def set_problems(served: dict[str, bool], running: list[processes.Process]) -> list[Entry]:
+    """`served`: whether each enabled set is served."""
+    problems = [
+        {"state": CRITICAL, "reason": f"the set {name} is not served; see `journalctl -u {unit}`"}
+        for name, unit in zip(served, map(machine.SET_UNIT.format, served))
+        if not served[name]
+    ]
+    if pids := [process.pid for process in running if "quorum" in (process.modules or ())]:
+        names = survey.evaluate(
+            lambda found: [disk.name for disk in found.disks if disk.degraded and not disk.closed],
+            survey.collect(False, pids),
+        )
+        problems += [
+            {"state": WARNING, "reason": f"the quorum {name} is degraded; see `qemu-block-rs quorum status`"}
+            for name in names
+        ]
+    return problems
+
+
 def report() -> Entry:
     settings, wrong = read_settings()
     # With a wrong value, `select` changes nothing.
@@ -312,6 +332,8 @@ def report() -> Entry:
         advice = "reinstall qemu-block-extra" if qemu else "only Debian's qemu-block-extra can be switched"
         problems.append({"state": state, "reason": f"{machine.QEMU_MODULES} has no rbd module; {advice}"})
     problems += [{"state": UNKNOWN, "reason": reason} for reason in unfinished]
+    served = {name: machine.is_served(name) for name in machine.enabled_sets()}
+    problems += set_problems(served, found)
     module = machine.module_for(host.stamp, "gluster")
     if drivers and drivers["gluster"]["provider"] == US:
         module = drivers["gluster"]["module"]
@@ -327,6 +349,7 @@ def report() -> Entry:
         "problems": problems,
         "drivers": drivers,
         "running": running,
+        "served": served,
         "gluster_fix": machine.has_part(machine.TRANSLATOR, module) if uses_gluster else None,
         "gluster_hooks_missing": machine.HOOKS in lacking,
         "gluster_translator_missing": machine.TRANSLATOR in lacking,

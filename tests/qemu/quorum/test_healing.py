@@ -2,11 +2,9 @@
 """A quorum over qemu-nbd servers that die and come back: the guest goes on, and the quorum heals itself."""
 
 import contextlib
-import json
 import random
 import time
 
-from lib import manual
 from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.nbd import WRITE, Client
 from lib.nbd_server import Server
@@ -172,16 +170,6 @@ def close_with_a_stale_server_warns(t):
 # --- the manual's checks ------------------------------------------------------------------------------------
 
 
-def documented(text):
-    """The commands of a block of JSON."""
-    commands = []
-    while text.strip():
-        command, end = json.JSONDecoder().raw_decode(text.strip())
-        commands.append((command["execute"], command["arguments"]))
-        text = text.strip()[end:]
-    return commands
-
-
 def damage(t, number):
     with open(t.path(f"child{number}"), "r+b") as file:
         file.seek(MIB // 2)
@@ -195,15 +183,15 @@ def image(t, name):
 
 def documented_scrub(daemon, client):
     """The counts of a scrub beside writes: differing, repaired, undecided and unchecked bytes."""
-    start, query = documented(manual.block("quorum-scrub"))
-    daemon.raw(*start)
+    scrub = {"path": "/quorum/q", "property": "scrub"}
+    daemon.command("qom-set", **scrub, value="repair")
 
     def has_finished():
         client.write(0, NEW)
-        return daemon.command(query[0], **query[1])["state"] == "finished"
+        return daemon.command("qom-get", **scrub)["state"] == "finished"
 
     wait_for(has_finished, 60, "the scrub")
-    report = daemon.command(query[0], **query[1])
+    report = daemon.command("qom-get", **scrub)
     check_equal((report["offset"], report["length"]), (MIB, MIB))
     return [report[f"{count}-bytes"] for count in ("differing", "repaired", "undecided", "unchecked")]
 
@@ -231,7 +219,6 @@ def documented_scrub_and_resync_of_two_children_work_beside_a_guest(t):
         damage(t, 1)
         with client_of(t, daemon) as client:
             check_equal(documented_scrub(daemon, client), [512, 0, 512, 0])
-            for name, arguments in documented(manual.block("quorum-overwrite")):
-                daemon.raw(name, arguments)
+            daemon.command("qom-set", path="/quorum/q", property="resync", value="b")
             wait_until_whole(daemon)
         check(image(t, "child0") == image(t, "child1") == NEW + bytes(MIB - 4096), "the children")

@@ -17,6 +17,27 @@ from lib.replication import free_port
 SIZE = 2 << 20
 OLD = b"o" * SIZE
 NEW = b"n" * 4096 + OLD[4096:]
+# The monitor's commands, which scripts use instead of `qemu-block-rs quorum`.
+STATUS = """
+{"execute": "qom-get", "arguments": {"path": "/quorum/q", "property": "children"}}
+"""
+ADD_MEMBER = """
+{"execute": "blockdev-add", "arguments": {"driver": "nbd", "node-name": "d", "discard": "unmap",
+  "export": "vm1", "server": {"type": "inet", "host": "10.0.0.4", "port": "10809"}}}
+{"execute": "qom-set", "arguments": {"path": "/quorum/q", "property": "resync", "value": "new:d"}}
+{"execute": "x-blockdev-change", "arguments": {"parent": "q", "node": "d"}}
+"""
+REMOVE_MEMBER = """
+{"execute": "x-blockdev-change", "arguments": {"parent": "q", "child": "children.1"}}
+{"execute": "qom-set", "arguments": {"path": "/quorum/q", "property": "resync", "value": "lost:UUID"}}
+"""
+SCRUB = """
+{"execute": "qom-set", "arguments": {"path": "/quorum/q", "property": "scrub", "value": "repair"}}
+{"execute": "qom-get", "arguments": {"path": "/quorum/q", "property": "scrub"}}
+"""
+OVERWRITE = """
+{"execute": "qom-set", "arguments": {"path": "/quorum/q", "property": "resync", "value": "b"}}
+"""
 
 
 class Reader:
@@ -26,6 +47,8 @@ class Reader:
         self.t, self.port, self.servers, self.vm = t, free_port(), {}, None
         # What the reader types instead of the manual's words, in this order.
         self.replacements = {
+            # tests/packages/mirror.py has the served set.
+            "--name vm1 ": "",
             "10.0.0.": "127.0.0.",
             "/vm1 ": f":{self.port}/vm1 ",
             "/vm1\n": f":{self.port}/vm1\n",
@@ -105,7 +128,7 @@ class Reader:
         return result
 
     def children(self):
-        return self.run_commands(manual.block("quorum-status"))
+        return self.run_commands(STATUS)
 
     def wait_for_states(self, **wanted):
         def states():
@@ -132,8 +155,8 @@ def vm_survives_the_loss_of_a_disk_its_replacement_and_a_power_cut(t):
         reader.start_server(4)
         old = reader.children()[1]["member"]
         reader.replacements["lost:UUID"] = f"lost:{old}"
-        reader.run_commands(manual.block("quorum-add-member"))
-        reader.run_commands(manual.block("quorum-remove-member"))
+        reader.run_commands(ADD_MEMBER)
+        reader.run_commands(REMOVE_MEMBER)
         check_equal(reader.wait_for_states(d="in-sync"), dict.fromkeys("acd", "in-sync"))
         wait_for(lambda: "is whole again" in reader.vm.output(), 60, "the line in the log")
         reader.vm.io("q", "write -P 0x6e 0 4k")
@@ -160,7 +183,6 @@ def server_that_was_down_at_the_start_is_taken_back(t):
         reader.start_vm()
         reader.write()
         reader.start_server(2)
-        reader.run_commands(manual.block("quorum-take-back"))
         reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
         reader.check_members((1, 2, 3), NEW)
 
@@ -192,6 +214,17 @@ def member_is_replaced_while_the_vm_is_shut_down(t):
 
 
 @test()
+def stopped_set_is_enlarged(t):
+    with Reader(t) as reader:
+        reader.set_up()
+        reader.replacements["30G"] = str(2 * SIZE)
+        reader.run_tool(manual.block("quorum-resize"))
+        reader.start_vm()
+        check("read 512/512" in reader.vm.io("q", f"read -P 0 {2 * SIZE - 512} 512"), reader.vm.output())
+        reader.check_members((1, 2, 3), OLD)
+
+
+@test()
 def member_is_scrubbed_overwritten_resized_and_chosen(t):
     with Reader(t) as reader:
         reader.set_up()
@@ -199,9 +232,9 @@ def member_is_scrubbed_overwritten_resized_and_chosen(t):
             file.seek(HEADER + SIZE - 1)
             file.write(b"x")
         reader.start_vm()
-        reader.run_commands(manual.block("quorum-scrub"))
+        reader.run_commands(SCRUB)
         wait_for(lambda: "512 bytes differ, 512 were repaired" in reader.vm.output(), 60, "the scrub")
-        reader.run_commands(manual.block("quorum-overwrite"))
+        reader.run_commands(OVERWRITE)
         wait_for(
             lambda: reader.children()[1]["copied-bytes"] >= SIZE,
             60,

@@ -24,7 +24,7 @@ from .. import installation as machine
 from ..images import CommandError, Progress
 from ..privileges import Failure
 from ..processes import escaped
-from . import drivers
+from . import drivers, quorums
 from . import findings as kinds
 from .ceph import Ceph, Connection, Properties, check_libraries
 from .disks import (
@@ -387,7 +387,20 @@ def disks_of_vms(report: Report, modules: str | None = None) -> Iterator[Disk]:
             yield item._replace(is_running=item.vm in libvirt.names)
 
 
+def check_quorums(report: Report, timeout: int) -> None:
+    libvirt = Libvirt()
+    for vm in libvirt.names + libvirt.shut_off:
+        try:
+            for finding, subject in quorums.exposed_sets(libvirt, vm, timeout):
+                report.add(finding, subject)
+        except Failure as failure:
+            report.add(kinds.NOT_CHECKED, {"vm": vm}, failure)
+
+
 def check_all(options: argparse.Namespace, report: Report) -> None:
+    # First, as it needs neither our rbd module nor Ceph's libraries.
+    if options.vms:
+        check_quorums(report, options.timeout)
     modules = [drivers.our_module(options.modules), *([drivers.qemus_module()] if options.compare else [])]
     check_libraries()
     default, directory = ceph_keys.default_conf(), options.modules and os.path.abspath(options.modules)

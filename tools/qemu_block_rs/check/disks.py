@@ -279,6 +279,10 @@ class Libvirt:
             "host/secmodel[model='dac']/baselabel", ""
         )
 
+    def definition(self, vm: str) -> str:
+        """The XML of a domain's next start. Raises Failure."""
+        return virsh("dumpxml", "--domain", vm, "--inactive")
+
     def user_of(self, vm: str) -> int | None:
         """The user id of a domain's QEMU. Raises Failure."""
         domain = ElementTree.fromstring(virsh("dumpxml", "--domain", vm))

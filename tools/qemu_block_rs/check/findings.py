@@ -85,6 +85,25 @@ SHUT_OFF = Finding(
     "the domain is shut off, so a backing file in this image's header was not checked",
     "If the image has a backing file on Ceph, check that pool.",
 )
+MINUS_ADVICE = "Put a minus sign before the number of vote-threshold, which QEMU's driver refuses."
+MEMBERS_WITHOUT_LOADER = Finding(
+    "quorum",
+    "critical",
+    "the domain lacks LD_PRELOAD, so QEMU's own quorum driver gets these members, and corrupts them",
+    f"Don't start the VM before it has LD_PRELOAD. {MINUS_ADVICE} If it has run so, check its file systems.",
+)
+EXPOSED_MEMBERS = Finding(
+    "quorum",
+    "warning",
+    "without LD_PRELOAD or our package, QEMU's own quorum driver would get these members, and corrupt them",
+    MINUS_ADVICE,
+)
+MAYBE_MEMBERS = Finding(
+    "quorum",
+    "warning",
+    "a child can't be read; if the children are members, QEMU's own quorum driver could corrupt them",
+    f"Leave plain children as they are. For members: {MINUS_ADVICE}",
+)
 BLOCKLIST_ADVICE = "Give the user the monitor capability 'profile rbd', with 'ceph auth caps'."
 SHARING_ADVICE = (
     "If VMs share the disk on purpose, give it <shareable/> in each domain, or run 'rbd config image set "

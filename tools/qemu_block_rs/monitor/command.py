@@ -20,77 +20,16 @@ import stat
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
 
 from .. import privileges, processes, status
 from ..privileges import Failure
-from . import causes, domains, figures, metrics, pages, screens, terminal
+from . import figures, metrics, screens, terminal
 from .figures import Disk, Survey
+from .survey import Collected, collect, evaluate
 
 REFRESH_SECONDS = 2
 # The exit status of `top` if disks may be missing, as that of `status` and `check`.
 INCOMPLETE = 3
-
-
-class Collected(NamedTuple):
-    """What needs the caller's rights."""
-
-    running: list[processes.Process]
-    problems: list[str]
-    domains: dict[int, domains.Domain]
-
-
-def problem(process: processes.Process) -> str | None:
-    """Why disks of a process are missing; None if none is."""
-    name = f"process {process.pid} ({process.name or process.program or 'unknown'})"
-    if process.is_foreign:
-        return f"{name} runs a binary that root has not installed; --any-binary reads its disks"
-    if process.disks is None:
-        return f"{name} can't be inspected" + (" without root" if os.geteuid() else "")
-    if None in process.disks:
-        return f"{name} has statistics that this version can't read, too many disks, or an unknown clock"
-    return None
-
-
-def collect(
-    options: argparse.Namespace, pids: list[int] | None = None, with_events: bool = False
-) -> Collected:
-    running, unfinished = processes.running(
-        functools.partial(pages.with_disks, with_events=with_events, any_binary=options.any_binary), pids
-    )
-    return Collected(running, [*unfinished, *filter(None, map(problem, running))], domains.running())
-
-
-def add_disks(survey: Survey, process: processes.Process, domain: domains.Domain | None) -> None:
-    decoded = []
-    for page in (page for page in process.disks or () if page):
-        with survey.isolated(process.pid):
-            decoded.append(figures.decode(page))
-    # A node that has closed may have the name of a newer one.
-    decoded.sort(key=lambda disk: -disk.open_seconds)
-    disks = list({processes.escaped(disk.node): disk for disk in decoded}.values())
-    name, vm = domain.name if domain else process.name, causes.Vm.of(disks)
-    for disk in disks:
-        disk.vm, disk.pid, disk.user = name or process.program or "", process.pid, process.user
-        if domain:
-            disk.domain, disk.target = domain.name, domain.targets.get(disk.node)
-        disk.name = f"{name or process.pid}/{disk.target or disk.node}"
-        with survey.isolated(process.pid):
-            disk.cause = causes.cause(disk, vm)
-    survey.disks += disks
-
-
-def evaluate(function: Callable[[Survey], object], collected: Collected) -> Any:
-    """What `function` makes of the disks, without privileges."""
-
-    def run() -> object:
-        survey = Survey([], collected.problems)
-        for process in collected.running:
-            add_disks(survey, process, collected.domains.get(process.pid))
-        survey.disks.sort(key=lambda disk: disk.name)
-        return function(survey)
-
-    return privileges.call(run)
 
 
 def lines_of(function: Callable[[Survey], list[str]], collected: Collected) -> list[str]:
@@ -125,7 +64,7 @@ def live_top(options: argparse.Namespace) -> int:
                     lambda survey: screens.screen(
                         selected(survey, options.filter, order), options.filter, order, *size
                     ),
-                    collect(options),
+                    collect(options.any_binary),
                 )
             )
             keys = screen.wait(options.interval or REFRESH_SECONDS)
@@ -140,7 +79,7 @@ def top(options: argparse.Namespace) -> int:
     if sys.stdout.isatty() and not (options.json or options.count):
         return live_top(options)
     for number in itertools.count(1):
-        collected = collect(options)
+        collected = collect(options.any_binary)
         print("\n".join(lines_of(lines, collected)), flush=True)
         if number == options.count or not (options.count or options.interval):
             break
@@ -172,7 +111,7 @@ def only_match(name: str, survey: Survey) -> tuple[int, str]:
 
 
 def one_disk(options: argparse.Namespace) -> int:
-    pid, node = evaluate(functools.partial(only_match, options.name), collect(options))
+    pid, node = evaluate(functools.partial(only_match, options.name), collect(options.any_binary))
 
     def details(survey: Survey) -> list[str]:
         for disk in survey.disks:
@@ -181,7 +120,7 @@ def one_disk(options: argparse.Namespace) -> int:
         raise Failure(f"no disk is named '{options.name}' any more", *survey.problems)
 
     # Only this disk's process is read again, as the events of all disks would take long.
-    print("\n".join(lines_of(details, collect(options, [int(pid)], with_events=True))))
+    print("\n".join(lines_of(details, collect(options.any_binary, [int(pid)], with_events=True))))
     return 0
 
 
@@ -204,7 +143,7 @@ def replace_file(directory: int, name: str, text: str) -> None:
 
 
 def all_metrics(options: argparse.Namespace) -> int:
-    collected = collect(options)
+    collected = collect(options.any_binary)
     report, read = (
         status.report_or_failure(),
         {process.pid for process in collected.running if not process.is_foreign},

@@ -57,6 +57,7 @@ FAMILIES = {
         "The longest slow operation on the OSD that is named as the cause. Absent otherwise.",
     ),
     "quorum_degraded": ("gauge", "1 if a child is missing or not in sync."),
+    "quorum_served": ("gauge", "1 if the daemon of an enabled set serves its disk."),
     "quorum_child_info": ("gauge", "A child of a quorum, with its state."),
     "quorum_child_missing_bytes": ("gauge", "What a child lacks."),
     "quorum_child_operations_total": ("counter", "Operations on a child that have ended."),
@@ -162,6 +163,8 @@ def status_samples(status: dict[str, Any]) -> Samples:
     for name in ("rebuild_failed", "gluster_hooks_missing", "gluster_translator_missing"):
         if name in status:
             yield name, "", int(status[name])
+    for name, is_served in status.get("served", {}).items():
+        yield "quorum_served", labels_text(set=name), int(is_served)
     for driver, entry in status.get("drivers", {}).items():
         yield "driver_missing", labels_text(driver=driver), int(entry["missing"])
         yield (

@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""qemu-block-rs quorum: creates and maintains the members of a quorum while no VM uses them.
-docs/qemu-block-rs.1 has the details.
+"""The commands that create and maintain the members of a set while no process has it open.
 
 Only the driver knows the format of a superblock. This program opens quorums with the driver's option
 `superblock`.
@@ -10,15 +9,13 @@ import argparse
 import json
 import os
 import re
-import signal
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple, NoReturn
+from typing import NamedTuple
 
-from . import ceph_keys, privileges
-from .images import Image, Monitor, Options, Progress, Qemu, explain, image_options, say
-from .privileges import Failure
+from ..images import Image, Monitor, Options, Progress, Qemu, explain, image_options, say
+from ..privileges import Failure
 
 HEADER = 1 << 20
 MAX_MEMBERS = 16
@@ -121,8 +118,8 @@ def check_unused(arguments: argparse.Namespace, found: Findings) -> None:
         and not all(image.is_local() for image in found.images)
     ):
         raise Failure(
-            "the set was not closed: a VM uses it, or has crashed. Make sure that no VM on any host uses "
-            "it, and add --not-in-use"
+            "the set was not closed: a VM or a daemon uses it, or has crashed. Make sure that none on any "
+            "host uses it, and add --not-in-use"
         )
 
 
@@ -200,9 +197,9 @@ def zeroes(size: int) -> str:
     return image_options({"driver": "null-co", "size": size, "read-zeroes": True})
 
 
-def inspect_target(qemu: Qemu, image: Image, is_forced: bool) -> int | None:
+def inspect_target(qemu: Qemu, image: Image, is_forced: bool, is_shared: bool = False) -> int | None:
     """The length of an image that may be overwritten, or None if the image has to be created. Changes
-    nothing."""
+    nothing. `is_shared`: as for examine()."""
     if (
         image.is_local()
         and not os.path.lexists(image.filename)
@@ -210,7 +207,7 @@ def inspect_target(qemu: Qemu, image: Image, is_forced: bool) -> int | None:
     ):
         return None
     try:
-        (header,) = examine(qemu, [image]).headers
+        (header,) = examine(qemu, [image], is_shared).headers
     except Failure as failure:
         # An NBD export can't be created.
         if image.filename.startswith(("rbd:", "gluster")) and "No such file or directory" in str(failure):
@@ -224,6 +221,7 @@ def inspect_target(qemu: Qemu, image: Image, is_forced: bool) -> int | None:
     status, log = qemu.run_with_progress(
         f"checking that {image} is empty",
         "qemu-img compare",
+        *["-U"] * is_shared,
         "--image-opts",
         image_options(image.options),
         zeroes(length),
@@ -419,13 +417,19 @@ def finish(qemu: Qemu, images: list[Image], gone: str | None = None) -> None:
 # --- The commands -------------------------------------------------------------------------------------------
 
 
-def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
-    images, source, size = arguments.images, arguments.source, arguments.size
-    threshold = arguments.vote_threshold or (1 if len(images) <= 2 else len(images) // 2 + 1)
-    if not 1 <= threshold <= len(images) <= MAX_MEMBERS:
+def threshold_for(arguments: argparse.Namespace) -> int:
+    count = len(arguments.images)
+    threshold: int = arguments.vote_threshold or (1 if count <= 2 else count // 2 + 1)
+    if not 1 <= threshold <= count <= MAX_MEMBERS:
         raise Failure(
             f"a set has at most {MAX_MEMBERS} members, and its vote-threshold is between 1 and their number"
         )
+    return threshold
+
+
+def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
+    images, source, size = arguments.images, arguments.source, arguments.size
+    threshold = threshold_for(arguments)
     check_distinct(images)
     for image in images:
         check_new_member(image)
@@ -611,185 +615,75 @@ def run_export(qemu: Qemu, arguments: argparse.Namespace) -> None:
     say(f"{target} has the disk of {size_text(size)} ({size} bytes).")
 
 
-# --- The command line ---------------------------------------------------------------------------------------
-
-
-def parse_size(text: str) -> int:
-    match = re.fullmatch(r"(\d+)([KMGTP]?)", text.upper())
-    size = int(match[1]) << 10 * " KMGTP".index(match[2] or " ") if match else 0
-    if size <= 0 or size % 512:
-        raise argparse.ArgumentTypeError("expected a multiple of 512 bytes, such as 20G")
-    return size
-
-
-class Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        say(f"{self.format_usage()}{self.prog}: {message}", sys.stderr)
-        sys.exit(USAGE)
-
-
-def parser() -> Parser:
-    names = (
-        "An image is a file, a device, or a name such as nbd://HOST/EXPORT, rbd:POOL/IMAGE or "
-        "gluster://HOST/VOLUME/FILE. It is raw, unless it begins with a format, as in qcow2:FILE. "
-        "json:{...} gives all options of a node."
+def run_resize(qemu: Qemu, arguments: argparse.Namespace) -> None:
+    found = open_set(qemu, arguments, arguments.images)
+    if found.verdict["missing"]:
+        raise Failure("a member is missing; name all members, or replace the missing one first")
+    if arguments.size < found.newest["size"]:
+        raise Failure(f"the disk has {size_text(found.newest['size'])}, and can only grow")
+    for image in found.images:
+        provide(qemu, image, describe(qemu, image)[0]["virtual-size"], HEADER + arguments.size)
+    quorum = quorum_of([image.options for image in found.images], found.newest["vote-threshold"])
+    qemu.must(
+        "the disk can't grow",
+        found.images,
+        "qemu-img resize",
+        "-q",
+        "--image-opts",
+        quorum,
+        str(arguments.size),
     )
-    top = Parser(
-        prog="qemu-block-rs quorum",
-        description="Creates and maintains the members of a quorum while no VM uses them.",
-        epilog=names,
-    )
-    commands = top.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    show(examine(qemu, found.images))
 
-    def command(
-        name: str,
-        function: Callable[[Qemu, argparse.Namespace], int | None],
-        text: str,
-        force: str | None = None,
-    ) -> Any:
-        own = commands.add_parser(name, help=text, description=text, epilog=names)
-        own.set_defaults(function=function, new=None, old=None)
-        own.add_argument(
-            "--object",
-            action="append",
-            default=[],
-            help="an object for QEMU, such as a secret or TLS credentials",
-        )
-        if name != "examine":
-            own.add_argument(
-                "--not-in-use", action="store_true", help="no VM uses the set, although it was not closed"
-            )
-        if force:
-            own.add_argument("--force", action="store_true", help=force)
-        if name == "choose":
-            own.add_argument("winner", type=Image, metavar="WINNER", help="the member whose data counts")
-            own.add_argument(
-                "images",
-                type=Image,
-                nargs="*",
-                default=[],
-                metavar="LOSER",
-                help="the other members that can be reached",
-            )
+
+def adopt(qemu: Qemu, arguments: argparse.Namespace, threshold: int, owner: int) -> None:
+    """Opens and closes the set as that owner, whose daemon may open it from then on. The members that can't
+    be reached are left out."""
+    check_distinct(arguments.images)
+    reachable = []
+    for image in arguments.images:
+        try:
+            examine(qemu, [image], is_shared=True)
+        except Failure as failure:
+            say(f"left out for now: {failure}", sys.stderr)
         else:
-            own.add_argument("images", type=Image, nargs="+", metavar="MEMBER")
-        return own
-
-    create = command(
-        "create", run_create, "make images the members of a new set", "overwrite images that have data"
-    )
-    content = create.add_mutually_exclusive_group(required=True)
-    content.add_argument("--size", type=parse_size, help="the size of an empty disk, such as 20G")
-    content.add_argument(
-        "--from",
-        dest="source",
-        type=Image,
-        metavar="FORMAT:IMAGE",
-        help="the image to copy, such as qcow2:disk.qcow2",
-    )
-    create.add_argument(
-        "--vote-threshold",
-        type=int,
-        metavar="N",
-        help="that of the VM; by default 1 for two members, else a majority",
-    )
-    command("examine", run_examine, "show the superblocks, and whether the set can be opened").add_argument(
-        "--json", action="store_true"
-    )
-    add = command(
-        "add", run_change, "add a member, and copy the disk to it", "overwrite a new image that has data"
-    )
-    replace = command(
-        "replace", run_change, "add a member, and remove another", "overwrite a new image that has data"
-    )
-    remove = command("remove", run_change, "remove a member from the set")
-    for own in (add, replace):
-        own.add_argument("--new", type=Image, required=True, metavar="IMAGE", help="the new member")
-    for own in (replace, remove):
-        own.add_argument(
-            "--old", metavar="IMAGE|UUID", help="the member to remove; by default the one that is missing"
-        )
-    command(
-        "choose",
-        run_choose,
-        "end a split brain, or go on without members that may be newer",
-        "choose a stale member, or although the set can be opened",
-    )
-    export = command(
-        "export", run_export, "copy the disk to a plain image", "overwrite an image that has data"
-    )
-    export.add_argument(
-        "--to",
-        dest="target",
-        type=Image,
-        required=True,
-        metavar="IMAGE",
-        help="the plain image, such as qcow2:disk.qcow2",
-    )
-    return top
+            reachable.append(image)
+    if len(reachable) < threshold:
+        raise Failure(f"fewer members than the vote-threshold of {threshold} can be reached")
+    found = examine(qemu, reachable)
+    if found.verdict["verdict"] != "ok":
+        raise Failure(found.verdict.get("reason", "none of these images is a member of a set"))
+    if found.newest["owner"] != owner:
+        check_unused(arguments, found)
+        as_owner = qemu.with_variables(QBR_QUORUM_OWNER=str(owner))
+        open_once(as_owner, "the set can't be opened", reachable, threshold, superblock="adopt")
 
 
-def give_up_root(arguments: argparse.Namespace) -> int | None:
-    """Root becomes the other user who controls one of the files, or a stranger if no rights are needed.
-    Returns the former, or None."""
-    images = [*arguments.images, *(value for value in vars(arguments).values() if isinstance(value, Image))]
-    if arguments.old and not UUID.fullmatch(arguments.old):
-        images.append(Image(arguments.old))
-    if all(image.is_public() for image in images) and not arguments.object:
-        privileges.become(privileges.STRANGER)
-        return None
-    # The group of a disk may write to it, which gives no control over the path.
-    paths = {
-        path: privileges.controllers(path, is_content_counted=False)
-        for image in images
-        for path in image.files()
-    }
-    paths |= {path: privileges.controllers(path) for image in images for path in image.configurations()}
-    user = os.geteuid() or privileges.safe_user({user for users in paths.values() for user in users})
-    if user == privileges.STRANGER:
-        raise Failure(
-            f"several users can change {', '.join(filter(paths.get, paths))}; run the command as the user "
-            "of the VM's QEMU, not as root"
-        )
-    is_changed, directory = user != os.geteuid(), os.readlink("/proc/self/cwd")
-    if is_changed and "CEPH_ARGS" in os.environ and any(image.configurations() for image in images):
-        say(f"CEPH_ARGS is ignored, as the command runs as {privileges.name_of(user)}", sys.stderr)
-    privileges.become(user)
-    relative = [path for path in paths if not os.path.isabs(path)]
-    if relative and os.getcwd() != directory:
-        raise Failure(
-            f"the command runs as {privileges.name_of(user)}, who controls one of its files, but can't reach "
-            f"{directory}; move {', '.join(relative)} to a directory of that user"
-        )
-    return user if is_changed else None
-
-
-def main(words: list[str]) -> int:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # New files have a guest's data.
-    os.umask(0o077)
-    user = None
-    try:
-        arguments = parser().parse_args(words[1:])
-        # The node "targets" of a copy is plain, whatever the guest has on its disk.
-        qemu = Qemu(
-            arguments.object, QBR_QUORUM_PLAIN="targets", CEPH_CONF=ceph_keys.default_conf() or os.devnull
-        )
-        user = give_up_root(arguments)
-        check_driver(qemu)
-        return arguments.function(qemu, arguments) or 0
-    except (Failure, OSError) as failure:
-        note = (
-            f"\n  The command has run as {privileges.name_of(user)}, who controls one of its files"
-            if user
-            else ""
-        )
-        if user and "Permission denied" in str(failure):
-            note += f". For a new file, use a directory of that user: install -d -o {user} -m 700 DIRECTORY"
-        say(f"qemu-block-rs quorum: {failure}{note}", sys.stderr)
-    except KeyboardInterrupt:
-        say(
-            "qemu-block-rs quorum: interrupted; run the command again, with --force if it asks for that",
-            sys.stderr,
-        )
-    return FAILED
+def prepare_member(
+    qemu: Qemu,
+    arguments: argparse.Namespace,
+    size: int,
+    others: list[str | None],
+    returning: list[str | None],
+    is_attached: bool,
+) -> None:
+    """Checks that a running set may overwrite the new image, and provides that image. `others`: the UUIDs of
+    the set's other attached members. `returning`: those of the members that may be this image."""
+    new = arguments.new
+    check_new_member(new)
+    length = inspect_target(qemu, new, is_forced=True, is_shared=is_attached)
+    if length:
+        found = examine(qemu, [new], is_attached)
+        uuid = found.headers[0].get("member", "")
+        if uuid in others:
+            raise Failure(
+                f"{new} is one of the other members, or a copy of one; if it is a copy, zero its first MiB"
+            )
+        if uuid in returning:
+            return
+        inspect_target(qemu, new, arguments.force, is_attached)
+        check_unused(arguments, found)
+    if not is_attached:
+        provide(qemu, new, length, HEADER + size)
+        if length:
+            erase_header(qemu, new)

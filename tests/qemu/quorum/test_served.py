@@ -1,0 +1,350 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""A served set and the commands for a running set, without systemd and libvirt. tests/packages/mirror.py has
+both."""
+
+import contextlib
+import itertools
+import json
+import os
+import pathlib
+import pwd
+import signal
+import subprocess
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from lib.cell import TOP
+from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.nbd import Client
+from lib.nbd_server import Server
+from lib.qmp import Daemon, connect_unix
+from lib.quorum import is_self
+from lib.quorum_tool import HEADER, is_open_to_others
+
+from .test_kept import cut_power
+
+MIB, PAGE = 1 << 20, 4096
+SIZE = 8 * MIB
+# The command with the directories of one host. The test starts the daemon in systemd's place.
+COMMAND = """
+import os, pathlib, sys, time
+sys.path.insert(0, sys.argv.pop(1))
+from qemu_block_rs import command, installation
+from qemu_block_rs.quorum import served
+host = sys.argv.pop(1)
+installation.SETS, installation.SET_SOCKETS, served.MACHINE_ID = f"{host}/etc", host, f"{host}/machine-id"
+def systemctl(verb, name):
+    if verb == "start":
+        pathlib.Path(host, "wanted").touch()
+        while not installation.is_served(name):
+            time.sleep(0.02)
+served.systemctl = systemctl
+sys.exit(command.main())
+"""
+
+
+class Host:
+    """A host that serves the set "vm"."""
+
+    def __init__(self, t, stack):
+        t.needs_native_qemu("the tool can't start QEMU's binaries")
+        if is_self() or not t.cell.suite or os.geteuid() or not is_open_to_others(t):
+            raise Skip("the daemon needs root, and a user who can run the installed QEMU with our driver")
+        self.t, self.daemon = t, None
+        # The paths of sockets have to be short, and the same inside and outside of the tree.
+        self.top = pathlib.Path(
+            stack.enter_context(tempfile.TemporaryDirectory(prefix="qbr-", dir="/dev/shm"))
+        )
+        self.top.chmod(0o755)
+        (self.top / "vm").mkdir()
+        (self.top / "machine-id").write_text(os.urandom(16).hex())
+        self.definition, self.log = self.top / "etc/vm.conf", self.top / "log"
+        stack.callback(self.stop, signal.SIGKILL)
+
+    def _words(self, *words):
+        return "python3", "-B", "-c", COMMAND, os.path.join(TOP, "tools"), str(self.top), "quorum", *words
+
+    def spawn(self, *words, **popen):
+        return self.t.cell.start(*self._words(*words), cwd=self.t.work, **popen)
+
+    def run(self, *words, status=0):
+        done = self.t.cell.run(*self._words(*words), cwd=self.t.work, timeout=180)
+        check(done.status == status and "Traceback" not in done.err, f"{done}\n{self.messages()}")
+        return done
+
+    def messages(self):
+        return self.log.read_text() if self.log.exists() else ""
+
+    def start(self):
+        """Returns whether the daemon serves the set."""
+        with self.log.open("a") as log:
+            self.daemon = self.spawn("daemon", "vm", stderr=log)
+        ready = self.top / "vm/ready"
+        wait_for(lambda: ready.exists() or self.daemon.poll() is not None, 120, "the daemon's start")
+        return ready.exists()
+
+    def stop(self, number=signal.SIGTERM):
+        if self.daemon:
+            self.daemon.send_signal(number)
+            self.daemon.wait()
+        for path in (self.top / "vm").iterdir():
+            path.unlink()
+
+    def serve(self, *words):
+        """Runs a command that starts the unit."""
+        wanted = self.top / "wanted"
+        with ThreadPoolExecutor() as threads:
+            command = threads.submit(self.run, *words)
+            wait_for(lambda: wanted.exists() or command.done(), 180, "the command")
+            if wanted.exists():
+                wanted.unlink()
+                check(self.start(), self.messages())
+            return command.result()
+
+    def states(self, status=None):
+        done = self.t.cell.run(*self._words("status", "--json"), cwd=self.t.work)
+        check(status in (None, done.status), done)
+        (found,) = json.loads(done.out)["sets"]
+        return {member["address"]: member["state"] for member in found.get("members", ())}
+
+    def wait_until_healthy(self, *servers):
+        wanted = {server.uri(): "in-sync" for server in servers}
+        wait_for(lambda: self.states() == wanted, 120, f"{wanted}\n{self.messages()}", 0.5)
+        listed = [
+            line[9:] for line in self.definition.read_text().splitlines() if line.startswith("member = ")
+        ]
+        check_equal(sorted(listed), sorted(wanted))
+
+    @contextlib.contextmanager
+    def guest(self):
+        """A guest behind QEMU's NBD client, as the printed <disk> sets it up."""
+        server = {"type": "unix", "path": str(self.top / "vm/nbd.sock")}
+        with Daemon(self.t.stock, self.t.work) as vm:
+            vm.add(
+                {"driver": "nbd", "node-name": "g", "server": server, "export": "vm", "reconnect-delay": 60}
+            )
+            with Client(self.t.work, vm.export("g")) as guest:
+                yield guest
+
+
+@contextlib.contextmanager
+def served(t, count=3, spares=0, **more):
+    """A Host, and the Servers of its members and of some empty disks."""
+    with contextlib.ExitStack() as stack:
+        host = Host(t, stack)
+        servers = [
+            stack.enter_context(Server(t, name, HEADER + SIZE, **more)) for name in "abcde"[: count + spares]
+        ]
+        uris = [server.uri() for server in servers[:count]]
+        done = host.serve("create", "--name", "vm", "--user", "nobody", "--size", str(SIZE), *uris)
+        check(f"socket='{host.top}/vm/nbd.sock'" in done.out, done)
+        yield host, *servers
+
+
+def page(number):
+    return number.to_bytes(4, "big") * (PAGE // 4)
+
+
+@test(core=True)
+def member_is_replaced_and_scrubbed_under_a_guest(t):
+    with served(t, spares=1) as (host, a, b, c, d), host.guest() as guest:
+        nobody = pwd.getpwnam("nobody").pw_uid
+        sockets = {path.name: path.stat() for path in (host.top / "vm").glob("*.sock")}
+        check_equal(
+            {name: (found.st_uid, found.st_mode & 0o777) for name, found in sockets.items()},
+            {"nbd.sock": (nobody, 0o600), "monitor.sock": (0, 0o600)},
+        )
+        check_equal(os.stat(f"/proc/{host.daemon.pid}").st_uid, nobody)
+        guest.write(0, page(1))
+        b.kill()
+        guest.write(PAGE, page(2))
+        check_equal(host.states(3)[b.uri()], "failed")
+        host.run("replace", "vm", "--new", d.uri())
+        check_equal(host.states(0), dict.fromkeys((a.uri(), c.uri(), d.uri()), "in-sync"))
+        with open(d.path, "r+b") as file:
+            file.seek(HEADER + SIZE - 1)
+            file.write(b"x")
+        check("512 bytes differed, 0 were" in host.run("scrub", "--check", status=3).out, "no difference")
+        check("512 bytes differed, 512 were" in host.run("scrub", "vm").out, "no repair")
+        host.stop()
+        check(host.start(), host.messages())
+        host.wait_until_healthy(a, c, d)
+        check(guest.read(0, 2 * PAGE) == page(1) + page(2), "the guest reads other data")
+        check(len({server.content()[HEADER:] for server in (a, c, d)}) == 1, "the members differ")
+
+
+def daemon_ends(t, number, has_power_cut):
+    """The servers lose what they haven't flushed, and the guest never flushes before the end."""
+    with served(t, image_format="qcow2", cluster_size=4096) as (host, *servers), host.guest() as guest:
+        written, is_over = [], False
+
+        def write():
+            while not is_over:
+                guest.write(len(written) * PAGE % SIZE, page(len(written) + 1))
+                written.append(time.monotonic())
+
+        with ThreadPoolExecutor() as threads:
+            writer = threads.submit(write)
+            try:
+                for _ in range(2):
+                    count = len(written)
+                    wait_for(lambda count=count: len(written) > count + 20 or writer.done(), 120, "writes")
+                    host.stop(number)
+                    cut_power(servers * has_power_cut)
+                    check(host.start(), host.messages())
+            finally:
+                is_over = True
+            writer.result()
+        guest.flush()
+        for index in range(len(written))[-SIZE // PAGE :]:
+            check(guest.read(index * PAGE % SIZE, PAGE) == page(index + 1), f"write {index} is lost")
+        t.note(f"the longest wait was {max(b - a for a, b in itertools.pairwise(written)):.1f} s")
+
+
+cases(
+    "quorum/served",
+    [
+        ("restart of the daemon loses no write of a busy guest", daemon_ends, signal.SIGTERM, False),
+        (
+            "kill of the daemon and of all servers loses no write of a busy guest",
+            daemon_ends,
+            signal.SIGKILL,
+            True,
+        ),
+    ],
+)
+
+
+@test()
+def second_host_takes_the_set_only_at_the_operators_word_and_keeps_it(t):
+    with served(t) as (first, *servers), contextlib.ExitStack() as stack:
+        second, uris = Host(t, stack), [server.uri() for server in servers]
+        words = "serve", "--user", "nobody", "vm", *uris
+        check("--not-in-use" in second.run(*words, status=1).err and not second.definition.exists(), "served")
+        first.wait_until_healthy(*servers)
+        first.stop(signal.SIGKILL)
+        second.serve(*words, "--not-in-use")
+        second.stop()
+        check(not first.start() and "another host or program" in first.messages(), first.messages())
+        first.stop()
+        first.states(4)
+        first.serve("serve", "vm")
+        first.wait_until_healthy(*servers)
+
+
+def interrupted_replace(t, is_daemon_killed):
+    with served(t, spares=1) as (host, a, b, c, d):
+        with host.guest() as guest:
+            guest.write(0, b"d" * SIZE)
+        words = "replace", "vm", "--old", b.uri(), "--new", d.uri()
+        command = host.spawn(*words, stderr=subprocess.DEVNULL)
+        wait_for(lambda: d.uri() in host.definition.read_text(), 120, "the definition", 0.001)
+        command.kill()
+        command.wait()
+        if is_daemon_killed:
+            host.stop(signal.SIGKILL)
+            check(host.start(), host.messages())
+        for _ in range(2):
+            host.run(*words)
+            host.wait_until_healthy(a, c, d)
+        check(d.content()[HEADER:] == b"d" * SIZE, "the new member has other data")
+
+
+cases(
+    "quorum/served",
+    [
+        ("replace is repeated after its own kill", interrupted_replace, False),
+        ("replace is repeated after a kill of the daemon", interrupted_replace, True),
+    ],
+)
+
+
+@test()
+def empty_disk_at_the_old_address_becomes_the_member(t):
+    with served(t) as (host, a, b, c):
+        for is_restarted in (False, True):
+            b.kill()
+            os.truncate(b.path, 0)
+            os.truncate(b.path, HEADER + SIZE)
+            b.start()
+            if is_restarted:
+                host.stop()
+                check(host.start(), host.messages())
+            wait_for(lambda: host.states()[b.uri()] == "foreign", 60, "the identification", 0.5)
+            host.run("replace", "vm", "--new", b.uri())
+            host.wait_until_healthy(a, b, c)
+
+
+@test()
+def member_whose_connection_was_cut_for_a_drain_is_taken_back(t):
+    with served(t) as (host, a, b, c), host.guest() as guest:
+        guest.write(0, page(1))
+        b.stop()
+        guest.write(0, page(2))
+        # A new parent drains the node.
+        add = {"execute": "blockdev-add", "arguments": {"driver": "raw", "node-name": "o", "file": "vm"}}
+        with connect_unix(host.top / "vm", "monitor.sock") as monitor, monitor.makefile("rw") as stream:
+            print('{"execute": "qmp_capabilities"}', json.dumps({**add, "id": 1}), file=stream, flush=True)
+            next(message for message in map(json.loads, stream) if "id" in message)
+        check("its NBD connection was ended" in host.messages(), host.messages())
+        b.kill()
+        b.start()
+        host.run("replace", "vm", "--new", b.uri())
+        host.wait_until_healthy(a, b, c)
+        check(b.content()[HEADER:].startswith(page(2)), "the member has other data")
+
+
+@test()
+def two_members_that_were_missing_at_the_start_are_replaced(t):
+    with served(t, count=5) as (host, a, b, c, d, e), Server(t, "f", HEADER + SIZE) as f:
+        host.stop()
+        d.kill()
+        e.kill()
+        check(host.start(), host.messages())
+        check("name the old member" in host.run("replace", "vm", "--new", f.uri(), status=1).err, "replaced")
+        host.run("replace", "vm", "--old", d.uri(), "--new", f.uri())
+        with Server(t, "g", HEADER + SIZE) as g:
+            host.run("replace", "vm", "--old", e.uri(), "--new", g.uri())
+            host.wait_until_healthy(a, b, c, f, g)
+
+
+@test()
+def replace_that_is_refused_changes_nothing(t):
+    with (
+        served(t, spares=1) as (host, a, b, c, d),
+        Server(t, "short", SIZE) as short,
+        Server(t, "used", HEADER + SIZE, content=bytes(2 * MIB) + b"x") as used,
+    ):
+        before = used.content()
+        for words, old, new in (
+            ("has no member", "nbd://127.0.0.1:1", d.uri()),
+            ("--force overwrites it", b.uri(), used.uri()),
+            ("can't be enlarged", b.uri(), short.uri()),
+            ("is a member already", b.uri(), a.uri()),
+            ("a space at its edge", b.uri(), d.uri() + "/x\ny"),
+        ):
+            done = host.run("replace", "vm", "--old", old, "--new", new, status=1)
+            check(words in done.err, done)
+        host.wait_until_healthy(a, b, c)
+        check(used.content() == before, "the image with data was changed")
+
+
+@test()
+def local_members_with_odd_names_are_served_and_one_is_overwritten(t):
+    with contextlib.ExitStack() as stack:
+        host = Host(t, stack)
+        paths = [pathlib.Path(t.work, name) for name in ("a b,c=%i", """"it's" <&> $x\\""", "ä%20")]
+        host.serve("create", "--name", "vm", "--user", "nobody", "--size", str(SIZE), *map(str, paths[:2]))
+        with host.guest() as guest:
+            guest.write(0, page(1))
+        host.run("replace", "vm", "--old", str(paths[0]), "--new", str(paths[2]))
+        with paths[2].open("r+b") as file:
+            file.seek(HEADER)
+            file.write(b"x")
+        check("--overwrite" in host.run("scrub", "vm", status=3).out, "no advice")
+        host.run("scrub", "vm", "--overwrite", str(paths[2]))
+        host.stop()
+        check(host.start(), host.messages())
+        check_equal(host.states(0), dict.fromkeys(map(str, paths[1:]), "in-sync"))
+        check(paths[2].read_bytes()[HEADER:].startswith(page(1)), "the member has other data")
