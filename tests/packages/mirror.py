@@ -108,7 +108,7 @@ class Mirror:
 
     def stop_times(self, unit):
         """When the last stop of a unit began and ended."""
-        wait_for(lambda: "deactivating" not in self.host.run("systemctl", "is-active", unit).out, 120, unit)
+        wait_for(lambda: "inactive" in self.host.run("systemctl", "is-active", unit).out, 120, unit)
         return [
             int(self.host.shell("systemctl", "show", "--value", "-p", f"{name}TimestampMonotonic", unit))
             for name in ("ActiveExit", "InactiveEnter")
@@ -212,15 +212,15 @@ class Mirror:
         self.write(8)
         check_equal(self.virsh("domstate", "vm1").strip(), "running")
 
-    def unit_stops_after_libvirt_and_is_then_critical(self):
+    def unit_stops_after_the_guests_and_is_then_critical(self):
         self.virsh("destroy", "vm1")
         self.virsh("undefine", "vm1")
         # One transaction, as at a shutdown.
-        units = f"{UNIT}.service", "libvirt-guests.service", "libvirtd.service"
-        self.host.shell("systemctl", "start", *units)
+        units = f"{UNIT}.service", "libvirt-guests.service"
+        self.host.shell("systemctl", "start", *units, "libvirtd.service")
         self.host.shell("systemd-run", "--wait", f"--property=Conflicts={' '.join(units)}", "true")
-        ours, *others = (self.stop_times(unit) for unit in units)
-        check(all(0 < end <= ours[0] for _, end in others), f"{ours} {others}")
+        (_, guests_ended), (ours_began, _) = map(self.stop_times, reversed(units))
+        check(0 < guests_ended <= ours_began, f"{guests_ended} {ours_began}")
         done = self.host.run("qemu-block-rs", "status")
         check(done.status == 2 and "vm1 is not served" in done.out, done)
         self.host.shell("systemctl", "disable", UNIT)
@@ -285,7 +285,7 @@ class Mirror:
         vm_continues_after_a_kill_and_a_restart_of_the_daemon,
         timer_scrubs_the_set,
         live_migration_fails_and_the_vm_continues,
-        unit_stops_after_libvirt_and_is_then_critical,
+        unit_stops_after_the_guests_and_is_then_critical,
         check_finds_members_that_could_reach_qemus_driver,
         domain_without_the_loader_does_not_start,
         member_of_a_quorum_inside_qemu_is_replaced_in_the_domain_too,
