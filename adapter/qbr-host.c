@@ -23,6 +23,8 @@
 #include "qbr-host.h"
 #include "qemu-block-rs.h"
 
+#include QBR_BLOCK_BACKEND_H
+
 /* Flag values that Rust knows by heart (src/abi.rs). */
 QEMU_BUILD_BUG_ON(QBR_O_RDWR != BDRV_O_RDWR);
 QEMU_BUILD_BUG_ON(QBR_O_NOCACHE != BDRV_O_NOCACHE);
@@ -102,6 +104,17 @@ bool qbr_host_migration_is_ending(void)
 /* qemu-img and qemu-io have no exports, and qemu-nbd has no monitor. */
 #pragma weak blk_exp_close_all
 void monitor_cleanup(void) __attribute__((weak));
+
+/* The tools have a stub of it at most. */
+const char *qemu_get_vm_name(void) __attribute__((weak));
+
+void qbr_host_process_name(char *name, size_t size)
+{
+    const char *vm = qemu_get_vm_name ? qemu_get_vm_name() : NULL;
+
+    snprintf(name, size, "%s%.80s, process %d on %s", vm ? "VM " : "", vm ?: g_get_prgname() ?: "QEMU",
+             getpid(), g_get_host_name());
+}
 
 bool qbr_host_is_qemu_img(void)
 {
@@ -200,6 +213,49 @@ uint64_t GRAPH_RDLOCK qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t
         }
     }
     return shared | BLK_PERM_WRITE;
+}
+
+/*
+ * A backend records its permissions only after the graph has granted them. It keeps them while its node is
+ * inactive, and while the target of a migration shares everything.
+ */
+static unsigned device_of(BdrvChild *edge)
+{
+    BlockBackend *blk = blk_all_next(NULL);
+    uint64_t perm, shared;
+
+    while (blk && blk != edge->opaque) {
+        blk = blk_all_next(blk);
+    }
+    if (!blk || !blk_get_attached_dev(blk)) {
+        return 0;
+    }
+    blk_get_perm(blk, &perm, &shared);
+    if (!((perm | edge->perm) & BLK_PERM_WRITE)) {
+        return 0;
+    }
+    return QBR_DEVICE_WRITES | (shared & edge->shared_perm & BLK_PERM_WRITE ? 0 : QBR_DEVICE_IS_ALONE) |
+           (perm & BLK_PERM_WRITE ? 0 : QBR_DEVICE_IS_NEW);
+}
+
+unsigned GRAPH_RDLOCK qbr_host_bs_devices(BlockDriverState *bs)
+{
+    unsigned devices = 0;
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        if (!edge->klass->parent_is_bds) {
+            devices |= device_of(edge);
+        } else if (is_transparent(edge)) {
+            devices |= qbr_host_bs_devices(edge->opaque);
+        } else {
+            unsigned above = qbr_host_bs_devices(edge->opaque);
+            bool is_backing = (edge->role & BDRV_CHILD_COW) && above;
+
+            devices |= is_backing || (above & QBR_DEVICE_HAS_OVERLAY) ? QBR_DEVICE_HAS_OVERLAY : 0;
+        }
+    }
+    return devices;
 }
 
 void qbr_host_bs_drained_begin(BlockDriverState *bs)

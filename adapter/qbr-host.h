@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 38u
+#define QBR_HOST_VERSION 39u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -81,6 +81,8 @@ QBR_HOST_API void qbr_host_next_turn(QbrTurnFn callback, void *opaque);
 QBR_HOST_API bool qbr_host_vm_is_running(void);
 /* Likewise, whether it has a VM that has yet to run, and that doesn't wait for a migration. */
 QBR_HOST_API bool qbr_host_vm_is_in_prelaunch(void);
+/* Stores text that names the VM, the process and the host. It is cut to @size bytes with its NUL. */
+QBR_HOST_API void qbr_host_process_name(char *name, size_t size);
 /* Whether the program is qemu-img, whose exit status covers all its writes. */
 QBR_HOST_API bool qbr_host_is_qemu_img(void);
 /*
@@ -138,6 +140,17 @@ QBR_HOST_API bool qbr_host_bs_is_in_backup(BlockDriverState *bs);
  * it, whatever the filters in between do. Only in `.bdrv_check_perm` and `.bdrv_set_perm`.
  */
 QBR_HOST_API uint64_t qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t shared);
+
+/* A guest's device writes to the node, through filters at most; or it will once the node is active. */
+#define QBR_DEVICE_WRITES 1u
+/* That device tolerates no other writer, even if it has to while its VM is the target of a migration. */
+#define QBR_DEVICE_IS_ALONE 2u
+/* That device is asking for its first permission to write, and fails if it is refused. */
+#define QBR_DEVICE_IS_NEW 4u
+/* A device writes to an overlay of the node. */
+#define QBR_DEVICE_HAS_OVERLAY 8u
+/* The flags of all devices above the node. Only in `.bdrv_check_perm` and `.bdrv_set_perm`. */
+QBR_HOST_API unsigned qbr_host_bs_devices(BlockDriverState *bs);
 
 /*
  * Begin and end a drained section: the node has no request in flight, even from parents that the caller's

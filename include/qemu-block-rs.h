@@ -846,7 +846,7 @@ int qbr_rbd_co_pwritev(BlockDriverState *bs,
 
 /*
  `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes at @offset, and deallocates their space. Coroutine. 0 or
- -errno; -ENOTSUP for an encrypted image, and for one that is mirrored by snapshots.
+ -errno; -ENOTSUP for an encrypted image.
 
  # Safety
  Pointers as the block layer passes them.
@@ -934,7 +934,8 @@ int qbr_rbd_snapshot_list(BlockDriverState *bs,
 /*
  `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop.
  Drains the node and waits for the cluster if acknowledged writes are not durable; waits for the release
- with a timeout. 0 or -errno; after a failure the node stays active.
+ with a timeout. 0 or -errno; after a failure the node stays active. A writer that is blocklisted, or has
+ lost its lock, always fails.
 
  # Safety
  Pointers as the block layer passes them.
@@ -953,9 +954,10 @@ void qbr_rbd_co_invalidate_cache(BlockDriverState *bs,
                                  Error **errp);
 
 /*
- `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and @shared lacks it, fails beside another client that
- writes. If the image is to have one writer, acquires the exclusive lock. Main loop; blocks for a few
- seconds at most. 0, or -errno with @errp set.
+ `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` for a new device, after an activation, or for a first
+ writer whose @shared lacks it, fails beside another writer unless both share the image. If the image is to
+ have one writer, acquires the exclusive lock. Main loop; blocks for a few seconds at most. 0, or -errno
+ with @errp set.
 
  # Safety
  Pointers as the block layer passes them.

@@ -17,7 +17,7 @@ use crate::abi::{
 };
 use crate::driver::rbd::create_options::CreateOptions;
 use crate::driver::rbd::options::{OptionsError, PAIRS, SECRET_PAIRS};
-use crate::driver::rbd::{self, Access, Error as RbdError, Mode, Rbd, Writing};
+use crate::driver::rbd::{self, Access, Error as RbdError, Mode, Rbd, Users, Writing};
 use crate::errno::{Errno, ToErrno};
 use crate::host::image::{
     RbdEncryption, rbd_info, secret_base64, set_cluster_size, snapshot_name, snapshot_table,
@@ -579,7 +579,8 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_list(
 
 /// `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop.
 /// Drains the node and waits for the cluster if acknowledged writes are not durable; waits for the release
-/// with a timeout. 0 or -errno; after a failure the node stays active.
+/// with a timeout. 0 or -errno; after a failure the node stays active. A writer that is blocklisted, or has
+/// lost its lock, always fails.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -603,9 +604,10 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
     unsafe { guard::request_errp(c"qbr_rbd_co_invalidate_cache", bs, errp, body) };
 }
 
-/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and @shared lacks it, fails beside another client that
-/// writes. If the image is to have one writer, acquires the exclusive lock. Main loop; blocks for a few
-/// seconds at most. 0, or -errno with @errp set.
+/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` for a new device, after an activation, or for a first
+/// writer whose @shared lacks it, fails beside another writer unless both share the image. If the image is to
+/// have one writer, acquires the exclusive lock. Main loop; blocks for a few seconds at most. 0, or -errno
+/// with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -617,7 +619,7 @@ pub unsafe extern "C" fn qbr_rbd_check_perm(
     errp: *mut *mut Error,
 ) -> c_int {
     let body = || {
-        let check = |node, state: &Rbd| state.check_perm(writing(node, perm, shared));
+        let check = |node, state: &Rbd| state.check_perm(users(node, perm, shared));
         // QEMU relies on it that permissions can be given up, also after a panic.
         // SAFETY: the block layer passes a valid node.
         unsafe { guard::query(c"qbr_rbd_check_perm", bs, |_| Ok(()), check) }.map(|()| 0)
@@ -632,7 +634,7 @@ pub unsafe extern "C" fn qbr_rbd_check_perm(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_rbd_set_perm(bs: *mut BlockDriverState, perm: u64, shared: u64) {
-    let body = |node, state: &Rbd| state.set_perm(writing(node, perm, shared));
+    let body = |node, state: &Rbd| state.set_perm(users(node, perm, shared));
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_rbd_set_perm", bs, drop, body) }
 }
@@ -652,12 +654,15 @@ pub unsafe extern "C" fn qbr_rbd_abort_perm_update(bs: *mut BlockDriverState) {
 
 /// The filter of a backup shares less than its guest, and that of a mirror more. Other clients stay or come
 /// during such a job, so only the guest counts.
-fn writing(node: Bs, perm: u64, shared: u64) -> Writing {
-    match (perm & QBR_PERM_WRITE, node.shared_by_users(shared) & QBR_PERM_WRITE) {
-        (0, _) => Writing::None,
-        (_, 0) => Writing::Alone,
-        _ => Writing::Shared,
-    }
+fn users(node: Bs, perm: u64, shared: u64) -> Users {
+    let devices = node.devices();
+    let writing = match () {
+        () if perm & QBR_PERM_WRITE == 0 => Writing::None,
+        () if devices.is_alone || node.shared_by_users(shared) & QBR_PERM_WRITE == 0 => Writing::Alone,
+        () if devices.writes => Writing::Device,
+        () => Writing::Shared,
+    };
+    Users { writing, is_plugged: devices.is_new, is_base: devices.has_overlay }
 }
 
 /// The error for a preallocation mode: Ceph supports none.

@@ -56,6 +56,8 @@ absent! {
     qbr_host_bs_is_draining(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_is_in_backup(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_shared_by_users(bs: *mut BlockDriverState, shared: u64) -> u64;
+    qbr_host_bs_devices(bs: *mut BlockDriverState) -> u32;
+    qbr_host_process_name(name: *mut c_char, size: usize);
     qbr_host_bs_drained_begin(bs: *mut BlockDriverState);
     qbr_host_bs_drained_end(bs: *mut BlockDriverState);
     qbr_host_bs_set_limits(bs: *mut BlockDriverState, limits: *const QbrLimits);

@@ -137,6 +137,19 @@ impl Bs {
         unsafe { raw::qbr_host_bs_shared_by_users(self.0.as_ptr(), shared) }
     }
 
+    /// The guest's devices above the node. Only while QEMU checks or sets the node's permissions.
+    #[must_use]
+    pub fn devices(self) -> Devices {
+        // SAFETY: valid by the constructor's contract.
+        let flags = unsafe { raw::qbr_host_bs_devices(self.0.as_ptr()) };
+        Devices {
+            writes: flags & raw::QBR_DEVICE_WRITES != 0,
+            is_alone: flags & raw::QBR_DEVICE_IS_ALONE != 0,
+            is_new: flags & raw::QBR_DEVICE_IS_NEW != 0,
+            has_overlay: flags & raw::QBR_DEVICE_HAS_OVERLAY != 0,
+        }
+    }
+
     /// Drains the node: waits for the requests of all its parents, and blocks new requests until the result
     /// is dropped. Main loop, outside of coroutines.
     pub fn drain(self) -> DrainedSection {
@@ -240,6 +253,28 @@ pub fn exit_with(line: &str) -> ! {
     let line = c_message(line);
     // SAFETY: the string lives as long as the process.
     unsafe { raw::qbr_host_exit_with(line.as_ptr()) }
+}
+
+/// What the devices of a guest do with a node; see [`Bs::devices`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Devices {
+    /// A device writes to the node, or will once the node is active.
+    pub writes: bool,
+    /// It tolerates no other writer, even if it has to while its VM is the target of a migration.
+    pub is_alone: bool,
+    /// It is asking for its first permission to write.
+    pub is_new: bool,
+    /// A device writes to an overlay of the node.
+    pub has_overlay: bool,
+}
+
+/// The VM, the process and the host, for a message on another host. Any thread.
+#[must_use]
+pub fn process_name() -> String {
+    let mut name = [0_u8; 200];
+    // SAFETY: the service writes at most that many bytes.
+    unsafe { raw::qbr_host_process_name(name.as_mut_ptr().cast(), name.len()) };
+    CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// Whether the process has a VM that runs, and that a blocked main loop would hold up. Outside of the main

@@ -26,6 +26,9 @@ use crate::sys::rados::{
 /// once, when it connects.
 const LIMITS: [&CStr; 2] = [c"objecter_inflight_ops", c"objecter_inflight_op_bytes"];
 
+/// With the value 1 the library shuts each socket down before it sends or receives anything on it.
+const SOCKET_FAILURES: &CStr = c"ms_inject_socket_failures";
+
 /// A client of a cluster, connected or about to be.
 ///
 /// # Invariants
@@ -37,6 +40,9 @@ pub struct Cluster {
     /// See [`Cluster::keep`].
     kept: BTreeMap<&'static CStr, Option<CString>>,
     blocklisted: AtomicBool,
+    /// How often the client is [suspended](Cluster::suspend), and its own value of [`SOCKET_FAILURES`].
+    suspensions: Mutex<(usize, CString)>,
+    severed: AtomicBool,
     /// The pools in which an operation has failed with `EIO`; see `PoolHandle::check_no_eio_flag`.
     pub(super) failing_pools: Mutex<BTreeSet<i64>>,
     /// Set when the client connects, if the library limits what is in flight.
@@ -69,6 +75,8 @@ impl Cluster {
             raw,
             kept: BTreeMap::new(),
             blocklisted: AtomicBool::new(false),
+            suspensions: Mutex::default(),
+            severed: AtomicBool::new(false),
             failing_pools: Mutex::default(),
             queue: OnceLock::new(),
             pending: PendingOperations::default(),
@@ -246,6 +254,68 @@ impl Cluster {
     #[must_use]
     pub fn is_blocklisted(&self) -> bool {
         self.blocklisted.load(Ordering::Acquire)
+    }
+
+    /// Ends the client's sockets, and keeps it from using new ones until [`Cluster::resume`]. Its operations
+    /// wait as in an outage. Does not block.
+    ///
+    /// Nothing else holds back an operation that waits for a socket: the library sends it even after its
+    /// cancellation. A shutdown would drop it, but also the client's lock and the order of its operations.
+    ///
+    /// # Errors
+    /// `ENOENT` if the library lacks the setting for this.
+    pub fn suspend(&self) -> Result<(), Errno> {
+        let (count, own) = &mut *self.suspensions.lock();
+        if *count == 0 {
+            *own = self.get(SOCKET_FAILURES).ok_or(Errno::ENOENT)?;
+            self.set(SOCKET_FAILURES, c"1")?;
+        }
+        *count = count.saturating_add(1);
+        Ok(())
+    }
+
+    /// Ends one [suspension](Cluster::suspend). Does not block.
+    ///
+    /// # Errors
+    /// The library's.
+    pub fn resume(&self) -> Result<(), Errno> {
+        let (count, own) = &mut *self.suspensions.lock();
+        *count = count.saturating_sub(1);
+        if *count == 0 { self.set(SOCKET_FAILURES, own) } else { Ok(()) }
+    }
+
+    /// Whether the client is [suspended](Cluster::suspend), and may yet be resumed.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.suspensions.lock().0 > 0 && !self.is_severed()
+    }
+
+    /// Makes a [suspension](Cluster::suspend) last for good. From now on each new or cancelled operation
+    /// fails with `ESHUTDOWN`, as for a blocklisted client. Does not block.
+    ///
+    /// # Errors
+    /// The library's; then the end of a watch blocks.
+    pub fn sever(&self) -> Result<(), Errno> {
+        self.mark_blocklisted();
+        self.severed.store(true, Ordering::Release);
+        // For the calls that block.
+        self.set(c"rados_osd_op_timeout", c"1")
+    }
+
+    /// Whether [`Cluster::sever`] was called.
+    #[must_use]
+    pub fn is_severed(&self) -> bool {
+        self.severed.load(Ordering::Acquire)
+    }
+
+    /// Fails with `ESHUTDOWN` after [`Cluster::sever`].
+    pub(super) fn check_not_severed(&self) -> Result<(), Errno> {
+        if self.is_severed() { Err(Errno::from_code(libc::ESHUTDOWN)) } else { Ok(()) }
+    }
+
+    /// Whether a change has had no answer for so long that it may be waiting for a socket.
+    #[must_use]
+    pub fn has_stuck_change(&self) -> bool {
+        self.pending.has_slow_change()
     }
 
     /// Blocklists the client at `address` for `seconds`, or with 0 for the monitors' default duration: the

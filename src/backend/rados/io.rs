@@ -251,6 +251,7 @@ impl PoolHandle {
         call: impl Submit,
         refused: impl FnOnce(Errno) + 'static,
     ) -> Result<(), Errno> {
+        self.cluster().check_not_severed()?;
         let io = self.as_raw();
         let Some(queue) = self.cluster().queue() else {
             return Errno::check(call(io, object.as_ptr(), completion).into()).map(drop);

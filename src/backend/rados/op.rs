@@ -468,6 +468,8 @@ impl PoolHandle {
     pub async fn notify(&self, rq: &Request, object: &CStr, message: Vec<u8>, timeout_ms: u64) -> Answers {
         let length = c_int::try_from(message.len()).unwrap_or(c_int::MAX);
         let mut reply = Output::new(Vec::new());
+        // No cancellation would end a notification if the client is severed.
+        while self.cluster().is_suspended() && rq.sleep(Duration::from_secs(1)).await.is_ok() {}
         let has_failed = self.cluster().failing_pools.lock().contains(&self.id());
         if has_failed && self.check_no_eio_flag(rq, object).await.is_err() {
             return Answers(reply);

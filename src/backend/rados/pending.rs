@@ -230,6 +230,16 @@ impl PendingOperations {
         found
     }
 
+    /// Whether any change is slow, and has no answer.
+    pub(super) fn has_slow_change(&self) -> bool {
+        let (mut is_found, now) = (false, clock::coarse());
+        self.0.in_flight.for_each(|record| {
+            let is_slow = record.effect == Effect::Change && now.saturating_sub(record.begun) >= SLOW;
+            is_found |= is_slow && !record.is_complete();
+        });
+        is_found
+    }
+
     /// Calls `cancel` with the completion of each change in a pool that `space` may cancel. The completion is
     /// valid during the call.
     pub(super) fn cancel(&self, space: &Space, pool: i64, cancel: impl Fn(rados_completion_t)) {
@@ -245,7 +255,8 @@ impl PendingOperations {
         self.cancel_if(|record| record.effect == Effect::Change && is_wanted(record.object()), cancel);
     }
 
-    fn cancel_if(&self, is_wanted: impl Fn(&Record) -> bool, cancel: impl Fn(rados_completion_t)) {
+    /// As [`PendingOperations::cancel`], for each operation that `is_wanted` accepts.
+    pub(super) fn cancel_if(&self, is_wanted: impl Fn(&Record) -> bool, cancel: impl Fn(rados_completion_t)) {
         self.0.in_flight.for_each(|record| {
             if is_wanted(record) && !record.completion.is_null() {
                 cancel(record.completion);

@@ -89,6 +89,11 @@ impl IoContext {
         if ret <= -4095 {
             return (-libc::EILSEQ).into();
         }
+        if matches!(Errno::check(ret), Err(Errno::ECANCELED | Errno::ETIMEDOUT))
+            && let Err(errno) = self.cluster.check_not_severed()
+        {
+            return errno.to_ret().into();
+        }
         if Errno::check(ret) == Err(Errno::EIO) {
             // SAFETY: the handle is valid (type invariant).
             let id = unsafe { rados_ioctx_get_id(self.raw.as_ptr()) };
@@ -262,6 +267,15 @@ impl PoolHandle {
             // SAFETY: the handle is valid (type invariant), and so is the completion during this call.
             unsafe { rados_aio_cancel(self.as_raw(), completion) };
         });
+    }
+
+    /// Ends the operations of a [severed](Cluster::sever) connection, which would wait for ever.
+    pub fn cancel_if_severed(&self) {
+        if self.cluster().is_severed() {
+            // SAFETY: the handle is valid (type invariant), and so is the completion during this call.
+            let cancel = |completion| _ = unsafe { rados_aio_cancel(self.as_raw(), completion) };
+            self.cluster().pending().cancel_if(|_| true, cancel);
+        }
     }
 
     /// Cancels reads of this connection, and blocks until `in_flight` lists none.

@@ -88,6 +88,7 @@ impl Watch {
     /// The server's: `ENOENT` without the object, `EACCES` without permission, `ESHUTDOWN` for a blocklisted
     /// client.
     pub fn new(pool: &Arc<PoolHandle>, object: &CStr, watcher: Arc<dyn Watcher>) -> Result<Self, Errno> {
+        pool.cluster().check_not_severed()?;
         let context = WatchContext { pool: Arc::clone(pool), object: object.to_owned(), watcher };
         let context = Box::into_raw(Box::new(context));
         let mut handle = 0;

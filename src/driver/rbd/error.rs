@@ -43,6 +43,16 @@ pub enum Rival {
         /// The other client.
         user: String,
     },
+    /// A tool would allocate clusters in an image, such as qcow2, that the live owner of the lock writes.
+    #[error(
+        "image '{image}' is in use by {holder}, and can't be grown by a write: two writers would corrupt it"
+    )]
+    Growth {
+        /// The image.
+        image: String,
+        /// The client that holds the lock.
+        holder: String,
+    },
 }
 
 /// A failure, with what its user needs to know.
@@ -225,16 +235,6 @@ pub enum Error {
         /// The client that holds the lock.
         holder: String,
     },
-    /// A tool would allocate clusters in an image, such as qcow2, that the live owner of the lock writes.
-    #[error(
-        "image '{image}' is in use by {holder}, and can't be grown by a write: two writers would corrupt it"
-    )]
-    GrowthInUse {
-        /// The image.
-        image: String,
-        /// The client that holds the lock.
-        holder: String,
-    },
     /// The owner of the lock is dead, and can't be blocklisted.
     #[error(
         "image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; the \
@@ -257,9 +257,8 @@ pub enum Error {
     Blocklisted(String),
     /// A blocklisting has ended, or the lock was broken. Another client may have written meanwhile.
     #[error(
-        "rbd image '{image}': this client {cause}, so another client may have written meanwhile. Reads work \
-         again. To write, make sure that the VM runs on no other host; then shut it down and start it \
-         again, or reopen the node"
+        "rbd image '{image}': this client {cause}, so another client may have written meanwhile. To write, \
+         make sure that the VM runs on no other host; then shut it down and start it again"
     )]
     Fenced {
         /// The image.
@@ -325,7 +324,7 @@ impl ToErrno for Error {
             | Self::Errno(errno) => *errno,
             Self::ParentLoop | Self::TooManyParents(_) => Errno::from_code(libc::ELOOP),
             Self::NoSnapshot { .. } => Errno::ENOENT,
-            Self::Rival(_) | Self::RollbackInUse { .. } | Self::GrowthInUse { .. } => Errno::EROFS,
+            Self::Rival(_) | Self::RollbackInUse { .. } => Errno::EROFS,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::Replaced { .. } => Errno::from_code(libc::ESTALE),

@@ -53,7 +53,7 @@ pub(crate) enum Job {
     AcquireOptional,
     /// Follow changes of the client's settings and of the watch, and add the background jobs that are due.
     Poll,
-    /// In the background: look at the other clients, as the node has got a writer. Then try the lock.
+    /// In the background: make a roll call. Then try the lock.
     Arrive,
     /// In the background: read the pool's overrides of settings.
     ReadPoolSettings,

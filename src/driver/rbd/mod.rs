@@ -45,4 +45,4 @@ pub use format::encryption::Probe;
 pub use image::BlockStatus;
 pub use node::{Mode, Rbd, SnapInfo};
 pub use open::{open, parse_filename, reopen};
-pub use refusal::{Access, Writing};
+pub use refusal::{Access, Users, Writing};

@@ -17,7 +17,7 @@ use super::format::names;
 use super::format::operation::{Operation, Quiesce, SnapshotName};
 use super::image::{BlockStatus, Image};
 use super::options::Options;
-use super::refusal::{Access, Writing};
+use super::refusal::{Access, Users};
 use super::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
@@ -215,7 +215,8 @@ impl Rbd {
     /// Makes everything that was acknowledged durable.
     ///
     /// # Errors
-    /// The cluster's, as long as acknowledged data can't be written.
+    /// The cluster's, as long as acknowledged data can't be written; `ESHUTDOWN` or `EROFS` if the node is
+    /// fenced.
     pub async fn flush(&self, rq: &Request) -> Result<(), Error> {
         self.end_request(&self.origin.last_flush, self.image.flush(rq).await)
     }
@@ -336,14 +337,15 @@ impl Rbd {
     /// exclusive lock if the image is to have one writer. Main loop; blocks for some seconds at most then.
     ///
     /// # Errors
-    /// Only for a new writer: `EROFS` if another client uses the image; why the lock can't be acquired.
-    pub fn check_perm(&self, writer: Writing) -> Result<(), Error> {
-        self.image.check_perm(writer)
+    /// Only for a new writer, and at an activation: `EROFS` if another client uses the image; why the lock
+    /// can't be acquired.
+    pub fn check_perm(&self, users: Users) -> Result<(), Error> {
+        self.image.check_perm(users)
     }
 
     /// Commits a change of QEMU's permissions. Main loop; does not block.
-    pub fn set_perm(&self, writer: Writing) {
-        self.image.set_perm(writer);
+    pub fn set_perm(&self, users: Users) {
+        self.image.set_perm(users);
     }
 
     /// Takes back what [`Rbd::check_perm`] has prepared. Main loop; does not block.
@@ -364,7 +366,7 @@ impl Rbd {
     /// acknowledged writes are durable, and then for some seconds at most.
     ///
     /// # Errors
-    /// `EIO` or `ETIMEDOUT` if the node has to stay active.
+    /// `EIO` or `ETIMEDOUT` if the node has to stay active; as a flush if the node is fenced.
     pub fn inactivate(&self, node: Bs) -> Result<(), Error> {
         self.image.inactivate(node)?;
         // The format has stored its metadata, and the next process repeats the guest's requests.

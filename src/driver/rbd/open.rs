@@ -86,7 +86,7 @@ pub fn open(
 }
 
 /// Makes the node that replaces `old`, with another mode for the same image. The image stays open, unless its
-/// connection has become unusable: then the reopen recovers with a new connection.
+/// connection has become unusable: then the reopen makes a new connection. A fenced writer stays down.
 ///
 /// # Errors
 /// As for [`open`]; also if the name now belongs to another image.
@@ -103,12 +103,17 @@ pub fn reopen(old: &Rbd, mode: Mode) -> Result<Rbd, Error> {
         }
     }
     // Flush through the old connection: only the old image has the dirty data.
-    run(async |rq| old.image.flush(rq).await)?;
+    run(async |rq| old.image.make_durable(rq).await)?;
     let encryption = Keys::Known(Arc::clone(&old.image));
     let new = connect_and_open(options, key.clone(), &encryption, mode, old.image.state().stats())?;
     // QEMU need not ask for the length again.
-    new.image.take_over(&old.image);
-    Ok(new)
+    match run(async |rq| new.image.take_over(rq, &old.image).await) {
+        Ok(()) => Ok(new),
+        Err(error) => {
+            new.close();
+            Err(error)
+        }
+    }
 }
 
 /// The image as the `rbd` tool spells it.
@@ -175,6 +180,7 @@ fn open_through(
     };
     let image = image.start().map_err(|errno| open_error(options, "starting its threads", errno))?;
     image.set_remove_orphan(remove_orphans);
+    image.state().owner().suspension.set_origin(options, key.as_ref());
     let begun = begin(&image, options, access);
     Image::prepare_exit();
     match begun {

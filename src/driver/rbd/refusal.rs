@@ -27,10 +27,23 @@ pub enum Writing {
     /// Nothing may write.
     #[default]
     None,
-    /// A writer tolerates others, as an export, a tool on a raw image, and a device with `share-rw=on` do.
+    /// An export, a block job or a tool tolerates other writers, as it does on a raw image.
     Shared,
+    /// A guest's device tolerates others: it has `share-rw=on`.
+    Device,
     /// A writer tolerates no other.
     Alone,
+}
+
+/// Who uses a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Users {
+    /// The strictest writer.
+    pub writing: Writing,
+    /// A device is getting the disk right now, and fails if it is refused.
+    pub is_plugged: bool,
+    /// A guest writes to an overlay of the node, so the node's data must not change.
+    pub is_base: bool,
 }
 
 /// Why an image is not opened.

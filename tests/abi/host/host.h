@@ -68,6 +68,9 @@ void co_next_turn(void);
 
 /* --- Nodes (node.c) ------------------------------------------------------------------------------------- */
 
+/* The process of the nodes that are opened from now on. NULL: each one has its own. */
+extern const char *process_name;
+
 struct BlockDriverState {
     void *state;
     const char *name;
@@ -81,6 +84,8 @@ struct BlockDriverState {
     _Atomic bool draining;
     /* It is the source of a backup. */
     bool in_backup;
+    /* QBR_DEVICE_*. */
+    unsigned devices;
     /* Its length, if it isn't that of its first child. */
     int64_t length;
     /* What its requests are multiples of; 0 is 1. */

@@ -2,6 +2,8 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Nodes and reopens. */
 
+#include <stdio.h>
+
 #include "../test.h"
 #include "host.h"
 
@@ -45,6 +47,23 @@ uint64_t qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t shared)
 {
     (void)bs;
     return shared;
+}
+
+unsigned qbr_host_bs_devices(BlockDriverState *bs)
+{
+    return bs->devices;
+}
+
+const char *process_name;
+
+void qbr_host_process_name(char *name, size_t size)
+{
+    static _Atomic unsigned last;
+
+    snprintf(name, size, "process %u", ++last);
+    if (process_name) {
+        snprintf(name, size, "%s", process_name);
+    }
 }
 
 bool vm_is_running, vm_is_in_prelaunch, migration_is_ending, is_qemu_img;

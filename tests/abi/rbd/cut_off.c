@@ -5,6 +5,7 @@
 #include "map.h"
 
 #include "../host/clock.h"
+#include "../stats.h"
 
 #define PARENT "parent"
 #define BLOCK 4096
@@ -206,4 +207,85 @@ TEST(rbd_change_that_only_waits_for_a_slow_osd_is_not_cancelled)
     ceph_hold_object("");
     end_outage(&change, 0);
     CHECK_INT(ceph_log_count("get_info"), 0);
+}
+
+/* --- Writes that wait for a socket ---------------------------------------------------------------------- */
+
+/* The host is cut off for longer than the trust lasts. Returns the client, whose write waits. */
+static uint64_t cut_host_off(struct change *change, enum kind kind)
+{
+    uint64_t client;
+
+    mapped_image();
+    open_writer(change, kind);
+    client = ceph_last_client();
+    clock_pass(0);
+    ceph_cut_off(client);
+    ceph_close_gate(CEPH_CONNECT);
+    change->requests[change->count++] = rbd_start_write(&change->bs, 0, change->qiov);
+    clock_pass(3 * TRUST);
+    return client;
+}
+
+TEST(rbd_writes_that_wait_for_a_socket_never_arrive_after_the_lock_was_broken)
+{
+    struct change change = { 0 };
+    uint64_t client = cut_host_off(&change, WRITE);
+
+    /* The entry of whoever has done that has expired. */
+    ceph_lock_as(IMAGE, 0, "", "");
+    ceph_return(client);
+    ceph_open_gate(CEPH_CONNECT);
+    end_outage(&change, -ESHUTDOWN);
+    CHECK_CONTAINS(last_error_reported(), "a lock was broken during an outage");
+    check_block(OBJECT_WITH_DATA, 1);
+}
+
+TEST(rbd_writes_that_wait_for_a_socket_arrive_when_a_second_connection_has_confirmed_the_lock)
+{
+    struct change change = { 0 };
+    uint64_t client = cut_host_off(&change, WRITE);
+
+    ceph_fail(CEPH_CONNECT, ETIMEDOUT);
+    ceph_return(client);
+    ceph_open_gate(CEPH_CONNECT);
+    clock_pass(100);
+    CHECK(ceph_is_suspended(client));
+    CHECK(stats_has_event("until a new connection confirms its lock"));
+    ceph_fail(CEPH_CONNECT, 0);
+    end_outage(&change, 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST) + errors_reported(), 0);
+    check_block(OBJECT_WITH_DATA, 2);
+}
+
+TEST(rbd_owner_without_a_write_in_flight_reads_while_only_its_header_is_away)
+{
+    struct change change = { 0 };
+
+    mapped_image();
+    open_writer(&change, WRITE);
+    outage();
+    CHECK(!ceph_is_suspended(ceph_last_client()));
+    check_image(&change.bs, 0, BLOCK, 1);
+    end_outage(&change, 0);
+}
+
+TEST(rbd_writer_without_a_lock_keeps_the_snapshot_that_was_made_while_it_was_cut_off)
+{
+    struct change change = { 0 };
+    uint64_t client, snapshot;
+    size_t length;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    open_writer(&change, WRITE);
+    client = ceph_last_client();
+    clock_pass(1);
+    ceph_cut_off(client);
+    clock_pass(31);
+    snapshot = ceph_snapshot(IMAGE, "s");
+    change.requests[change.count++] = rbd_start_write(&change.bs, 0, change.qiov);
+    clock_pass(1);
+    ceph_return(client);
+    end_outage(&change, 0);
+    CHECK_INT(*ceph_bytes_at(ceph_data(IMAGE, 0), snapshot, &length), ceph_byte(1));
 }

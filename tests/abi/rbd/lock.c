@@ -990,7 +990,8 @@ TEST(rbd_lock_that_was_lost_with_a_write_without_answer_is_promised_to_nobody)
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
     WAIT_UNTIL(errors_reported());
     CHECK_CONTAINS(last_error_reported(), "has lost its exclusive lock");
-    CHECK_INT(rbd.inactivate(&bs), 0);
+    CHECK_INT(rbd.inactivate(&bs), -ESHUTDOWN);
+    clock_pass(0);
     CHECK_INT(tell(REQUEST), 1);
     CHECK(!ceph_was_answered());
     rbd_close(&bs);
@@ -1413,16 +1414,26 @@ TEST(rbd_writes_succeed_while_the_watch_is_lost_again_and_again)
     rbd_close(&bs);
 }
 
-TEST(rbd_dead_owner_is_blocklisted_for_as_long_as_is_configured)
+static void check_blocklisting(const char *configured, const char *entry)
 {
     BlockDriverState bs = { 0 };
 
-    ceph_configure("rbd_blocklist_expire_seconds", "86400");
+    ceph_configure("rbd_blocklist_expire_seconds", configured);
     locked_node(&bs);
     ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
     CHECK_INT(write_one(&bs), 0);
-    CHECK_INT(ceph_log_count("for 86400 s"), 1);
+    CHECK_INT(ceph_log_count(entry), 1);
     rbd_close(&bs);
+}
+
+TEST(rbd_dead_owner_is_blocklisted_for_as_long_as_is_configured)
+{
+    check_blocklisting("31536000", "for 31536000 s");
+}
+
+TEST(rbd_dead_owner_is_blocklisted_for_30_days_at_least)
+{
+    check_blocklisting("86400", "for 2592000 s");
 }
 
 TEST(rbd_lock_with_the_cookie_of_a_lost_watch_is_never_free_in_between)

@@ -24,8 +24,10 @@ static void exclusive_image(uint64_t features)
 /* As QEMU does when a device with share-rw=on is attached. The setting doesn't exempt that. */
 static int attach(BlockDriverState *bs, Error **errp)
 {
-    int ret = rbd.check_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, QBR_PERM_WRITE, errp);
+    int ret;
 
+    bs->devices = QBR_DEVICE_WRITES;
+    ret = rbd.check_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, QBR_PERM_WRITE, errp);
     if (!ret) {
         rbd.set_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, QBR_PERM_WRITE);
     }
@@ -253,7 +255,9 @@ TEST(rbd_one_writer_migrates_and_the_source_never_writes_once_it_was_refused)
     CHECK_INT(attach(&target, NULL), 0);
     CHECK_INT(rbd_write_at(&target, 0, 512, 0), 0);
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &source });
+    CHECK_INT(attach(&source, NULL), -EROFS);
     /* QEMU would abort after a failure. */
+    migration_is_ending = true;
     CHECK_INT(attach(&source, NULL), 0);
     CHECK_INT(rbd_write_at(&source, 0, 512, 0), -EROFS);
     rbd.close(&target);
@@ -269,8 +273,7 @@ TEST(rbd_node_that_has_had_a_writer_gets_it_back_although_it_is_blocklisted)
     exclusive_image(MAPPED);
     ceph_block(start_vm(&bs));
     detach(&bs);
-    CHECK_INT(rbd.inactivate(&bs), 0);
-    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    CHECK_INT(rbd.inactivate(&bs), -ESHUTDOWN);
     CHECK_INT(attach(&bs, NULL), 0);
     detach(&bs);
     CHECK_INT(attach(&bs, NULL), 0);

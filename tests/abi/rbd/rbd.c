@@ -138,6 +138,43 @@ int rbd_attach(BlockDriverState *bs, uint64_t shared)
     return ret;
 }
 
+static unsigned device_that(uint64_t shared)
+{
+    return QBR_DEVICE_WRITES | (shared & QBR_PERM_WRITE ? 0 : QBR_DEVICE_IS_ALONE);
+}
+
+int rbd_plug(BlockDriverState *bs, uint64_t shared)
+{
+    int ret;
+
+    bs->devices = device_that(shared) | QBR_DEVICE_IS_NEW;
+    ret = rbd_attach(bs, shared);
+    bs->devices = ret ? 0 : device_that(shared);
+    return ret;
+}
+
+void rbd_unplug(BlockDriverState *bs)
+{
+    bs->devices = 0;
+    rbd.set_perm(bs, 0, QBR_PERM_WRITE);
+}
+
+int rbd_inactivate(BlockDriverState *bs)
+{
+    rbd.set_perm(bs, 0, QBR_PERM_WRITE);
+    return rbd.inactivate(bs);
+}
+
+int rbd_activate(BlockDriverState *bs, uint64_t shared, bool is_incoming)
+{
+    int ret;
+
+    bs->devices = device_that(shared);
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = bs }), 0);
+    ret = rbd_attach(bs, QBR_PERM_WRITE);
+    return ret || is_incoming ? ret : rbd_attach(bs, shared);
+}
+
 void rbd_become_writer(BlockDriverState *bs)
 {
     /* Less than the granularity of discards. */

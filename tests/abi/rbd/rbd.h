@@ -64,6 +64,14 @@ int64_t rbd_discard(BlockDriverState *bs, int64_t offset, int64_t bytes);
 int64_t rbd_truncate(BlockDriverState *bs, int64_t length);
 /* Asks for the permission to write as QEMU does, and commits or aborts that. */
 int rbd_attach(BlockDriverState *bs, uint64_t shared);
+/* The same for a guest's device, which gets the disk. */
+int rbd_plug(BlockDriverState *bs, uint64_t shared);
+/* Takes the permission away, as the removal of a device or an export does. */
+void rbd_unplug(BlockDriverState *bs);
+/* Inactivates a node, whose device gives its permission up first. */
+int rbd_inactivate(BlockDriverState *bs);
+/* As blk_root_activate(): the device shares its disk at first. An @is_incoming VM continues to do so. */
+int rbd_activate(BlockDriverState *bs, uint64_t shared, bool is_incoming);
 /* The node owns the lock afterwards, and counts as a writer. No data changes. */
 void rbd_become_writer(BlockDriverState *bs);
 /* Starts a write of one byte again and again, in the default loop. */

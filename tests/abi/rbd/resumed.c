@@ -208,8 +208,7 @@ TEST(rbd_first_writer_of_a_migrated_node_is_refused_beside_a_vm)
     rbd_open_ok(&migrated, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &migrated }), 0);
     start_writer(&vm, ALONE);
-    CHECK_INT(rbd_attach(&migrated, ALONE), 0);
-    CHECK_INT(rbd_write_at(&migrated, 0, BLOCK, 3), -EROFS);
+    CHECK_INT(rbd_attach(&migrated, ALONE), -EROFS);
     check_image(&vm, 0, BLOCK, 1);
     close_two(&migrated, &vm);
 }

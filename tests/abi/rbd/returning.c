@@ -244,7 +244,7 @@ TEST(rbd_returning_vm_that_is_reopened_does_not_overwrite_its_successor)
     CHECK_INT(rbd_write_at(&new, 0, BLOCK, 2), 0);
     CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -ESHUTDOWN);
     reopen(&old);
-    CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -EROFS);
+    CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -ESHUTDOWN);
     check_image(&new, 0, BLOCK, 2);
     close_two(&old, &new);
 }
@@ -275,11 +275,11 @@ TEST(rbd_returning_export_stays_refused_after_a_mirror_job)
     CHECK_INT(rbd_write_at(&vm, 0, BLOCK, 2), 0);
     CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -ESHUTDOWN);
     reopen(&daemon);
-    CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -EROFS);
+    CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -ESHUTDOWN);
     rbd.close(&vm);
     rbd.set_perm(&daemon, 0, SHARED);
     CHECK_INT(rbd_attach(&daemon, SHARED), 0);
-    CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -EROFS);
+    CHECK_INT(rbd_write_at(&daemon, 0, BLOCK, 3), -ESHUTDOWN);
     rbd_close(&daemon);
     warnings_keep(0);
 }
@@ -291,10 +291,7 @@ TEST(rbd_returning_roll_call_of_a_shared_writer_does_not_admit_a_device)
     mapped_image();
     start_writer(&first, SHARED);
     rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(rbd_attach(&second, SHARED), 0);
-    clock_pass(0);
     ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
-    reopen(&second);
     CHECK_INT(rbd_attach(&second, SHARED), 0);
     ceph_wait_for_held(1);
     outage_ends_after(2);

@@ -19,6 +19,14 @@ static uint64_t start_writer(BlockDriverState *bs)
     return ceph_last_client();
 }
 
+/* The same for a VM that doesn't share. */
+static uint64_t start_vm(BlockDriverState *bs)
+{
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK_INT(rbd_plug(bs, QBR_PERM_CONSISTENT_READ), 0);
+    return ceph_last_client();
+}
+
 static uint64_t start_owner(BlockDriverState *bs)
 {
     uint64_t client = start_writer(bs);
@@ -48,7 +56,7 @@ TEST(rbd_writer_waits_for_a_silent_owner_and_blocklists_it_before_any_request)
     mapped_image();
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
     ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
-    client = start_writer(&bs);
+    client = start_vm(&bs);
     clock_pass(60);
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
     ceph_stranger(NULL, 0, NULL, 0);
@@ -63,7 +71,7 @@ TEST(rbd_writer_that_is_closed_at_once_leaves_an_owner_without_a_watch_alone)
 
     mapped_image();
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
-    start_writer(&bs);
+    start_vm(&bs);
     WAIT_UNTIL(stats_has_event("time to renew their watches"));
     rbd_close(&bs);
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);

@@ -334,7 +334,11 @@ int rados_aio_cancel(rados_ioctx_t io, rados_completion_t completion)
     for (work = queue; work && work->op->completion != completion; work = work->next) {
     }
     if (work) {
-        if (operation_changes(work->op) && !is_data(work->op) && !is_probe(work->op)) {
+        if (operation_changes(work->op) && client_is_away(work->op->client) && !work->performed) {
+            operation_keep_unsent(work->op);
+        }
+        if (operation_changes(work->op) && !is_data(work->op) && !is_probe(work->op) &&
+            !work->op->client->is_suspended) {
             ceph_violate("a change of metadata was cancelled");
         }
         work->performed = true;

@@ -133,6 +133,16 @@ static int get_protection_status(struct header *header, struct snapshot *snapsho
     return 0;
 }
 
+static uint8_t mirror_state[2] = { 0, true };
+
+void ceph_mirror_state(uint8_t state, bool is_complete)
+{
+    ceph_acquire();
+    mirror_state[0] = state;
+    mirror_state[1] = is_complete;
+    ceph_release_lock();
+}
+
 static void put_kind(struct bytes *out, const struct snapshot *snapshot)
 {
     size_t start = begin(out, 1);
@@ -145,6 +155,8 @@ static void put_kind(struct bytes *out, const struct snapshot *snapshot)
     } else if (snapshot->kind == 2) {
         bytes_text(out, snapshot->original);
         bytes_u32(out, 0);
+    } else if (snapshot->kind == 3) {
+        bytes_put(out, mirror_state, sizeof(mirror_state));
     }
     end(out, start);
 }

@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "internal.h"
 
@@ -28,6 +29,7 @@ static struct {
     { "mon_client_hunt_parallel", "3" },
     { "objecter_inflight_ops", "1024" },
     { "objecter_inflight_op_bytes", "104857600" },
+    { "ms_inject_socket_failures", "0" },
     { "ms_tcp_prefetch_max_size", "4096" },
     { "osd_op_complaint_time", "30.000000" },
     { "rados_osd_op_timeout", "0" },
@@ -134,7 +136,42 @@ void ceph_monitor_setting(const char *key, const char *value)
 static bool is_runtime(const char *key)
 {
     return !strcmp(key, "client_mount_timeout") || !strcmp(key, "mon_client_hunt_parallel") ||
-           !strcmp(key, "rados_replica_read_policy");
+           !strcmp(key, "rados_replica_read_policy") || !strcmp(key, "ms_inject_socket_failures") ||
+           !strcmp(key, "rados_osd_op_timeout");
+}
+
+static int64_t milliseconds(void)
+{
+    struct timespec now;
+
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * 1000 + now.tv_nsec / 1000000;
+}
+
+bool client_is_away(const struct client *client)
+{
+    return client->is_cut_off || client->is_frozen || client->is_suspended;
+}
+
+int64_t client_absence(const struct client *client)
+{
+    return client_is_away(client) ? milliseconds() - client->away_since : 0;
+}
+
+/* Changes one of the client's reasons to be away. With the lock. */
+static void set_away(struct client *client, bool *reason, bool holds)
+{
+    bool was_away = client_is_away(client);
+    int64_t absence = client_absence(client);
+
+    *reason = holds;
+    if (!was_away) {
+        client->away_since = milliseconds();
+    } else if (!client_is_away(client)) {
+        operation_send_unsent(client);
+        watch_return(client, absence);
+        async_look();
+    }
 }
 
 static void told(struct client *client, const char *what, const char *a, const char *b)
@@ -189,6 +226,9 @@ static int set(struct client *client, const char *option, const char *value, boo
     told(client, is_default ? "default" : "set", option, value);
     if (!ret && default_of(option) < 0) {
         ret = -ENOENT;
+    }
+    if (!ret && !strcmp(option, "ms_inject_socket_failures")) {
+        set_away(client, &client->is_suspended, !strcmp(value, "1"));
     }
     if (!ret && client->settings < 64) {
         snprintf(client->setting[client->settings].key, 64, "%s", option);
@@ -656,4 +696,48 @@ void ceph_unblock(uint64_t number)
         client->blocked &= client->number != number;
     }
     ceph_release_lock();
+}
+
+/* Takes the lock. */
+static struct client *lock_client(uint64_t number)
+{
+    struct client *client;
+
+    ceph_acquire();
+    for (client = clients; client->number != number; client = client->next) {
+    }
+    return client;
+}
+
+void ceph_cut_off(uint64_t number)
+{
+    struct client *client = lock_client(number);
+
+    set_away(client, &client->is_cut_off, true);
+    ceph_release_lock();
+}
+
+void ceph_freeze(uint64_t number)
+{
+    struct client *client = lock_client(number);
+
+    set_away(client, &client->is_frozen, true);
+    ceph_release_lock();
+}
+
+void ceph_return(uint64_t number)
+{
+    struct client *client = lock_client(number);
+
+    set_away(client, &client->is_cut_off, false);
+    set_away(client, &client->is_frozen, false);
+    ceph_release_lock();
+}
+
+bool ceph_is_suspended(uint64_t number)
+{
+    bool is_suspended = lock_client(number)->is_suspended;
+
+    ceph_release_lock();
+    return is_suspended;
 }

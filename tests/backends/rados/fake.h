@@ -227,6 +227,8 @@ void ceph_image1(const char *image, uint64_t size, unsigned order);
 /* What other clients may do to it; they notify nobody. */
 void ceph_move_to_trash(const char *image, bool is_removed);
 uint64_t ceph_snapshot(const char *image, const char *name);
+/* The state of all mirror snapshots: 0 is primary, and 2 is a copy. */
+void ceph_mirror_state(uint8_t state, bool is_complete);
 /* A snapshot of another kind than the users': 1 of a group, 2 in the trash, 3 of mirroring. */
 uint64_t ceph_snapshot_of(const char *image, const char *name, uint32_t kind);
 uint64_t ceph_snapshot_id(const char *image, const char *name);
@@ -411,6 +413,19 @@ uint64_t ceph_lock_holder(const char *image);
 void ceph_block(uint64_t client);
 /* Removes its entry from the blocklist. */
 void ceph_unblock(uint64_t client);
+
+/* --- One client is away --------------------------------------------------------------------------------- */
+
+/*
+ * Its operations wait, and it answers no notification. Its watches expire after 30 s. A change that it
+ * cancels meanwhile is waiting for a socket, and is sent all the same when the client returns.
+ */
+void ceph_cut_off(uint64_t client);
+/* The same, but it hears the notifications when it returns. */
+void ceph_freeze(uint64_t client);
+void ceph_return(uint64_t client);
+/* Whether the client keeps itself from using sockets. It is away then, too. */
+bool ceph_is_suspended(uint64_t client);
 
 /* --- Objects, in the pool "rbd" and its default namespace ----------------------------------------------- */
 

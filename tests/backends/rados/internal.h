@@ -66,6 +66,10 @@ struct client {
     bool configured;
     /* It was shut out. */
     bool blocked;
+    /* See ceph_cut_off(), ceph_freeze() and ceph_is_suspended(). */
+    bool is_cut_off, is_frozen, is_suspended;
+    /* When one of these began, in milliseconds. */
+    int64_t away_since;
     unsigned handles;
     unsigned in_flight;
     /* A submission blocks while so many are in flight; 0: never. */
@@ -93,6 +97,10 @@ struct handle {
 };
 
 struct pool *ceph_pool(int64_t id);
+/* With the lock. */
+bool client_is_away(const struct client *client);
+/* For how many milliseconds it has been away; else 0. With the lock. */
+int64_t client_absence(const struct client *client);
 /* Whether a handle may be used; with the lock. */
 bool ceph_usable(struct handle *handle);
 
@@ -356,6 +364,10 @@ bool operation_changes(const struct op *op);
 bool operation_waits(const struct op *op);
 /* Changes of an object that were delayed are done. With the lock. */
 void operation_catch_up(int64_t pool, const char *namespace, const char *name);
+/* A change is cancelled while its client is away. With the lock. */
+void operation_keep_unsent(const struct op *op);
+/* Those of a client that has returned are done. With the lock. */
+void operation_send_unsent(const struct client *client);
 void operation_free(struct op *op);
 /* Ends an operation, and calls back. Without the lock. */
 void async_finish(struct op *op, int ret);
@@ -459,6 +471,8 @@ void mirror_after_change(const struct op *op);
 void watch_notify(struct op *op);
 /* An object is gone, and those who watch it with it. */
 void watch_lose(int64_t pool, const char *namespace, const char *name, int error);
+/* A client returns after an absence of so many milliseconds. */
+void watch_return(const struct client *client, int64_t absence);
 unsigned watch_count(const struct client *client);
 
 #endif

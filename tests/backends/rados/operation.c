@@ -321,6 +321,9 @@ bool operation_waits(const struct op *op)
 {
     bool waits = lacks_space(op) && operation_changes(op) && !op->full_try;
 
+    if (client_is_away(op->client)) {
+        return true;
+    }
     if (waits && space_comes_when_awaited) {
         full = 0;
         return false;
@@ -726,11 +729,10 @@ static int perform(struct op *op)
 /* --- What is done only when nobody waits for it any more ------------------------------------------------ */
 
 /* In the order in which it was sent. */
-static struct op *delayed;
+static struct op *delayed, *unsent;
 
-static void delay(const struct op *op)
+static void delay(struct op **place, const struct op *op)
 {
-    struct op **place = &delayed;
     struct op *copy = malloc(sizeof(*copy));
     unsigned i;
 
@@ -792,6 +794,25 @@ void ceph_do_delayed(void)
     ceph_release_lock();
 }
 
+void operation_keep_unsent(const struct op *op)
+{
+    delay(&unsent, op);
+}
+
+void operation_send_unsent(const struct client *client)
+{
+    for (struct op **place = &unsent, *op; (op = *place);) {
+        if (op->client != client) {
+            place = &op->next;
+            continue;
+        }
+        *place = op->next;
+        note(op, client->blocked ? -ESHUTDOWN : perform(op));
+        free(op->completion);
+        operation_free(op);
+    }
+}
+
 int operation_perform(struct op *op)
 {
     const struct fault *fault = fault_of(op);
@@ -800,7 +821,7 @@ int operation_perform(struct op *op)
     if (op->client->blocked) {
         ret = -ESHUTDOWN;
     } else if (fault && fault->delayed) {
-        delay(op);
+        delay(&delayed, op);
     } else if (!fault || fault->late) {
         if (op->in_order || operation_changes(op)) {
             operation_catch_up(op->pool->id, op->namespace, op->name);

@@ -17,6 +17,8 @@
  */
 #define OPERATION_AT 6
 #define QUIESCE 18
+/* For how many milliseconds an OSD keeps a watch without a ping. */
+#define WATCH_LIFE 30000
 
 /* Never freed: an event may come late. */
 struct watch {
@@ -46,6 +48,8 @@ struct notification {
     bool answered;
     int32_t result;
     unsigned silent;
+    /* The ids of the watches whose clients are away. */
+    struct bytes away;
     struct bytes answers;
     /* Of the archive's. */
     struct op *op;
@@ -64,6 +68,8 @@ static struct notification *notifications;
 static uint64_t last_id;
 static uint64_t last_cookie = 0x1000;
 static struct event *queue, **queue_end = &queue;
+/* What frozen clients have yet to hear, the oldest first. */
+static struct event *unheard;
 /* The thread is telling something. */
 static bool busy;
 static bool deaf;
@@ -102,7 +108,10 @@ static void settle(struct notification *notification)
     if (notification->answers.length) {
         bytes_put(&reply, notification->answers.data, notification->answers.length);
     }
-    bytes_u32(&reply, notification->silent);
+    bytes_u32(&reply, notification->silent + notification->away.length / (2 * sizeof(uint64_t)));
+    if (notification->away.length) {
+        bytes_put(&reply, notification->away.data, notification->away.length);
+    }
     for (i = 0; i < notification->silent; i++) {
         bytes_u64(&reply, CEPH_STRANGER);
         bytes_u64(&reply, stranger.handle);
@@ -114,7 +123,7 @@ static void settle(struct notification *notification)
     } else {
         free(reply.data);
     }
-    async_finish_later(op, notification->silent ? -ETIMEDOUT : 0);
+    async_finish_later(op, notification->silent || notification->away.length ? -ETIMEDOUT : 0);
 }
 
 static void tell(struct event *event)
@@ -201,6 +210,46 @@ static bool watches_this(const struct watch *watch, int64_t pool, const char *na
         && !strcmp(watch->name, name);
 }
 
+/* The watch of a client that is away misses a notification. With the lock. */
+static void miss(struct watch *watch, struct notification *notification)
+{
+    struct event **place = &unheard;
+
+    if (watch->client->blocked || client_absence(watch->client) > WATCH_LIFE) {
+        return;
+    }
+    bytes_u64(&notification->away, watch->client->number);
+    bytes_u64(&notification->away, watch->cookie);
+    if (watch->client->is_frozen) {
+        while (*place) {
+            place = &(*place)->next;
+        }
+        *place = malloc(sizeof(**place));
+        **place = (struct event) { .watch = watch, .notification = notification };
+    }
+}
+
+void watch_return(const struct client *client, int64_t absence)
+{
+    for (struct event **place = &unheard, *event; (event = *place);) {
+        if (event->watch->client != client) {
+            place = &event->next;
+            continue;
+        }
+        *place = event->next;
+        event->next = NULL;
+        event->notification->left++;
+        enqueue(*event);
+        free(event);
+    }
+    for (struct watch *watch = watches; watch; watch = watch->next) {
+        if (watch->client == client && !watch->lost && (client->blocked || absence > WATCH_LIFE)) {
+            watch->lost = true;
+            enqueue((struct event) { .watch = watch, .error = -ENOTCONN });
+        }
+    }
+}
+
 /* With the lock. */
 static struct notification *notify(uint64_t sender, int64_t pool, const char *namespace, const char *name,
                                    struct bytes message)
@@ -216,7 +265,9 @@ static struct notification *notify(uint64_t sender, int64_t pool, const char *na
     pthread_cond_broadcast(&ceph_changed);
     ceph_note("notify %s %zu\n", name, message.length);
     for (watch = watches; watch; watch = watch->next) {
-        if (watches_this(watch, pool, namespace, name)) {
+        if (watches_this(watch, pool, namespace, name) && client_is_away(watch->client)) {
+            miss(watch, notification);
+        } else if (watches_this(watch, pool, namespace, name)) {
             notification->left++;
             enqueue((struct event) { .watch = watch, .notification = notification });
         }
@@ -298,6 +349,9 @@ int rados_watch3(rados_ioctx_t io, const char *o, uint64_t *cookie, rados_watchc
     ceph_blocks("a callback watches");
     ret = ceph_begin(CEPH_WATCH);
     ceph_acquire();
+    while (client_is_away(handle->client)) {
+        pthread_cond_wait(&ceph_changed, &ceph_lock);
+    }
     ceph_usable(handle);
     handle->used = true;
     object = store_find(handle->pool->id, handle->namespace, o);
@@ -387,7 +441,7 @@ int rados_watch_check(rados_ioctx_t io, uint64_t cookie)
     if (!watch || !watch->client) {
         ceph_violate("a watch was checked that there is not");
     }
-    ret = !watch || watch->lost ? -ENOTCONN : 1 + age;
+    ret = !watch || watch->lost ? -ENOTCONN : 1 + age + client_absence(watch->client);
     checks++;
     pthread_cond_broadcast(&ceph_changed);
     ceph_release_lock();

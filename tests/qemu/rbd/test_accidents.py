@@ -232,8 +232,8 @@ def one_writer_migrates_and_its_source_cannot_write(t):
         wait_for(lambda: target.status() == "running", 60, "the target")
         target.works()
         check(owner(t) != before, before)
-        source.command("cont")
-        wait_for(lambda: "keeps the lock" in source.output(), 60, "the refusal")
+        message = refusal(lambda: source.command("cont"))
+        check("keeps the lock" in (message or ""), message)
         compare(bytes(target.works().content), exported(t), "the image")
 
 

@@ -21,8 +21,9 @@ from lib.hosts import Namespace
 from lib.model import compare
 from lib.nbd import FLUSH, WRITE, ZEROES
 from lib.qmp import QmpError
-from lib.rbd import Served, c_cell, exported, make, plain, spec
+from lib.rbd import Served, c_cell, exported, make, node, plain, spec
 from lib.rbd_lock import BLOCK, DEFAULT, ESHUTDOWN
+from .test_accidents import Vm
 from .test_fence import FENCE, UNDO, blocklist, paste
 from .test_quota import wait_for_osds
 
@@ -74,7 +75,9 @@ class RemoteHost:
 
     def time_out_connections(self):
         """TCP gives up at its next retransmission, as it does after 15 minutes of a real outage."""
-        self._sysctl("tcp_retries2", 1, self.prefix)
+        # The second setting is for sockets that the driver has ended.
+        for name in ("tcp_retries2", "tcp_orphan_retries"):
+            self._sysctl(name, 1, self.prefix)
         wait_for(lambda: self.unsent_bytes() < BLOCK, 60, "the timeout of the connections")
 
 
@@ -250,6 +253,10 @@ class Outage:
             vms[driver] = self._stack.enter_context(served.client)
             vms[driver].daemon = served.daemon
             vms[driver].read(0, BLOCK)
+            if not data and not prefix:
+                # An export breaks a lock only for a write. A VM's device doesn't wait for one.
+                machine = self._stack.enter_context(Vm(self._t, node(self._t, driver, conf=conf, user="vm")))
+                machine.attach()
             if data:
                 submit(vms[driver], data)
         for vm in vms.values() if data else ():
@@ -316,10 +323,10 @@ def late_host_overwrites_nothing_after_the_default_time_of_the_monitors(t):
 
 
 @test(alone=True)
-def short_entry_of_a_client_overrides_the_setting_of_the_manual(t):
-    """With that setting librbd 18.2 breaks no lock: the monitor rejects its command."""
-    outage = Outage(t, advice_of_the_manual(), ("ours",), rbd_blocklist_expire_seconds=SHORT)
-    check_equal(outage.lost, {"ours": WRITES})
+def short_entry_of_a_client_does_not_shorten_the_30_days(t):
+    outage = Outage(t, SHORT, ("ours",), rbd_blocklist_expire_seconds=SHORT)
+    check_equal(outage.lost, {"ours": 0})
+    check(outage.entries["ours"] > 29 * 24 * 3600, f"seconds left: {outage.entries}")
 
 
 def late_vm_stays_down(t, state):
@@ -333,6 +340,71 @@ cases(
     [
         (f"{state} vm overwrites nothing after rbd lock rm and its entry", late_vm_stays_down, state)
         for state in ("busy", "idle", "frozen")
+    ],
+    alone=True,
+)
+
+
+def blocklist_by_hand(ceph, _, lock):
+    ceph.command("osd blocklist", blocklistop="add", addr=lock["address"])
+
+
+def take_a_snapshot(ceph, image, _):
+    ceph.rbd("snap", "create", "--no-progress", f"{image}@backup")
+
+
+def remove_the_lock(ceph, image, lock):
+    ceph.rbd("lock", "rm", image, lock["id"], lock["locker"])
+
+
+def returning_host_writes_nothing(t, blocklist_first):
+    """The old VM has no socket to most OSDs when it writes, so librados can't take these writes back.
+    Somebody else blocklists it first, and that entry expires."""
+    ceph, image = t.clusters.wide(), spec(t)
+    make(t, "a", WRITES * OBJECT, "--object-size", f"{OBJECT}B", ceph=ceph, wanted=("exclusive-lock",))
+    with contextlib.ExitStack() as stack:
+        configure(stack, ceph, "mon", EXPIRE, 20)
+        configure(stack, ceph, "mon", "mon_tick_interval", 1)
+        configure(stack, ceph, "osd", "osd_client_watch_timeout", 3)
+        host = RemoteHost(stack)
+        settings = {"rbd_blocklist_expire_seconds": SHORT, "ms_max_backoff": 0.5}
+        options = {"ceph": ceph, "user": "vm", "cache": {"direct": True}}
+        conf = ceph.with_settings(t.path("remote.conf"), objecter_tick_interval=0.5, **settings)
+        served = Served(t, cell=t.cell.behind(*host.prefix), conf=conf, **options)
+        stack.enter_context(served.daemon)
+        old = stack.enter_context(served.client)
+        old.write(BLOCK, FIRST)
+        (lock,) = ceph.rbd_json("lock", "ls", image)
+        host.cut_off()
+        begun = time.monotonic()
+        submit(old, LATE)
+        wait_for(lambda: host.unsent_bytes() >= BLOCK, 60, "the first write being sent")
+        host.time_out_connections()
+        wait_for(lambda: not ceph.rbd_json("status", image)["watchers"], 60, "the watch's end", LONG_PAUSE)
+        blocklist_first(ceph, image, lock)
+        with Served(t, **options) as new:
+            submit(new, FLUSHED)
+            check_equal(errors(new), {0})
+        outlast_trust(begun)
+        wait_for(lambda: lock["address"] not in blocklist(ceph), 60, "the end of the entry", LONG_PAUSE)
+        wait_for_osds(ceph)
+        host.connect()
+        results = errors(old)
+        data = exported(t, ceph=ceph)
+        lost = sum(data[offset : offset + BLOCK] != FLUSHED for offset in OFFSETS)
+        check_equal((lost, results), (0, {ESHUTDOWN}))
+        check_equal(served.daemon.quit(), 0)
+
+
+cases(
+    "rbd/cut_off",
+    [
+        (f"returning host writes nothing after {name}", returning_host_writes_nothing, how)
+        for name, how in (
+            ("a blocklisting by hand", blocklist_by_hand),
+            ("a snapshot of librbd", take_a_snapshot),
+            ("rbd lock rm", remove_the_lock),
+        )
     ],
     alone=True,
 )

@@ -2,6 +2,7 @@
 """The exclusive lock: who dies with it, who answers, who doesn't; and that no two clients ever write at the
 same time."""
 
+import contextlib
 import os
 import signal
 import threading
@@ -10,8 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 from lib.harness import LONG_PAUSE, cases, check, check_latency, test, wait_for
 from lib.nbd import READ, Client
+from lib.qmp import QmpError
 from lib.rbd import Served, c_cell, exported, io, make, node, plain, spec, url
 from lib.rbd_lock import BLOCK, ESHUTDOWN, WATCH, Scene
+from .test_quota import wait_for_osds
 
 # The most that a takeover may take beyond the time that the cluster keeps a watch.
 MORE = 25
@@ -257,7 +260,7 @@ def watch_is_lost_and_made_anew(t):
 
 
 @test(core=True)
-def ours_that_was_blocklisted_stops_and_can_be_reopened(t):
+def ours_that_was_blocklisted_stops_and_is_reopened_only_when_the_entry_is_gone(t):
     with Scene(t) as scene:
         ours = scene.ours()
         ours.write().wait_writes()
@@ -270,6 +273,13 @@ def ours_that_was_blocklisted_stops_and_can_be_reopened(t):
         begin = time.monotonic()
         ours.daemon.command("query-named-block-nodes")
         check_latency(seconds(begin) < 1, "the monitor waits")
+        ours.client.__exit__()
+        ours.daemon.unexport("r")
+        with contextlib.suppress(QmpError):
+            reopen(t, scene, ours)
+            check(False, "the blocklisted writer was reopened")
+        scene.ceph.blocklist("rm", address)
+        wait_for_osds(scene.ceph)
         reopen(t, scene, ours)
         ours.errors, ours.writes = ours.failed(), [write for write in ours.writes if not write.error]
         ours.write().wait_writes(5, WATCH + MORE)
@@ -278,8 +288,6 @@ def ours_that_was_blocklisted_stops_and_can_be_reopened(t):
 def reopen(t, scene, party):
     """Reopen the node for reading and then for writing."""
     daemon = party.daemon
-    party.client.__exit__()
-    daemon.unexport("r")
     for read_only in (True, False):
         daemon.raw(
             "blockdev-reopen",

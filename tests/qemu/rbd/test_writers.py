@@ -12,7 +12,6 @@ from lib.model import compare
 from lib.qmp import Machine
 from lib.rbd import MIB, Served, exported, info, make, node, plain, snapshots, some_bytes, spec, url
 from lib.rbd_lock import BLOCK, DEFAULT, WATCH
-from lib.virtio import WRITE, Request
 
 from .test_accidents import SIZE, Vm, make_disk, owner, refusal
 
@@ -178,11 +177,10 @@ def source_of_a_migration_does_not_wait_for_its_killed_target(t):
 
 
 @test()
-def source_that_continues_by_mistake_does_not_write_beside_its_target(t):
+def source_does_not_continue_by_mistake_beside_its_target(t):
     with migrated(t) as (source, _):
-        source.command("cont")
-        source.drive.submit(0, [Request(WRITE, 0, data=b"x" * BLOCK)])
-        wait_for(lambda: "two writers would corrupt it" in source.output(), 60, "the refusal")
+        message = refusal(lambda: source.command("cont"))
+        check("two writers would corrupt it" in (message or ""), message)
 
 
 @test()

@@ -269,11 +269,24 @@ impl Header {
     pub(crate) fn check(&self, errno: Errno) -> Errno {
         if errno.code() == libc::ESHUTDOWN {
             self.pool.cluster().mark_blocklisted();
-            if !self.readiness.set(Reason::Blocklisted, true) {
+            if self.pool.cluster().is_severed() {
+                self.stay_down(
+                    "has ended its connection, and stays down: a lock was broken during an outage",
+                );
+            } else if !self.readiness.set(Reason::Blocklisted, true) {
                 self.stats.error(&Error::Blocklisted(self.text()).to_string());
             }
         }
         errno
+    }
+
+    /// Refuses all further changes, as during a blocklisting.
+    pub(crate) fn stay_down(&self, cause: &'static str) {
+        let was_down = self.readiness.set(Reason::Down, true);
+        self.readiness.set(Reason::Blocklisted, true);
+        if !was_down {
+            self.stats.error(&Error::Fenced { image: self.text(), cause }.to_string());
+        }
     }
 
     /// As [`Self::check`], for an [`Error`].

@@ -8,7 +8,7 @@ pub(crate) mod connect;
 mod files;
 pub(crate) mod header;
 pub(crate) mod lookup;
-mod monitor;
+pub(crate) mod monitor;
 pub(crate) mod placement;
 pub(crate) mod readiness;
 pub(crate) mod share;

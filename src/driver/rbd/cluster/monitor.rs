@@ -26,7 +26,7 @@ static ENDED: Condvar = Condvar::new();
 ///
 /// # Errors
 /// The system's if it has no thread.
-pub(super) fn start(call: impl FnOnce() + Send + 'static) -> Result<(), Errno> {
+pub(crate) fn start(call: impl FnOnce() + Send + 'static) -> Result<(), Errno> {
     let mut running = RUNNING.lock();
     spawn_thread("qbr-rbd-lookup", move || {
         // A panic has printed its message.

@@ -23,6 +23,7 @@ pub mod object_map;
 pub mod operation;
 pub mod records;
 pub mod replies;
+pub mod roll_call;
 pub mod striping;
 
 mod error;

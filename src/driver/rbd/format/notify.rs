@@ -10,6 +10,7 @@ use super::encoding::{DecodeError, Decoder, Encoder};
 use super::features::Features;
 use super::operation::{Operation, Quiesce, SnapshotName};
 use super::records::SnapshotKind;
+use super::roll_call::Card;
 
 /// The version of the messages that this client sends. Received messages may have any version.
 const VERSION: u8 = 7;
@@ -71,7 +72,7 @@ pub enum Message {
     Unquiesce(RequestId),
     /// Who has the image open, and has a writer? Only this driver knows the message. Other clients
     /// acknowledge it, and do nothing.
-    RollCall,
+    RollCall(Card),
 }
 
 /// What a watcher has received.
@@ -131,7 +132,7 @@ impl Notification {
                 5 => Message::AsyncComplete { request: decode_request(d)?, result: d.i32("result")? },
                 18 => Message::Quiesce(decode_request(d)?),
                 19 => Message::Unquiesce(decode_request(d)?),
-                ROLL_CALL => Message::RollCall,
+                ROLL_CALL => Message::RollCall(Card::decode(d)?),
                 number => return Ok(Self::decode_operation(number, version, d).unwrap_or(Self::Malformed)),
             }))
         })
@@ -204,7 +205,7 @@ impl Message {
             Self::AsyncComplete { request, result } => encode_request(e.u32(5), request).i32(result),
             Self::Quiesce(request) => encode_request(e.u32(18), request),
             Self::Unquiesce(request) => encode_request(e.u32(19), request),
-            Self::RollCall => e.u32(ROLL_CALL),
+            Self::RollCall(ref card) => card.encode(e.u32(ROLL_CALL)),
         };
         Encoder::new().versioned(VERSION, 1, members).finish()
     }

@@ -214,8 +214,11 @@ impl Image {
         let has_written_back = Cell::new(false);
         let attempt = async || loop {
             let guard = self.guard_for(rq, range).await?;
-            let admission =
-                if may_cache.get() { self.cache.write(&guard, iov, range) } else { Admission::WriteThrough };
+            let admission = if may_cache.get() && self.state.owner().may_cache() {
+                self.cache.write(&guard, iov, range)
+            } else {
+                Admission::WriteThrough
+            };
             may_cache.set(admission != Admission::WriteThrough);
             match admission {
                 Admission::Accepted => {
@@ -236,7 +239,12 @@ impl Image {
         };
         let result = self.restart(rq, Access::Write, attempt).await;
         self.cache.wrote(range);
-        result
+        result?;
+        // Another writer may have come just now, and have been told that the cache is clean.
+        if may_cache.get() && !self.state.owner().may_cache() {
+            Box::pin(self.write_back_range(rq, range)).await?;
+        }
+        Ok(())
     }
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
@@ -351,14 +359,44 @@ impl Image {
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
         let _tracked = self.state.requests().track(Io::FLUSH);
         self.cache.saw_flush();
-        self.make_durable(rq).await
+        self.make_durable(rq).await?;
+        if self.state.owner().is_admitted() && !self.state.header().readiness.has(Reason::Blocklisted) {
+            return Ok(());
+        }
+        Box::pin(self.recover_writer(rq)).await
+    }
+
+    /// Makes a blocklisted writer usable again, if it can.
+    ///
+    /// # Errors
+    /// As [`Image::check_not_fenced`]; the librados error.
+    pub(super) async fn recover_writer(&self, rq: &Request) -> Result<(), Error> {
+        if self.state.header().check_not_blocklisted().is_err()
+            && self.state.owner().policy().has_been_writer()
+        {
+            self.recovery.run(rq, &self.state, &self.lock, Access::Write).await?;
+        }
+        self.check_not_fenced()
+    }
+
+    /// Fails if another writer may have taken over from the node's. The VM must not be saved or migrated
+    /// then: its next process would write.
+    ///
+    /// # Errors
+    /// [`Error::Blocklisted`]; [`Error::Rival`].
+    // DIVERGES: a fenced writer fails each flush and inactivation. librbd's flush fails only while the
+    // blocklist entry lasts. Test: `rbd_fenced_vm_is_neither_flushed_nor_inactivated`.
+    pub(super) fn check_not_fenced(&self) -> Result<(), Error> {
+        let policy = self.state.owner().policy();
+        policy.check_admission()?;
+        if policy.has_been_writer() { self.state.header().check_not_blocklisted() } else { Ok(()) }
     }
 
     /// Makes all acknowledged writes durable.
     ///
     /// # Errors
     /// The first one; what could not be written stays dirty.
-    pub(super) async fn make_durable(&self, rq: &Request) -> Result<(), Error> {
+    pub(crate) async fn make_durable(&self, rq: &Request) -> Result<(), Error> {
         let failed = self.cache.failed_write_arounds();
         let mut written = self.write_back(rq, None).await;
         self.cache.wait_for_write_arounds(rq, None).await?;

@@ -27,7 +27,7 @@ use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::owner::acquire::{AGAIN, Attempts, Next};
 use crate::driver::rbd::owner::lock::{Event, GRACE, State};
 use crate::driver::rbd::owner::object_map::LockedMap;
-use crate::driver::rbd::owner::policy::{Motive, Release};
+use crate::driver::rbd::owner::policy::{Motive, Occasion, Release};
 use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
@@ -110,7 +110,7 @@ impl ExclusiveLock {
     /// Those of that function.
     pub(super) async fn arrive<T>(&self, rq: &Request, waiter: T) -> Result<Option<Duration>, Error> {
         let _turn = self.arrival.write(rq).await?;
-        match self.owner().call_roll(rq, true, waiter).await {
+        match self.owner().call_roll(rq, Occasion::BACKGROUND, waiter).await {
             Err(Error::Rival(_)) => Ok(None),
             result => result.inspect_err(|error| self.report(error)),
         }
@@ -123,11 +123,13 @@ impl ExclusiveLock {
     /// As [`Owner::call_roll`].
     pub(super) async fn admit(&self, rq: &Request, waits: bool) -> Result<(), Error> {
         let (owner, came, _waiting) = (self.owner(), Instant::now(), rq.wait_for(Wait::Lock));
+        let waits_for_space = waits && !self.state.config().aborts_on_full;
         let attempts = async {
             while !owner.policy().check_admission()? {
+                owner.policy().begin_change();
                 let seen = owner.watcher.lock_notifications();
                 self.working_watch(rq).await?;
-                match owner.call_roll(rq, waits && !self.state.config().aborts_on_full, ()).await? {
+                match owner.call_roll(rq, Occasion { is_for_write: true, waits_for_space }, ()).await? {
                     Some(pause) if waits => owner.watcher.wait_for_lock_notification(rq, seen, pause).await?,
                     _ => return owner.policy().check_admission().map(drop),
                 }
@@ -178,6 +180,7 @@ impl ExclusiveLock {
         let _waiting = rq.wait_for(Wait::Lock);
         while is_needed() {
             self.state.header().check_not_blocklisted()?;
+            self.state.follow_news();
             let guard = self.state.context().shared(rq, purpose).await?;
             let allowed =
                 [(purpose == Purpose::Replay, Reason::NeedsReplay), (has_refreshed, Reason::WatchLost)];
@@ -303,7 +306,7 @@ impl ExclusiveLock {
             journal::check_primary(rq, self.state.header()).await?;
         }
         if self.owner().policy().withholds_lock()
-            && let Some(pause) = self.owner().call_roll(rq, true, ()).await?
+            && let Some(pause) = self.owner().call_roll(rq, Occasion::BACKGROUND, ()).await?
         {
             self.owner().jobs.add_after(Job::Claim, pause);
             return Ok(());

@@ -38,12 +38,14 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
+use super::cluster::readiness::Reason;
 use super::data::ChainCrypto;
+use super::error::Error;
 use super::format::records::ParentSpec;
 use super::jobs::Job;
 use super::refusal::Access;
 use crate::backend::rados::Cluster;
-use crate::host::{Mutex, RangeLock};
+use crate::host::{Mutex, RangeLock, Request};
 use blocklist::Recovery;
 use cache::Cache;
 use chain::Chain;
@@ -184,11 +186,23 @@ impl Image {
         self.operations.replay().set_waived(false);
     }
 
-    /// Takes over what QEMU knows of the image `old`, which this one replaces.
-    pub(crate) fn take_over(&self, old: &Self) {
+    /// Takes over what QEMU knows of the image `old`, which this one replaces. A writer that
+    /// was blocklisted continues only if the lock still names its old connection.
+    ///
+    /// # Errors
+    /// The librados error.
+    pub(crate) async fn take_over(&self, rq: &Request, old: &Self) -> Result<(), Error> {
+        let header = old.state.header();
+        if header.check_not_blocklisted().is_err() && old.state.owner().policy().has_been_writer() {
+            let info = self.state.header().lock_info(rq).await?;
+            if header.readiness.has(Reason::Down) || old.state.owner().own_cookie(&info).is_none() {
+                self.state.header().stay_down("is reopened, but stays down for writes: it was fenced");
+            }
+        }
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
         self.state.owner().policy().take_over(&old.state.owner().policy());
+        Ok(())
     }
 
     /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
-use super::policy::{Holder, Motive, Step};
+use super::policy::{Holder, Motive, Occasion, Step};
 use super::{Owner, trust};
 use crate::backend::rados::{Canceller, ReadOp};
 use crate::driver::rbd::cluster::readiness::Reason;
@@ -21,6 +21,7 @@ use crate::driver::rbd::cluster::share;
 use crate::driver::rbd::error::{Error, Rival, is_full};
 use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{ClientId, Message, Reply, decode_response};
+use crate::driver::rbd::format::roll_call::{Card, Role};
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
@@ -32,11 +33,11 @@ const REQUEST_TIMEOUT: u64 = 5000;
 pub(super) const NOTIFY_TIMEOUT: u64 = 1000;
 /// How long to wait for an owner that has promised to release the lock, before the request is repeated.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a request for the lock, or the roll call of a returning node, is repeated after a refusal.
+/// How long a request for the lock is repeated after a refusal.
 // DIVERGES: a short refusal fails no write. A mistaken `rbd rm` refuses while it looks for watchers. With
 // librbd the write fails with EROFS. Test: `rbd_owner_that_refuses_for_a_moment_makes_no_write_fail`.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// For how long a dead owner is blocklisted by default. The entry names one process, and not its host.
+/// For how long a dead owner is blocklisted at least. The entry names one process, and not its host.
 // DIVERGES: librbd leaves the time to the monitors, whose default is an hour. A host that returns later
 // overwrites flushed data. Test: `late_host_overwrites_nothing_after_the_default_time_of_the_monitors`.
 const BLOCKLIST_SECONDS: u32 = 30 * 24 * 3600;
@@ -105,7 +106,9 @@ impl Owner {
     /// Has the trust in the lock follow the watch, which a blocklisting ends. Does not block.
     pub(crate) fn follow_watch(&self) {
         let entry = self.settings.config().blocklist_expire_seconds;
-        self.trust.follow(self.watcher.confirmed().map(|at| trust::deadline(at, entry)));
+        let confirmed = self.watcher.confirmed();
+        self.trust.follow(confirmed.map(|at| trust::deadline(at, entry)));
+        self.news.follow(if self.lock.state() == State::Disabled { confirmed } else { None });
     }
 
     /// Asks the cluster whether the lock is still this client's, unless it is trusted. The caller has locked
@@ -138,16 +141,8 @@ impl Owner {
         self.transition(Event::Contest);
         let readiness = &self.header.readiness;
         if !self.policy().is_read_only && !readiness.has(Reason::Blocklisted) {
-            self.stay_down("has lost its exclusive lock, and stays down for writes: the lock was broken");
-        }
-    }
-
-    /// Refuses all further changes, as during a blocklisting.
-    pub(crate) fn stay_down(&self, cause: &'static str) {
-        let was_down = self.header.readiness.set(Reason::Down, true);
-        self.header.readiness.set(Reason::Blocklisted, true);
-        if !was_down {
-            self.header.stats.error(&Error::Fenced { image: self.header.text(), cause }.to_string());
+            self.header
+                .stay_down("has lost its exclusive lock, and stays down for writes: the lock was broken");
         }
     }
 
@@ -181,8 +176,10 @@ impl Owner {
             return Err(Errno::ECANCELED.into());
         }
         let waits_for_space = motive.waits_for_space(self.settings.config().aborts_on_full);
-        if (self.policy().is_newcomer() || self.policy().is_returning())
-            && let Some(pause) = self.call_roll(rq, waits_for_space, ()).await?
+        self.policy().check_admission()?;
+        let occasion = Occasion { is_for_write: !motive.is_optional(), waits_for_space };
+        if self.policy().is_judged_before(motive)
+            && let Some(pause) = self.call_roll(rq, occasion, ()).await?
         {
             return Ok(Next::Wait(pause));
         }
@@ -228,7 +225,7 @@ impl Owner {
             self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
             (Message::RequestLock(client), REQUEST_TIMEOUT)
         } else {
-            (Message::RollCall, NOTIFY_TIMEOUT)
+            (Message::RollCall(Card::of(Role::Reader)), NOTIFY_TIMEOUT)
         };
         let answers = self.header.notify(rq, &message, timeout).await;
         let reply = Reply::decode(answers.bytes())?;
@@ -238,6 +235,13 @@ impl Owner {
         }
         if let Some(answer) = reply.owner_answer().filter(|_| is_request) {
             return self.follow_answer(decode_response(answer)?.unwrap_or(0), owner, owner_id, attempts);
+        }
+        let is_idle =
+            |(who, ack): &(ClientId, &[u8])| *who == owner_id && Card::from_answer(ack).role == Role::Idle;
+        if motive == Motive::Growth && reply.acks.iter().any(is_idle) {
+            // An export that has not written refuses nobody.
+            attempts.motive = Motive::Write;
+            return Ok(AGAIN);
         }
         let holder = match reply.was_watching(owner_id) {
             true if reply.timeouts.contains(&owner_id) => Holder::Silent,
@@ -250,13 +254,14 @@ impl Owner {
         {
             return Ok(Next::Wait(pause));
         }
-        let is_failed_target = holder == Holder::Silent && self.policy().is_failed_target(owner_id);
+        let is_failed_target = holder == Holder::Silent && self.policy().is_failed_target(owner_id.instance);
         match motive.step(if is_failed_target { Holder::Dead } else { holder }) {
             Step::Skip | Step::Wait | Step::Request => Ok(Next::Wait(RETRY)),
             Step::Fail => {
                 let (image, holder) = (self.header.text(), describe(owner));
                 Err(match motive {
-                    Motive::Growth => Error::GrowthInUse { image, holder },
+                    // The tool would request the lock for its tables, and so let its next run through.
+                    Motive::Growth => self.refuse(Rival::Growth { image, holder }),
                     _ => Error::RollbackInUse { image, holder },
                 })
             }
@@ -293,7 +298,9 @@ impl Owner {
         let is_refused = code.saturating_neg() == libc::EROFS;
         if is_refused && (attempts.motive == Motive::Claim || self.has_refused_long(id)) {
             let rival = Rival::Keeper { image: self.header.text(), user: describe(owner) };
-            return Err(self.policy().refuse(rival));
+            // `rbd` commands keep the lock for a while, so only a claim is refused for good.
+            let is_claiming = self.policy().withholds_lock();
+            return Err(if is_claiming { self.refuse(rival) } else { rival.into() });
         }
         Ok(Next::Wait(RETRY))
     }
@@ -305,7 +312,7 @@ impl Owner {
     }
 
     /// Records a refusal by another client. True once that has refused for [`REFUSAL_TIMEOUT`].
-    pub(super) fn has_refused_long(&self, owner: ClientId) -> bool {
+    fn has_refused_long(&self, owner: ClientId) -> bool {
         let mut refused = self.refused.lock();
         refused.take_if(|(other, _)| *other != owner);
         refused.get_or_insert_with(|| (owner, Instant::now())).1.elapsed() >= REFUSAL_TIMEOUT
@@ -368,8 +375,7 @@ impl Owner {
         // The blocklist fences the owner's writes that are still in flight.
         let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;
         let cluster = Arc::clone(self.header.pool.cluster());
-        let configured = self.settings.config().blocklist_expire_seconds;
-        let seconds = if configured == 0 { BLOCKLIST_SECONDS } else { configured };
+        let seconds = self.settings.config().blocklist_expire_seconds.max(BLOCKLIST_SECONDS);
         let blocklisted = spawn_blocking(rq, move || cluster.blocklist(&address, seconds)).await?;
         blocklisted.map_err(|errno| Error::Blocklist {
             image: self.header.text(),
@@ -417,7 +423,8 @@ impl Owner {
         Ok(self.own_cookie(&self.header.lock_info(rq).await.map_err(|error| error.errno())?))
     }
 
-    fn own_cookie(&self, info: &Info) -> Cookie {
+    /// The watch handle in the cookie, if the lock is this client's.
+    pub(crate) fn own_cookie(&self, info: &Info) -> Cookie {
         info.auto_owner().map(client_of).filter(|id| self.header.is_own(id.instance)).map(|id| id.handle)
     }
 

@@ -1,47 +1,31 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The *roll call* of a node that gets a writer: it finds the clients that were there first, and asks nobody
-//! for the lock. Source: RBD format document, section 12.10.
-//!
-//! Two nodes that arrive at the same moment may both be refused, as with locks on files. A watch alone may be
-//! that of an idle VM or of a reader. So its client refuses nobody, and gets the lock whenever it asks.
+//! The *roll call*, by which a writer finds the image's other writers. It asks nobody for the lock. This file
+//! collects the answers, and does what the [policy](super::policy) concludes from them. Source: RBD format
+//! document, section 12.10.
 
 use std::time::{Duration, Instant};
 
 use super::Owner;
 use super::acquire::{NOTIFY_TIMEOUT, client_of, describe};
-use super::policy::Role;
+use super::lock::State;
+use super::policy::{Answer, Holder, Occasion, Roll, Verdict};
+use crate::driver::rbd::cluster::share;
 use crate::driver::rbd::error::{Error, Rival};
 use crate::driver::rbd::format::lock::Info;
-use crate::driver::rbd::format::notify::{ClientId, Message, Reply, decode_response};
-use crate::driver::rbd::jobs::RETRY;
-use crate::host::Request;
+use crate::driver::rbd::format::notify::{ClientId, Message, Reply};
+use crate::driver::rbd::format::roll_call::{Card, Role};
+use crate::driver::rbd::jobs::{Job, RETRY};
+use crate::host::{Request, qemu};
 
-/// The result with which a client acknowledges a roll call. Any other acknowledgement is [`Role::Unknown`].
-const ANSWERS: [(Role, i32); 4] = [
-    (Role::Reader, 0),
-    (Role::Writer, -libc::EBUSY),
-    (Role::Alone, -libc::ETXTBSY),
-    (Role::Keeper, -libc::EROFS),
-];
-
-impl Role {
-    /// The result in the acknowledgement; `None` for an empty one.
-    pub(crate) fn answer(self) -> Option<i32> {
-        ANSWERS.iter().find(|(role, _)| *role == self).map(|(_, result)| *result)
-    }
-
-    fn decode(payload: &[u8]) -> Self {
-        let answer = decode_response(payload).ok().flatten();
-        ANSWERS.iter().find(|(_, result)| Some(*result) == answer).map_or(Self::Unknown, |(role, _)| *role)
-    }
-}
+/// How many roll calls in a row QEMU's main loop may be waiting for.
+const ATTEMPTS: usize = 4;
 
 impl Owner {
     /// Makes the roll call as far as it is due, and decides on the admission. Returns a pause if that has to
-    /// be repeated: the lock's owner is silent, and so is dead or slow; a full pool may hide other clients;
-    /// or this client has no watch. Drops `waiter` before it waits for a dead owner. Needs no guard.
+    /// be repeated: the lock's owner doesn't answer; a full pool may hide other clients; or this client has
+    /// no watch. Drops `waiter` before it waits for a dead owner. Needs no guard.
     ///
     /// # Errors
     /// `EROFS` if another client refuses the node; as [`Owner::doubt_watchers`] and [`Owner::break_lock`].
@@ -50,77 +34,136 @@ impl Owner {
     pub(crate) async fn call_roll<T>(
         &self,
         rq: &Request,
-        waits_for_space: bool,
+        occasion: Occasion,
         waiter: T,
     ) -> Result<Option<Duration>, Error> {
-        self.policy().check_admission()?;
-        let (is_judged, is_exclusive) = (self.policy().is_judged(), self.settings.config().is_exclusive);
-        if is_exclusive && self.policy().earlier.is_some() {
-            return Ok(None);
+        {
+            let mut policy = self.policy();
+            policy.check_admission()?;
+            let is_due = policy.needs_call() || policy.watches_owner();
+            if !is_due || policy.is_settled() || policy.admit_by_unused_roll() {
+                return Ok(None);
+            }
         }
-        let info =
-            if is_judged || !is_exclusive { self.header.lock_info(rq).await? } else { Info::default() };
-        let is_other = |id: &ClientId| !self.header.is_own(id.instance);
-        let owner = info.auto_owner().map(|owner| (owner.0, client_of(owner))).filter(|(_, id)| is_other(id));
-        if !is_judged && !is_exclusive && owner.is_none() && !self.policy().is_activating() {
-            return Ok(None);
+        let mut waiter = Some(waiter);
+        for _ in 0..ATTEMPTS {
+            let info = self.header.lock_info(rq).await?;
+            if self.other_owner_in(&info).is_none() && !self.policy().needs_call() {
+                return Ok(None);
+            }
+            let requested = Instant::now();
+            let Some(mut roll) = self.collect(rq, &info).await? else { break };
+            let mut verdict = self.policy().conclude(&roll, occasion.is_for_write);
+            if verdict == Verdict::Verify {
+                let absent = roll.owner.filter(|(_, holder)| *holder == Holder::Dead).map(|(owner, _)| owner);
+                drop(waiter.take_if(|_| absent.is_some()));
+                if let Some(pause) =
+                    self.doubt_watchers(rq, requested, absent, occasion.waits_for_space).await?
+                {
+                    return Ok(Some(pause));
+                }
+                roll.is_complete = true;
+                verdict = self.policy().conclude(&roll, occasion.is_for_write);
+            }
+            match (verdict, info.auto_owner()) {
+                (Verdict::Admit, _) => {
+                    let count = roll.answers.len().saturating_add(roll.silent.len());
+                    self.header.stats.event(format_args!("a roll call finds {count} other clients"));
+                    return Ok(None);
+                }
+                (Verdict::Refuse(rival), _) => return Err(self.refuse(self.name_rival(&rival, &info))),
+                (Verdict::Repeat(pause), _) => rq.sleep(pause).await?,
+                (Verdict::Wait(pause), _) => return Ok(Some(pause)),
+                (Verdict::Break, Some((owner, _))) => {
+                    return self.break_lock(rq, owner, &info, false).await.map(|_| Some(Duration::ZERO));
+                }
+                (Verdict::Break | Verdict::Verify, _) => break,
+            }
         }
-        *self.other_owner.lock() = owner.map(|(owner, _)| describe(owner));
-        let requested = Instant::now();
-        let answers = self.header.notify(rq, &Message::RollCall, NOTIFY_TIMEOUT).await;
+        Ok(Some(RETRY))
+    }
+
+    fn other_owner_in(&self, info: &Info) -> Option<ClientId> {
+        info.auto_owner().map(client_of).filter(|owner| !self.header.is_own(owner.instance))
+    }
+
+    /// Notifies the other clients. `info` is from before. `None` if this client had no watch: the list of
+    /// watchers may lack others, too.
+    async fn collect(&self, rq: &Request, info: &Info) -> Result<Option<Roll>, Error> {
+        let owner = self.other_owner_in(info);
+        *self.other_owner.lock() = owner.and(info.auto_owner()).map(|(owner, _)| describe(owner));
+        let (card, roll) = self.policy().begin_call();
+        let answers = self.header.notify(rq, &Message::RollCall(self.sign(card)), NOTIFY_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
-        // A list of watchers without this client may lack others, too.
         if !self.client().is_some_and(|client| reply.was_watching(client)) {
-            return Ok(Some(RETRY));
+            return Ok(None);
         }
-        if is_judged != self.policy().is_judged() {
-            return Ok(Some(Duration::ZERO));
+        let is_other = |client: &u64| !self.header.is_own(*client);
+        let silent: Vec<u64> = reply.timeouts.iter().map(|who| who.instance).filter(is_other).collect();
+        let holder = |owner: ClientId| match () {
+            () if silent.contains(&owner.instance) => Holder::Silent,
+            () if reply.was_watching(owner) => Holder::Live,
+            () => Holder::Dead,
+        };
+        let acks = reply.acks.iter().filter(|(who, _)| is_other(&who.instance));
+        Ok(Some(Roll {
+            owner: owner.map(|owner| (owner, holder(owner))),
+            answers: acks.map(|(who, ack)| self.identify(who.instance, Card::from_answer(ack))).collect(),
+            silent,
+            ..roll
+        }))
+    }
+
+    fn sign(&self, card: Card) -> Card {
+        Card { process: self.process.clone(), ..card }
+    }
+
+    /// Clusters number their clients independently, so the name of the process has to match, too.
+    fn identify(&self, client: u64, card: Card) -> Answer {
+        let is_local = share::is_of_this_process(client) && card.process == self.process;
+        Answer { client, card, is_local }
+    }
+
+    fn name_rival(&self, rival: &Answer, info: &Info) -> Rival {
+        let owner = info.auto_owner().filter(|owner| client_of(*owner).instance == rival.client);
+        let mut user = owner.map_or_else(|| format!("client.{}", rival.client), |(owner, _)| describe(owner));
+        if !rival.card.process.is_empty() {
+            user = format!("{user} ({})", rival.card.process);
         }
-        let as_owner = |who: &ClientId| owner.filter(|(_, id)| id.instance == who.instance).map(|it| it.0);
-        let mut roles: Vec<_> = reply.acks.iter().map(|(who, ack)| (*who, Role::decode(ack))).collect();
-        roles.retain(|(who, role)| is_other(who) && *role != Role::Reader);
-        // The owner comes first, as the lock has its address.
-        roles.sort_by_key(|(who, _)| as_owner(who).is_none());
-        let is_rival = |(who, role): &&_| self.policy().is_refused_by(who, *role, as_owner(who).is_some());
-        if let Some((who, role)) = roles.iter().find(is_rival).filter(|_| is_judged) {
-            // That client may be a newcomer that has yet to see its own refusal.
-            if self.policy().is_returning() && !self.has_refused_long(*who) {
-                return Ok(Some(RETRY));
-            }
-            let image = self.header.text();
-            let user = as_owner(who).map_or_else(|| format!("client.{}", who.instance), describe);
-            return Err(self.policy().refuse(match role {
-                _ if !is_exclusive => Rival::Writer { image, user },
-                Role::Keeper => Rival::Keeper { image, user },
-                _ => Rival::Earlier { image, user },
-            }));
+        let image = self.header.text();
+        match rival.card.role {
+            _ if !self.settings.config().is_exclusive => Rival::Writer { image, user },
+            Role::Keeper => Rival::Keeper { image, user },
+            _ => Rival::Earlier { image, user },
         }
-        let silent = || reply.timeouts.iter().copied().filter(is_other);
-        self.policy().await_answers(silent().chain(owner.map(|(_, id)| id)));
-        if let Some((owner, id)) = owner.filter(|_| silent().any(|who| as_owner(&who).is_some())) {
-            let is_dead = self.policy().is_failed_target(id);
-            let is_broken = is_dead && self.break_lock(rq, owner, &info, false).await?;
-            return Ok(Some(if is_broken { Duration::ZERO } else { RETRY }));
+    }
+
+    /// Records a refusal, and returns it. The node's rival needs the lock.
+    pub(super) fn refuse(&self, rival: Rival) -> Error {
+        let error = self.policy().refuse(rival);
+        if self.lock.state() == State::Locked {
+            self.jobs.add(Job::Release);
         }
-        let absent = owner.filter(|(_, id)| !reply.was_watching(*id));
-        let _waiter = absent.is_none().then_some(waiter);
-        if absent.is_none() && is_judged {
-            self.policy().find_no_owner();
+        error
+    }
+
+    /// The acknowledgement of another client's roll call. `is_dirty` looks at the cache, after that has
+    /// stopped taking writes. Any thread; does not block.
+    pub(crate) fn answer_roll_call(&self, client: u64, call: Card, is_dirty: impl Fn() -> bool) -> Vec<u8> {
+        let (call, mut policy) = (self.identify(client, call), self.policy());
+        if qemu::is_vm_running() {
+            policy.run();
         }
-        if absent.is_some() || is_judged && is_exclusive {
-            let absent = absent.map(|(_, id)| id);
-            if let Some(pause) = self.doubt_watchers(rq, requested, absent, waits_for_space).await? {
-                return Ok(Some(pause));
-            }
+        let card = policy.answer_roll_call(&call);
+        let (gives_way, may_cache) = (policy.gives_way_to(&call.card), policy.may_cache());
+        drop(policy);
+        let is_dirty = !may_cache && card.role != Role::Reader && is_dirty();
+        if is_dirty {
+            self.jobs.add(Job::WriteBack);
         }
-        // A VM that restarts after its host was cut off may only read for a long time. The old VM has to be
-        // blocklisted all the same before its host returns.
-        if let Some((owner, _)) = absent.filter(|_| self.policy().wants_for_writer()) {
-            return self.break_lock(rq, owner, &info, false).await.map(|_| Some(Duration::ZERO));
+        if gives_way {
+            self.jobs.add(Job::Release);
         }
-        let earlier: Vec<_> = roles.iter().map(|(who, _)| *who).chain(silent()).collect();
-        self.header.stats.event(format_args!("{} other clients were there first", earlier.len()));
-        self.policy().admit(earlier);
-        Ok(None)
+        self.sign(Card { is_dirty, ..card }).to_answer()
     }
 }

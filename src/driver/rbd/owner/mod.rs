@@ -14,6 +14,7 @@ pub(super) mod policy;
 mod quiesce;
 pub(super) mod requests;
 pub(super) mod snapshot_maps;
+mod suspension;
 mod trust;
 pub(super) mod watch;
 
@@ -24,7 +25,8 @@ use std::time::Instant;
 use lock::{Cookie, ManagedLock, State};
 use policy::{Facts, Policy};
 use requests::Requests;
-use trust::Trust;
+use suspension::Suspension;
+use trust::{News, Trust};
 use watch::ImageWatcher;
 
 use super::cluster::header::Header;
@@ -32,7 +34,7 @@ use super::cluster::readiness::Reason;
 use super::config::Settings;
 use super::format::notify::{ClientId, RequestId};
 use super::jobs::JobQueue;
-use crate::host::{Mutex, RwLock};
+use crate::host::{Mutex, RwLock, qemu};
 
 /// What this client knows of the other clients' chance to renew their watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +53,8 @@ pub(super) struct Owner {
     pub(super) settings: Settings,
     pub(super) lock: ManagedLock,
     pub(super) trust: Trust,
+    pub(super) news: News,
+    pub(super) suspension: Arc<Suspension>,
     /// Held during every lock operation in the cluster. Lock order: first the write context, then the cookie.
     pub(super) cookie: RwLock<Cookie>,
     pub(super) watcher: ImageWatcher,
@@ -62,6 +66,10 @@ pub(super) struct Owner {
     /// Held while a list of watchers is judged. Lock order: after the cookie.
     renewal: RwLock<Renewal>,
     policy: Mutex<Policy>,
+    /// The instance id of this client.
+    instance: u64,
+    /// The name of this process, for other clients.
+    process: String,
     /// The client that has last handed the lock over on request, and how often it has done so.
     turns: Mutex<(u64, u32)>,
     /// The requests that this client has forwarded, each with its result once the owner has notified it.
@@ -73,10 +81,13 @@ impl Owner {
     /// Without a watch, and without the lock.
     pub(super) fn new(header: Header, settings: Settings) -> Self {
         Self {
+            instance: header.pool.cluster().instance_id(),
             header,
             settings,
             lock: ManagedLock::default(),
             trust: Trust::new(),
+            news: News::new(),
+            suspension: Arc::default(),
             cookie: RwLock::new(None),
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),
@@ -84,6 +95,7 @@ impl Owner {
             refused: Mutex::default(),
             renewal: RwLock::new(Renewal::Unknown),
             policy: Mutex::default(),
+            process: qemu::process_name(),
             turns: Mutex::default(),
             forwarded: Mutex::default(),
             requests: Arc::default(),
@@ -98,6 +110,7 @@ impl Owner {
         let state = self.lock.state();
         policy.update(Facts {
             state,
+            instance: self.instance,
             is_exclusive: config.is_exclusive,
             is_shared: state == State::Disabled || config.is_shared && !config.is_exclusive,
             is_down: readiness.has(Reason::Down),
@@ -110,6 +123,11 @@ impl Owner {
     /// Whether the node may change data without another look at the policy. Cheap enough for each write.
     pub(super) fn is_admitted(&self) -> bool {
         self.policy.lock().is_admitted()
+    }
+
+    /// See [`Policy::may_cache`]. Cheap enough for each write.
+    pub(super) fn may_cache(&self) -> bool {
+        self.policy.lock().may_cache()
     }
 
     /// See [`Policy::begin_write`]. Cheap enough for each write.

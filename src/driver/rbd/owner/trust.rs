@@ -26,8 +26,44 @@ pub(crate) struct Trust {
     is_doubted: AtomicBool,
 }
 
+/// For how long a writer without a lock relies on its watch to announce snapshots. Another client's snapshot
+/// waits until a silent watch has expired, which takes 30 s.
+#[derive(Debug)]
+pub(crate) struct News {
+    /// By [`clock::since_boot`]; [`NOT_HELD`] if the image has a lock, or the watch is known to be lost.
+    by_watch: AtomicU64,
+    /// The same by the last read of the header that a doubt has required.
+    by_refresh: AtomicU64,
+}
+
+impl News {
+    /// In nanoseconds.
+    const LIFE: u64 = 20_000_000_000;
+
+    pub(super) fn new() -> Self {
+        Self { by_watch: AtomicU64::new(NOT_HELD), by_refresh: AtomicU64::new(0) }
+    }
+
+    /// Whether the header has to be read before a change. Cheap enough for each write.
+    pub(crate) fn is_overdue(&self) -> bool {
+        let deadline = self.by_watch.load(Ordering::Acquire);
+        deadline != NOT_HELD && clock::since_boot() >= deadline.max(self.by_refresh.load(Ordering::Acquire))
+    }
+
+    /// Follows the watch, which the cluster has last `confirmed` at that time.
+    pub(super) fn follow(&self, confirmed: Option<u64>) {
+        self.by_watch
+            .store(confirmed.map_or(NOT_HELD, |at| at.saturating_add(Self::LIFE)), Ordering::Release);
+    }
+
+    /// Records that a refresh has been required.
+    pub(crate) fn expect(&self) {
+        self.by_refresh.store(clock::since_boot().saturating_add(Self::LIFE), Ordering::Release);
+    }
+}
+
 /// The deadline for a confirmation at the time `at`. `entry` is `rbd_blocklist_expire_seconds`. The usual 10
-/// minutes end before TCP gives up after 15, and librados queues its operations beyond any cancellation.
+/// minutes leave TCP its 15 to give up on what it has been sending, well within an entry's life.
 pub(super) fn deadline(at: u64, entry: u32) -> u64 {
     let entry = if entry == 0 { USUAL_ENTRY } else { entry.min(USUAL_ENTRY) };
     at.saturating_add(u64::from((entry / 6).max(SHORTEST)).saturating_mul(1_000_000_000))

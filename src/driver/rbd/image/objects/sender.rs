@@ -130,15 +130,17 @@ impl Sender {
         Ok(())
     }
 
-    /// Cancels the changes in flight if the cluster has not confirmed the lock for many minutes. Their
-    /// requests start again, and so wait for a confirmation. Any thread; does not block.
+    /// Cancels the changes in flight if the cluster has not confirmed the lock for many minutes, and one of
+    /// them may be waiting for a socket; `suspend` is called first. Their requests start again, and so wait
+    /// for a confirmation. Any thread; does not block.
     // DIVERGES: librbd sends such changes again when its host returns, also after its blocklisting.
     // Test: `rbd_changes_in_flight_never_arrive_after_a_long_outage_in_which_the_lock_was_broken`.
-    pub(crate) fn cancel_if_cut_off(&self) {
-        let is_cut_off = self.state.owner().trust.is_over();
+    pub(crate) fn cancel_if_cut_off(&self, suspend: impl FnOnce()) {
+        let (data, is_cut_off) = (self.state.data(), self.state.owner().trust.is_over());
         self.listeners.is_cut_off.store(is_cut_off, Ordering::Release);
-        if is_cut_off {
-            let data = self.state.data();
+        // If only the header is away, the changes end by themselves, and reads continue.
+        if is_cut_off && (self.state.timed_out().has_any() || data.pool.cluster().has_stuck_change()) {
+            suspend();
             data.pool.cancel_changes(|name| data.identity.names.contains(name.to_bytes()));
         }
     }

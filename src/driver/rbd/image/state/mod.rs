@@ -122,9 +122,21 @@ impl ImageState {
     /// Takes a shared guard for a write, if a write may go out at once: the header is current, and this
     /// client owns the exclusive lock.
     pub(crate) fn try_shared(&self) -> Option<SharedGuard<'_>> {
+        self.follow_news();
         self.context
             .try_shared()
             .filter(|_| self.header().readiness.is_ready() && self.owner.trust.is_valid())
+    }
+
+    /// Requires a refresh if this client has no lock, and may have missed a snapshot.
+    // DIVERGES: without an exclusive lock, a write reads the header first if the watch has long been
+    // unconfirmed. librbd's write changes a snapshot that was made meanwhile.
+    // Test: `rbd_writer_without_a_lock_keeps_the_snapshot_that_was_made_while_it_was_cut_off`.
+    pub(crate) fn follow_news(&self) {
+        if self.owner.news.is_overdue() {
+            self.require_refresh();
+            self.owner.news.expect();
+        }
     }
 
     /// As [`ImageState::try_shared`], for a background job. The pair has to be dropped as a whole, which

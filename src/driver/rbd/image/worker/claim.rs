@@ -17,7 +17,7 @@ use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::owner::policy::Motive;
-use crate::driver::rbd::refusal::Writing;
+use crate::driver::rbd::refusal::Users;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Request, qemu};
 
@@ -28,22 +28,30 @@ const RETRY: Duration = Duration::from_secs(5);
 /// The time between two looks at another owner. Nobody notifies the death of a client.
 const OWNER_CHECK: Duration = Duration::from_secs(60);
 
-/// Prepares QEMU's permission to write. Main loop; for the node's first writer this blocks as [`wait`].
+/// Prepares QEMU's permission to write. Main loop; for a new writer this blocks as [`wait_for_roll_call`] and
+/// [`wait`].
 ///
 /// # Errors
-/// As [`wait`]; then nothing is changed.
-pub(super) fn prepare(image: &Image, writing: Writing) -> Result<(), Error> {
-    let (owner, is_vm_running) = (image.state.owner(), qemu::is_vm_running());
-    let is_judged = owner.policy().prepare_writer(writing);
+/// As those; then nothing is changed.
+pub(super) fn prepare(image: &Image, users: Users) -> Result<(), Error> {
+    let owner = image.state.owner();
+    // After a failed migration QEMU starts the VM whatever this returns, and would abort at its first write.
+    let may_fail = owner.policy().prepare_writer(users) && !qemu::is_migration_ending();
     let begun = owner.policy().begin_for_writer();
+    let is_first_claim = begun == Some(Motive::Claim) && !owner.policy().has_had_writer();
+    let is_call_due = owner.policy().schedule_call(false);
     warn_if_unprotected(image);
-    if is_judged {
-        return wait_for_roll_call(image, is_vm_running);
+    // A first claim makes its own roll call, but fails no activation.
+    if may_fail && (!is_first_claim || owner.policy().has_been_inactive()) {
+        wait_for_roll_call(image, qemu::is_vm_running())?;
+        if begun != Some(Motive::Claim) {
+            return Ok(());
+        }
     }
-    if begun == Some(Motive::Claim) && !owner.policy().has_had_writer() {
+    if is_first_claim {
         return wait(image).inspect_err(|_| owner.policy().abort_writer());
     }
-    start(image, begun);
+    start(image, begun, is_call_due);
     Ok(())
 }
 
@@ -56,25 +64,39 @@ fn wait_for_roll_call(image: &Image, is_vm_running: bool) -> Result<(), Error> {
     if is_vm_running { called.recv_timeout(HOT_PLUG_TIMEOUT) } else { ACTIVATIONS.recv(&called) }
         .unwrap_or_default();
     let mut policy = owner.policy();
-    policy.check_admission().map(drop).inspect_err(|_| {
-        policy.abort_writer();
-        policy.reset_admission();
-    })
+    policy.check_admission().map(drop).inspect_err(|_| policy.abort_writer())
 }
 
-/// Has the lock claimed or tried in the background, if that has become due. Does not block.
+/// Starts the roll call of a node that is about to be activated, so that it shares the time of the other
+/// round trips. Does not block.
+pub(super) fn call_early(image: &Image) {
+    let owner = image.state.owner();
+    if owner.policy().is_inactive() && owner.policy().schedule_early_call() {
+        owner.jobs.add(Job::Arrive);
+    }
+}
+
+/// Has the roll call made, and the lock claimed or tried, in the background if that has become due. Does not
+/// block.
 // DIVERGES: a node with a writer takes the lock before any request. With librbd, a VM that has only read is
 // neither protected from a rollback, nor blocklisted by its successor.
 // Test: `rbd_writer_takes_a_free_lock_before_any_request`.
 pub(super) fn poll(image: &Image) {
     warn_if_unprotected(image);
-    let begun = image.state.owner().policy().begin_for_writer();
-    start(image, begun);
+    let mut policy = image.state.owner().policy();
+    if qemu::is_vm_running() {
+        policy.run();
+    }
+    let (begun, is_call_due) = (policy.begin_for_writer(), policy.schedule_call(image.cache.is_active()));
+    drop(policy);
+    start(image, begun, is_call_due);
 }
 
-fn start(image: &Image, begun: Option<Motive>) {
-    if let Some(motive) = begun {
-        image.state.owner().jobs.add(if motive == Motive::Claim { Job::Claim } else { Job::Arrive });
+fn start(image: &Image, begun: Option<Motive>, is_call_due: bool) {
+    if begun == Some(Motive::Claim) {
+        image.state.owner().jobs.add(Job::Claim);
+    } else if begun.is_some() || is_call_due {
+        image.state.owner().jobs.add(Job::Arrive);
     }
 }
 
@@ -84,7 +106,9 @@ fn start(image: &Image, begun: Option<Motive>) {
 /// As [`Owner::call_roll`](crate::driver::rbd::owner::Owner::call_roll).
 pub(super) async fn arrive(rq: &Request, image: &Image) -> Result<(), Error> {
     let (owner, waiter) = (image.state.owner(), image.node.arrival.lock().take());
-    if !owner.policy().wants_for_writer() {
+    // An earlier run may have decided.
+    let waiter = waiter.filter(|_| owner.policy().is_pending());
+    if !owner.policy().calls_roll() {
         return Ok(());
     }
     if let Some(pause) = image.lock.arrive(rq, waiter).await? {

@@ -16,7 +16,7 @@
 //! | thread | runs | if it can't start |
 //! | --- | --- | --- |
 //! | `qbr-rbd-request` | a request of another client | the requester does the work; if that needs the key, it gets `EAGAIN` |
-//! | `qbr-rbd-lookup` | asks a monitor for the OSDs of slow objects. No request and no close waits for it | the OSDs are not named |
+//! | `qbr-rbd-lookup` | asks a monitor for the OSDs of slow objects; asks for the lock of a suspended connection. No close waits for it | the OSDs are not named; the connection is not suspended |
 //! | `qbr-rbd-job` | a background job: a new writer's look at the other clients, the notification of an acquired lock, copy-on-read, timestamps, the journal's commit and trim, the pool's settings, the removal of a parent's snapshot from the trash; the probe of the header at an activation | copy-on-read and timestamps wait; the worker runs the other jobs, and refreshes without a probe |
 //! | `qbr-blocking` | a library call that blocks; an access to the parent cache | the caller makes the call; the cluster serves the read |
 
@@ -42,7 +42,7 @@ use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::{Error, is_full};
 use crate::driver::rbd::jobs::{Closing, Job, RETRY};
 use crate::driver::rbd::owner::lock::State as Lock;
-use crate::driver::rbd::refusal::{self, Access, Writing};
+use crate::driver::rbd::refusal::{self, Access, Users, Writing};
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::{Request, Ticker, spawn_thread};
@@ -131,18 +131,18 @@ impl Image {
     }
 
     /// See [`Rbd::check_perm`](crate::driver::rbd::Rbd::check_perm).
-    pub(crate) fn check_perm(&self, writing: Writing) -> Result<(), Error> {
-        match writing {
+    pub(crate) fn check_perm(&self, users: Users) -> Result<(), Error> {
+        match users.writing {
             Writing::None => Ok(()),
-            _ => claim::prepare(self, writing),
+            _ => claim::prepare(self, users),
         }
     }
 
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
-    pub(crate) fn set_perm(&self, writing: Writing) {
-        self.state.owner().policy().commit_writer(writing);
+    pub(crate) fn set_perm(&self, users: Users) {
+        self.state.owner().policy().commit_writer(users);
         // A device may be without its permission for a moment, which must not end its claim.
-        if writing != Writing::None {
+        if users.writing != Writing::None {
             claim::poll(self);
         }
     }
@@ -159,16 +159,18 @@ impl Image {
     ///
     /// # Errors
     /// `EIO` if acknowledged bytes can't be written. `ETIMEDOUT` if an OSD may still execute a write that has
-    /// timed out, and the image has no lock for which the next process would have to wait.
+    /// timed out, and the image has no lock for which the next process would have to wait; or if the lock may
+    /// long be broken. As [`Image::check_not_fenced`].
     // DIVERGES: a write that has timed out must not be done after the next owner's. The C driver knows of
     // none. Test: `rbd_node_without_a_lock_stays_active_while_a_write_may_still_be_done`.
     pub(crate) fn inactivate(&self, node: Bs) -> Result<(), Error> {
         // QEMU has not flushed the node with `cache.no-flush`, nor for `blockdev-set-active`.
-        if !self.cache.is_clean() {
+        if !self.cache.is_clean() || self.check_not_fenced().is_err() {
             let _drained = node.drain();
             // A failure is reported below.
-            drop(run(async |rq| self.make_durable(rq).await));
+            drop(run(async |rq| self.make_durable(rq).await.and(self.recover_writer(rq).await)));
         }
+        self.check_may_leave().inspect_err(|_| switchover::wait_for_earlier_releases())?;
         let owner = self.state.owner();
         self.state.stats().event("the node is inactivated");
         self.node.was_active.store(true, Ordering::Release);
@@ -182,7 +184,22 @@ impl Image {
             released.recv_timeout(TIMEOUT).unwrap_or_default();
             switchover::wait_for_earlier_releases();
         }
-        self.check_settled().inspect_err(|_| self.activate())
+        // The release may be the first sign of a broken lock, also for a node that has not waited for its
+        // own.
+        self.check_settled().and_then(|()| switchover::check_left(self)).inspect_err(|_| self.activate())
+    }
+
+    /// Checks that the node's VM may continue in another process.
+    fn check_may_leave(&self) -> Result<(), Error> {
+        let checked = self.check_not_fenced();
+        if checked.is_err() {
+            self.state.stats().error(&format!(
+                "rbd image '{}' stays active, as another client may have taken over: its VM can't be saved \
+                 or migrated",
+                self.state.header().text()
+            ));
+        }
+        checked
     }
 
     /// See [`Policy::activate`](crate::driver::rbd::owner::policy::Policy::activate).
@@ -200,6 +217,13 @@ impl Image {
         if !self.cache.is_clean() {
             self.cache.report("can't be written now, so the node stays active");
             return Err(Errno::EIO.into());
+        }
+        if owner.trust.is_over() {
+            self.state.stats().error(&format!(
+                "rbd image '{}' stays active: the cluster has long not confirmed its lock",
+                owner.header.text()
+            ));
+            return Err(Errno::ETIMEDOUT.into());
         }
         if owner.lock.state() != Lock::Disabled || !self.state.timed_out().has_any() {
             return Ok(());
@@ -230,6 +254,9 @@ impl Image {
     // Test: `rbd_node_becomes_active_without_its_header_if_no_change_was_announced`.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
         self.state.stats().event("the node is activated");
+        if !self.can_resume() {
+            claim::call_early(self);
+        }
         self.activate();
         // A notification may arrive during the probe.
         if self.can_resume() && self.is_header_away() && self.can_resume() {
@@ -358,7 +385,7 @@ impl Image {
         }
         let (name, stats, (done, closed)) =
             (self.state.header().text(), self.state.stats().clone(), channel());
-        self.set_perm(Writing::None);
+        self.set_perm(Users::default());
         self.state.owner().policy().give_up();
         self.state.owner().jobs.close(Closing { connection, done: Some(done) });
         // The worker has to drop the last reference: ending a connection blocks as long as the cluster is

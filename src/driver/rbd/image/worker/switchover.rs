@@ -5,12 +5,13 @@
 //!
 //! QEMU inactivates its nodes one after the other, and the target activates them in the same way. So on the
 //! source only the last node waits, for the releases of all locks. On the target the first node triggers the
-//! reads of all headers.
+//! reads of all headers, and all roll calls.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use super::claim;
 use super::wait::{ACTIVATION_WAIT, ACTIVATIONS, INACTIVATIONS};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::image::Image;
@@ -36,8 +37,10 @@ impl Node {
         self.image.upgrade().is_some_and(|image| !image.state.owner().policy().is_inactive())
     }
 
-    /// Has the worker read the header, if the activation will need no more than that.
+    /// Starts the roll call, and has the worker read the header if the activation will need no more than
+    /// that.
     fn start_refresh(&mut self) {
+        self.image.upgrade().inspect(|image| claim::call_early(image));
         let needs_header = |image: &Arc<Image>| image.refresh.is_current() && !image.can_resume();
         let Some(image) = self.image.upgrade().filter(needs_header) else { return };
         let (done, refreshed) = channel();
@@ -78,6 +81,20 @@ pub(super) fn wait_for_earlier_releases() {
     for released in releases {
         INACTIVATIONS.recv(&released).unwrap_or_default();
     }
+}
+
+/// Checks that `image` is not fenced, nor at the end of a migration any node that was inactivated before it.
+///
+/// # Errors
+/// As [`Image::check_not_fenced`].
+pub(super) fn check_left(image: &Image) -> Result<(), Error> {
+    image.check_may_leave()?;
+    if !qemu::is_migration_ending() {
+        return Ok(());
+    }
+    let nodes = NODES.lock();
+    let mut left = nodes.iter().filter(|node| !node.is_active()).filter_map(|node| node.image.upgrade());
+    left.try_for_each(|image| image.check_may_leave())
 }
 
 /// For an image that is being activated: whether its length is known, as the activation of another node has

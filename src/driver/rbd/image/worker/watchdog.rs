@@ -125,9 +125,13 @@ impl Watchdog {
             return PAUSE;
         }
         self.image.cache.tick(now);
+        // First, as the watch of a host that was suspended looks fresh.
+        self.image.state.follow_news();
         self.image.state.owner().follow_watch();
-        self.image.objects.sender().cancel_if_cut_off();
-        let header = self.image.state.header();
+        let (header, entry) = (self.image.state.header(), self.image.state.config().blocklist_expire_seconds);
+        let suspend = || self.image.state.owner().suspension.begin(header, entry, exit::has_begun);
+        self.image.objects.sender().cancel_if_cut_off(suspend);
+        header.pool.cancel_if_severed();
         report_deleted_pools(header.pool.cluster());
         header.ignore("the probe for space", probe_space(&header.space, header.pool.cluster(), now));
         let threshold = self.image.state.config().stall_threshold;
@@ -290,7 +294,7 @@ impl Watchdog {
         let other = owner.other_owner.lock().clone();
         match other {
             _ if owner.header.readiness.has(Reason::WatchLost) => Cause::Watch,
-            Some(other) if owner.lock.state() == Lock::Acquiring || !owner.is_admitted() => {
+            Some(other) if owner.lock.state() == Lock::Acquiring || owner.policy().is_pending() => {
                 Cause::Lock(other)
             }
             _ => Cause::Blocked,

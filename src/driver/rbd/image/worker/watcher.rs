@@ -112,12 +112,9 @@ impl Watcher for Notifications {
                 }
             }
             Message::Unquiesce(request) => owner.jobs.unquiesce(request),
-            Message::RollCall if owner.header.is_own(client) => {}
-            Message::RollCall => {
-                let role = owner.policy().answer_roll_call(client);
-                if let Some(result) = role.answer() {
-                    ack.send(encode_response(result));
-                }
+            Message::RollCall(_) if owner.header.is_own(client) => {}
+            Message::RollCall(call) => {
+                ack.send(owner.answer_roll_call(client, call, || !image.cache.is_clean()));
             }
             Message::AsyncComplete { request, result } => owner.complete_forwarded(request, result),
             Message::AsyncProgress { .. } => {}

@@ -1,0 +1,52 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! What the node remembers of the image's other clients, and of its own roll calls. No I/O.
+
+use std::time::Instant;
+
+use super::admission::{Heard, Roll};
+
+/// What the node knows of the image's other clients.
+#[derive(Debug, Default)]
+pub(super) struct Others {
+    pub(super) heard: Heard,
+    /// A roll call that has decided nothing, as the node's writer had yet to ask. It can admit that writer.
+    pub(super) unused: Option<Roll>,
+    /// Another client may write, and one of them is a node of this process.
+    pub(super) has_writer: bool,
+    pub(super) has_local_writer: bool,
+    /// See [`Caller::companions`](super::admission::Caller::companions).
+    pub(super) companions: Vec<u64>,
+    /// The clients that were there before this one began to keep the lock, and may write. `None` before the
+    /// roll call.
+    pub(super) earlier: Option<Vec<u64>>,
+    /// See [`Caller::has_found_no_owner`](super::admission::Caller::has_found_no_owner).
+    pub(super) has_found_no_owner: bool,
+    /// The next roll call is needed even if it decides nothing.
+    pub(super) is_call_due: bool,
+    /// When a job was last started for a roll call; `None` if one has to be started.
+    pub(super) scheduled: Option<Instant>,
+    /// The roll call of the next activation has been started.
+    pub(super) has_called_early: bool,
+}
+
+impl Others {
+    /// Records a sign of another writer.
+    pub(super) fn hear_writer(&mut self) {
+        self.heard.writers = self.heard.writers.wrapping_add(1);
+        self.has_writer = true;
+    }
+
+    pub(super) fn hear_rival(&mut self, client: u64) {
+        (self.heard.rivals, self.heard.last_rival) = (self.heard.rivals.wrapping_add(1), client);
+    }
+
+    pub(super) fn require_call(&mut self) {
+        (self.is_call_due, self.scheduled) = (true, None);
+    }
+
+    pub(super) fn inactivate(&mut self) {
+        (self.unused, self.has_called_early) = (None, false);
+    }
+}

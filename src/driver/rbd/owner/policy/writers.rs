@@ -1,0 +1,377 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The other writers of the image: when this node makes a roll call, what it answers to theirs, and what both
+//! mean for its [admission](super::admission) and its cache. No I/O.
+//!
+//! - A writer is judged when its device gets the disk, and at each activation. An export or a tool is judged
+//!   at its first write; until then it refuses nobody, and breaks no lock.
+//! - A writer that was admitted stays so, unless a successor was admitted without seeing it.
+//! - A node that was refused writes nothing, and takes no lock.
+//! - While another writer has the image, nothing is cached.
+//!
+//! The map option `exclusive` also keeps out the later clients with librbd, and takes nothing from an earlier
+//! one.
+
+use std::mem;
+use std::time::{Duration, Instant};
+
+use super::Policy;
+use super::admission::{Admission, Answer, Caller, Event, Roll, Verdict, decide};
+use super::motive::{Holder, Motive};
+use crate::driver::rbd::error::{Error, Rival};
+use crate::driver::rbd::format::roll_call::{Card, Role};
+use crate::driver::rbd::owner::lock::State;
+use crate::driver::rbd::refusal::Writing;
+
+/// The time between two roll calls of a node that would cache if it were alone. Nobody notifies a close.
+const COMPANY_CHECK: Duration = Duration::from_secs(10);
+
+/// The events of the admission.
+impl Policy {
+    pub(super) fn apply(&mut self, event: Event) {
+        self.admission = self.admission.after(event);
+        if matches!(self.admission, Admission::Absent | Admission::Idle) {
+            (self.admitted, self.refusal) = (Writing::None, None);
+        }
+    }
+
+    /// The node has got a writer, a stricter one, or its writer back.
+    pub(super) fn get_writer(&mut self) {
+        let writing = self.permission.prepared;
+        // Nobody can have refused the source of a shared image, so it writes even if the header is away.
+        let is_judged_again = self.migration.is_activating() && !self.facts.is_shared;
+        let is_resumed = self.migration.is_activating() && self.facts.is_shared && writing <= self.admitted;
+        if writing == Writing::Shared && !self.facts.is_exclusive && !is_resumed {
+            self.apply(Event::Offer);
+        } else if writing > self.admitted || is_judged_again {
+            self.apply(Event::Ask);
+        } else if !self.migration.is_activating() && self.admission == Admission::Admitted {
+            return;
+        }
+        self.others.require_call();
+    }
+
+    /// The writer that was prepared has not come.
+    pub(super) fn withdraw_writer(&mut self) {
+        let admitted = self.admitted;
+        self.apply(Event::Withdraw);
+        (self.others.earlier, self.others.has_found_no_owner) = (None, false);
+        if self.has_writer() {
+            self.get_writer();
+        }
+        // The source of a migration may be activated again.
+        self.admitted = if self.migration.is_activating() { admitted } else { Writing::None };
+    }
+
+    /// Records that the node is about to change data, or to claim the lock.
+    pub(crate) fn begin_change(&mut self) {
+        if self.admission == Admission::Idle {
+            self.apply(Event::Ask);
+        }
+    }
+
+    /// Records that the watch is lost, so that roll calls may have been missed.
+    pub(crate) fn lose_watch(&mut self) {
+        self.others.hear_rival(0);
+        self.miss();
+        if self.permission.has_had_writer() {
+            self.others.hear_writer();
+            self.others.require_call();
+        }
+    }
+
+    /// A rival may have been admitted without this node's answer. That can't happen to the owner of the lock:
+    /// a roll call waits for its answer, or breaks its lock.
+    fn miss(&mut self) {
+        let is_protected = self.facts.is_exclusive || self.facts.state == State::Locked && self.writes();
+        let may_lapse = self.admitted != Writing::None && !self.facts.is_shared;
+        if may_lapse && (!is_protected || self.migration.is_standby()) {
+            self.apply(Event::Miss);
+            self.others.require_call();
+        }
+    }
+
+    /// Whether the node may change data. Needs no [`Facts`](super::Facts).
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.admission.allows_writes()
+    }
+
+    /// Whether writes wait for a roll call.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.admission.is_pending()
+    }
+
+    /// As [`Policy::is_admitted`], but a lasting refusal is an error.
+    pub(crate) fn check_admission(&self) -> Result<bool, Error> {
+        self.refusal.clone().map_or(Ok(self.is_admitted()), |rival| Err(rival.into()))
+    }
+
+    /// Records a refusal, and returns it. An export has cached nothing of the disk before its first write, so
+    /// it is judged again at its next one.
+    pub(crate) fn refuse(&mut self, rival: Rival) -> Error {
+        let is_export = self.permission.prepared == Writing::Shared && !self.facts.is_exclusive;
+        let is_lasting = !is_export || self.admitted != Writing::None;
+        self.apply(if is_lasting { Event::Refuse } else { Event::Offer });
+        if self.admission == Admission::Refused {
+            self.refusal.get_or_insert_with(|| rival.clone());
+        }
+        self.give_up();
+        rival.into()
+    }
+
+    /// Whether a write may be acknowledged before it is durable. Another writer would read old data, or have
+    /// its newer data overwritten. A device that shares its disk may get a neighbour with librbd unnoticed.
+    // DIVERGES: nothing is cached beside another writer. librbd sends each write at once, and doesn't wait
+    // for it. Test: `rbd_writer_caches_nothing_while_another_one_has_the_image`.
+    pub(crate) fn may_cache(&self) -> bool {
+        let is_alone = match self.permission.prepared {
+            Writing::None => true,
+            _ if self.is_alone() => !self.others.has_local_writer,
+            _ => !self.others.has_writer,
+        };
+        is_alone && !self.is_shared_on_purpose()
+    }
+
+    fn is_shared_on_purpose(&self) -> bool {
+        let has_option = self.facts.is_shared && self.facts.state != State::Disabled;
+        self.permission.prepared == Writing::Device
+            || self.permission.prepared == Writing::Alone && has_option
+    }
+}
+
+/// This node's roll calls.
+impl Policy {
+    /// Whether a job has to be started for a roll call. `is_cached` is the node's cache mode.
+    pub(crate) fn schedule_call(&mut self, is_cached: bool) -> bool {
+        let would_cache = is_cached && self.admission == Admission::Admitted && !self.is_shared_on_purpose();
+        let is_due = match self.others.scheduled {
+            None => self.others.is_call_due,
+            Some(last) => would_cache && !self.may_cache() && last.elapsed() >= COMPANY_CHECK,
+        };
+        if !is_due || !self.takes_back() {
+            return false;
+        }
+        (self.others.is_call_due, self.others.scheduled) = (true, Some(Instant::now()));
+        true
+    }
+
+    /// Whether a job has to be started for the roll call of an activation. QEMU says only later who writes.
+    pub(crate) fn schedule_early_call(&mut self) -> bool {
+        let is_due = !self.is_read_only && !mem::replace(&mut self.others.has_called_early, true);
+        self.others.is_call_due |= is_due;
+        is_due
+    }
+
+    /// Whether the node has a reason for a roll call in the background.
+    pub(crate) fn calls_roll(&self) -> bool {
+        self.takes_back() || self.is_early() && self.others.is_call_due
+    }
+
+    fn is_early(&self) -> bool {
+        self.others.has_called_early
+            && !self.writes()
+            && (self.is_inactive() || self.migration.is_activating())
+    }
+
+    /// Whether a roll call is needed if no other client has the lock.
+    pub(crate) fn needs_call(&self) -> bool {
+        self.admission.is_pending()
+            || self.others.is_call_due
+            || self.facts.is_exclusive && self.others.earlier.is_none()
+    }
+
+    /// Whether the node has all that a roll call could tell it: it keeps the lock.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.facts.is_exclusive && self.others.earlier.is_some() && self.is_admitted()
+    }
+
+    /// Whether a roll call has to precede an acquisition of the lock.
+    pub(crate) fn is_judged_before(&self, motive: Motive) -> bool {
+        self.is_newcomer()
+            || self.admission == Admission::Lapsed
+            || self.admission.is_pending() && matches!(motive, Motive::Write | Motive::Growth)
+    }
+
+    /// With `exclusive` a reader is judged, too: it would take the lock to replay a journal.
+    fn is_newcomer(&self) -> bool {
+        let is_new = matches!(self.admission, Admission::Absent | Admission::Candidate | Admission::Waiting);
+        self.facts.is_exclusive && is_new && !self.has_been_inactive()
+    }
+
+    /// The role that the node has once it is admitted.
+    fn claim(&self) -> Role {
+        match () {
+            () if self.is_early() => Role::Alone,
+            () if !self.writes() => Role::Reader,
+            () if self.withholds_lock() => Role::Keeper,
+            () if self.is_alone() => Role::Alone,
+            () => Role::Writer,
+        }
+    }
+
+    /// Begins a roll call: the node's card, and a roll without answers.
+    pub(crate) fn begin_call(&self) -> (Card, Roll) {
+        let is_activating = self.is_early() || self.migration.is_activating();
+        let roll = Roll { claim: self.claim(), heard: self.others.heard, ..Roll::default() };
+        (Card { is_activating, ..Card::of(roll.claim) }, roll)
+    }
+
+    fn caller(&self, is_for_write: bool) -> Caller {
+        let (is_newcomer, is_pending) = (self.is_newcomer(), self.admission.is_pending());
+        let is_judged = if is_newcomer {
+            // A newcomer owns the lock if it has replayed a journal.
+            self.facts.state != State::Locked
+        } else {
+            // A rollback has no permission to write: QEMU detaches the format for it.
+            is_pending && !self.is_early() && !self.facts.is_shared
+        };
+        Caller {
+            instance: self.facts.instance,
+            heard: self.others.heard,
+            is_judged,
+            is_alone: self.is_alone(),
+            is_veteran: self.admitted != Writing::None,
+            has_lapsed: self.admission == Admission::Lapsed,
+            is_plugged: self.is_plugged,
+            is_exclusive: self.facts.is_exclusive && !self.is_early(),
+            is_newcomer,
+            has_found_no_owner: self.others.has_found_no_owner,
+            // A VM that restarts after its host was cut off may only read for a long time. The old VM has to
+            // be blocklisted all the same before its host returns.
+            breaks: self.wants_for_writer() && (self.is_alone() || is_for_write && is_judged),
+            awaits_caches: is_pending && self.facts.state == State::Disabled,
+            target: self.migration.target,
+            companions: self.others.companions.clone(),
+        }
+    }
+
+    /// Admits the node by the roll call that it has made before its writer asked, if that still holds.
+    pub(crate) fn admit_by_unused_roll(&mut self) -> bool {
+        if self.admission != Admission::Candidate || !self.writes() {
+            return false;
+        }
+        let Some(roll) = self.others.unused.take() else { return false };
+        let is_admitted = roll.heard == self.others.heard
+            && self.is_covered_by(&roll)
+            && decide(&self.caller(false), &roll) == Verdict::Admit;
+        if is_admitted {
+            self.pass(&roll);
+        }
+        is_admitted
+    }
+
+    /// Whether the other clients have heard a claim that is as strict as the node's present one.
+    fn is_covered_by(&self, roll: &Roll) -> bool {
+        matches!(roll.claim, Role::Alone | Role::Keeper) || [roll.claim, Role::Reader].contains(&self.claim())
+    }
+
+    /// Judges a roll call, and applies the verdict. A refusal is left to [`Policy::refuse`].
+    pub(crate) fn conclude(&mut self, roll: &Roll, is_for_write: bool) -> Verdict {
+        if !self.is_covered_by(roll) {
+            return Verdict::Repeat(Duration::ZERO);
+        }
+        self.note_writers(roll);
+        let verdict = decide(&self.caller(is_for_write), roll);
+        match verdict {
+            Verdict::Admit if self.admission == Admission::Idle || self.is_early() => {
+                (self.others.unused, self.others.is_call_due) = (Some(roll.clone()), false);
+            }
+            Verdict::Admit => self.pass(roll),
+            Verdict::Wait(_) | Verdict::Verify | Verdict::Break => {
+                let is_owner_away = roll.owner.is_some_and(|(_, holder)| holder != Holder::Live);
+                self.others.has_found_no_owner |= !is_owner_away && self.withholds_lock();
+                self.apply(Event::Wait);
+            }
+            Verdict::Refuse(_) | Verdict::Repeat(_) => {}
+        }
+        verdict
+    }
+
+    /// A client with librbd doesn't say whether it writes. With a lock it does so as the owner.
+    fn note_writers(&mut self, roll: &Roll) {
+        let may_write = |client| {
+            self.facts.state == State::Disabled || roll.is_owner(client) || self.promised_to == Some(client)
+        };
+        let writes = |answer: &&Answer| match answer.card.role {
+            Role::Reader | Role::Inactive => false,
+            Role::Unknown => may_write(answer.client),
+            Role::Idle | Role::Writer | Role::Alone | Role::Keeper => true,
+        };
+        let writers = || roll.answers.iter().filter(writes);
+        let has_writer = writers().next().is_some() || roll.silent.iter().copied().any(may_write);
+        let has_local_writer = writers().any(|answer| answer.is_local);
+        let is_outdated = roll.heard != self.others.heard;
+        self.others.has_writer = has_writer || is_outdated && self.others.has_writer;
+        self.others.has_local_writer = has_local_writer || is_outdated && self.others.has_local_writer;
+    }
+
+    fn pass(&mut self, roll: &Roll) {
+        let present = || roll.answers.iter().filter(|answer| answer.card.role != Role::Reader);
+        if self.facts.is_shared {
+            self.others.companions = present().map(|answer| answer.client).collect();
+        }
+        // They get the lock whenever they ask.
+        let earlier = present().map(|answer| answer.client).chain(roll.silent.iter().copied());
+        if self.withholds_lock() {
+            self.others.earlier = Some(earlier.collect());
+        }
+        (self.others.is_call_due, self.is_plugged) = (false, false);
+        if self.admission.is_pending() {
+            // A keeper has refused all others, so it is not judged again when a `-drive` gets its device.
+            self.admitted = if self.facts.is_exclusive { Writing::Alone } else { self.permission.prepared };
+            self.apply(Event::Pass);
+        }
+    }
+}
+
+/// The roll calls of other clients.
+impl Policy {
+    /// Records the roll call of another client, and returns this node's answer.
+    pub(crate) fn answer_roll_call(&mut self, call: &Answer) -> Card {
+        let answer = self.card(call.client);
+        if matches!(call.card.role, Role::Reader | Role::Inactive | Role::Idle) {
+            return answer;
+        }
+        // Beside a writer that shares, a neighbour may be activated, too.
+        let was_alone = self.admitted == Writing::Alone && !self.facts.is_shared;
+        let is_target = match call.card.role {
+            Role::Unknown => was_alone,
+            _ => call.card.is_activating && (was_alone || !self.others.has_writer),
+        };
+        if is_target {
+            self.migration.hear_activation(call.client);
+        }
+        self.others.hear_writer();
+        self.others.has_local_writer |= call.is_local;
+        if call.card.role != Role::Writer || self.claim() != Role::Writer {
+            self.others.hear_rival(call.client);
+            self.miss();
+        }
+        answer
+    }
+
+    /// Whether an export that has not written gives the lock to the caller. A VM needs it from its start.
+    pub(crate) fn gives_way_to(&self, call: &Card) -> bool {
+        self.admission == Admission::Idle && self.facts.state == State::Locked && call.role == Role::Alone
+    }
+
+    fn card(&self, caller: u64) -> Card {
+        let is_companion = self.others.companions.contains(&caller) && !self.withholds_lock();
+        let role = match self.admission {
+            _ if self.is_inactive() => Role::Inactive,
+            _ if self.facts.is_down => Role::Reader,
+            Admission::Refused => Role::Reader,
+            _ if !self.writes() && self.is_base => return Card { yields: true, ..Card::of(Role::Alone) },
+            _ if !self.writes() => Role::Reader,
+            Admission::Absent | Admission::Idle | Admission::Candidate => Role::Idle,
+            _ if is_companion => Role::Idle,
+            Admission::Waiting | Admission::Admitted | Admission::Lapsed => self.claim(),
+        };
+        Card {
+            yields: self.admission == Admission::Waiting || self.migration.is_standby(),
+            has_lapsed: self.admission == Admission::Lapsed,
+            ..Card::of(role)
+        }
+    }
+}

@@ -1,0 +1,377 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* Who is judged when: devices, activations, exports and bases. Fenced writers, and the cache. */
+
+#include "map.h"
+
+#define BLOCK 4096
+#define WRITE_THROUGH (QBR_O_RDWR | QBR_O_NOCACHE)
+#define CACHED (QBR_O_RDWR | QBR_O_NO_FLUSH)
+
+enum { ALONE = QBR_PERM_CONSISTENT_READ, SHARED = ALONE | QBR_PERM_WRITE };
+
+/* These return the number of the client. */
+static uint64_t start_vm(BlockDriverState *bs, uint64_t shared, int flags)
+{
+    rbd_open_ok(bs, IMAGE_OPTIONS, flags);
+    CHECK_INT(rbd_plug(bs, shared), 0);
+    clock_pass(0);
+    return ceph_last_client();
+}
+
+static uint64_t start_export(BlockDriverState *bs, int flags)
+{
+    rbd_open_ok(bs, IMAGE_OPTIONS, flags);
+    CHECK_INT(rbd_attach(bs, SHARED), 0);
+    clock_pass(0);
+    return ceph_last_client();
+}
+
+static void close_two(BlockDriverState *first, BlockDriverState *second)
+{
+    rbd.close(first);
+    rbd_close(second);
+    warnings_keep(0);
+}
+
+/* --- A fenced VM ---------------------------------------------------------------------------------------- */
+
+/* The successor has written, and has gone. Returns the old VM's client. */
+static uint64_t fence(BlockDriverState *old)
+{
+    BlockDriverState new = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(old, ALONE, WRITE_THROUGH);
+    ceph_freeze(client);
+    clock_pass(40);
+    start_vm(&new, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_write_at(&new, 0, BLOCK, 2), 0);
+    rbd.close(&new);
+    ceph_return(client);
+    clock_pass(0);
+    return client;
+}
+
+TEST(rbd_fenced_vm_is_neither_flushed_nor_inactivated)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t client = fence(&bs);
+
+    for (int has_expired = 0; has_expired < 2; has_expired++) {
+        CHECK_INT(rbd_flush(&bs), -ESHUTDOWN);
+        CHECK_INT(rbd_inactivate(&bs), -ESHUTDOWN);
+        CHECK_CONTAINS(last_error_reported(), "can't be saved or migrated");
+        CHECK_INT(rbd_attach(&bs, ALONE), 0);
+        ceph_unblock(client);
+    }
+    rbd_close(&bs);
+}
+
+TEST(rbd_fenced_vm_that_learns_it_from_its_release_is_not_inactivated)
+{
+    BlockDriverState bs = { 0 }, last = { 0 };
+
+    mapped_image();
+    ceph_image("b", OBJECT, ORDER, MAPPED);
+    start_vm(&bs, ALONE, WRITE_THROUGH);
+    rbd_open_ok(&last, "pool=rbd,image=b", WRITE_THROUGH);
+    ceph_lock_as(IMAGE, 0, "", "");
+    migration_is_ending = true;
+    /* Only the last node waits for the releases. */
+    CHECK(rbd_inactivate(&bs) == -ESHUTDOWN || rbd_inactivate(&last) == -ESHUTDOWN);
+    close_two(&bs, &last);
+}
+
+TEST(rbd_fenced_vm_stays_down_through_reopens)
+{
+    BlockDriverState bs = { 0 };
+
+    fence(&bs);
+    for (int round = 0; round < 4; round++) {
+        BDRVReopenState state = { .bs = &bs, .flags = round % 2 ? WRITE_THROUGH : 0 };
+
+        CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
+        rbd.reopen_commit(&state);
+        check_image(&bs, 0, BLOCK, 2);
+    }
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 3), -ESHUTDOWN);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    rbd_close(&bs);
+}
+
+/* --- Activations ---------------------------------------------------------------------------------------- */
+
+TEST(rbd_activation_fails_beside_a_vm_and_succeeds_when_that_is_inactive)
+{
+    BlockDriverState vm = { 0 }, target = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&vm, ALONE, WRITE_THROUGH);
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    CHECK_INT(rbd_activate(&target, ALONE, true), -EROFS);
+    CHECK_INT(rbd_activate(&target, ALONE, true), -EROFS);
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    CHECK_INT(rbd_inactivate(&vm), 0);
+    CHECK_INT(rbd_activate(&target, ALONE, true), 0);
+    CHECK_INT(rbd_write_at(&target, 0, BLOCK, 1), 0);
+    close_two(&vm, &target);
+}
+
+/* QEMU starts the VM whatever the activation returns, and would abort at the first write. */
+TEST(rbd_activation_at_the_end_of_a_failed_migration_never_fails)
+{
+    BlockDriverState source = { 0 }, other = { 0 };
+
+    mapped_image();
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    start_vm(&other, ALONE, WRITE_THROUGH);
+    migration_is_ending = true;
+    CHECK_INT(rbd_activate(&source, ALONE, false), 0);
+    CHECK_INT(rbd_write_at(&source, 0, BLOCK, 1), -EROFS);
+    close_two(&source, &other);
+}
+
+static unsigned roll_calls(void)
+{
+    unsigned char rest;
+
+    return ceph_sent(roll_call + 6, 4, &rest, 1, 0, 0);
+}
+
+TEST(rbd_activation_makes_one_roll_call_for_each_disk_and_all_at_once)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    ceph_image("b", OBJECT, ORDER, MAPPED);
+    rbd_open_ok(&first, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    rbd_open_ok(&second, "pool=rbd,image=b", WRITE_THROUGH | QBR_O_INACTIVE);
+    CHECK_INT(rbd_activate(&first, ALONE, true), 0);
+    clock_pass(0);
+    CHECK_INT(roll_calls(), 2);
+    CHECK_INT(rbd_activate(&second, ALONE, true), 0);
+    CHECK_INT(write_object(&first, 0) || write_object(&second, 0), 0);
+    clock_pass(100);
+    CHECK_INT(roll_calls(), 2);
+    close_two(&first, &second);
+}
+
+TEST(rbd_vms_that_were_admitted_together_stay_admitted)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "rw");
+    start_vm(&first, ALONE, WRITE_THROUGH);
+    start_vm(&second, ALONE, WRITE_THROUGH);
+    ceph_image_setting(IMAGE, "rbd_default_map_options", NULL);
+    for (int round = 0; round < 4; round++) {
+        ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+        clock_pass(10);
+        CHECK_INT(write_object(round % 2 ? &second : &first, 0), 0);
+    }
+    close_two(&first, &second);
+}
+
+/* --- Exports, neighbours and bases ---------------------------------------------------------------------- */
+
+TEST(rbd_idle_export_refuses_nobody_and_is_judged_at_each_write)
+{
+    BlockDriverState export = { 0 }, vm = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    start_export(&export, WRITE_THROUGH);
+    client = start_vm(&vm, ALONE, WRITE_THROUGH);
+    clock_pass(1);
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    CHECK_INT(write_object(&export, 0), -EROFS);
+    rbd.close(&vm);
+    CHECK_INT(write_object(&export, 0), 0);
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    close_two(&vm, &export);
+}
+
+TEST(rbd_writer_that_shares_breaks_a_lock_only_for_a_write)
+{
+    BlockDriverState frozen = { 0 }, export = { 0 }, neighbour = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&frozen, SHARED, WRITE_THROUGH);
+    ceph_freeze(client);
+    clock_pass(40);
+    start_export(&export, WRITE_THROUGH);
+    start_vm(&neighbour, SHARED, WRITE_THROUGH);
+    check_hole(&export, 0, BLOCK);
+    clock_pass(100);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    CHECK_INT(write_object(&neighbour, 0), 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    ceph_return(client);
+    rbd.close(&frozen);
+    close_two(&export, &neighbour);
+}
+
+TEST(rbd_saved_vm_that_shares_does_not_take_its_neighbour_for_its_target)
+{
+    BlockDriverState saved = { 0 }, neighbour = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    start_vm(&saved, SHARED, WRITE_THROUGH);
+    CHECK_INT(rbd_inactivate(&saved), 0);
+    client = start_vm(&neighbour, SHARED, WRITE_THROUGH);
+    ceph_freeze(client);
+    CHECK_INT(rbd_activate(&saved, SHARED, false), 0);
+    clock_pass(10);
+    ceph_return(client);
+    CHECK_INT(write_object(&saved, 0) || write_object(&neighbour, 0), 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    close_two(&saved, &neighbour);
+}
+
+TEST(rbd_base_of_a_running_vm_refuses_a_writer)
+{
+    BlockDriverState base = { .devices = QBR_DEVICE_HAS_OVERLAY }, vm = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&base, IMAGE_OPTIONS, 0);
+    rbd.set_perm(&base, QBR_PERM_CONSISTENT_READ, ALONE);
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    /* A copy reads in this way, too. */
+    base.devices = 0;
+    rbd.set_perm(&base, QBR_PERM_CONSISTENT_READ, ALONE);
+    CHECK_INT(rbd_plug(&vm, ALONE), 0);
+    close_two(&base, &vm);
+}
+
+TEST(rbd_device_moves_to_a_second_node_of_its_process_but_a_second_device_is_refused)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    Error *error = NULL;
+
+    mapped_image();
+    process_name = "VM web";
+    start_vm(&first, ALONE, WRITE_THROUGH);
+    rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
+    second.devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE | QBR_DEVICE_IS_NEW;
+    CHECK_INT(rbd.check_perm(&second, SHARED, ALONE, &error), -EROFS);
+    CHECK_CONTAINS(error->message, "(VM web)");
+    error_free(error);
+    second.devices = first.devices;
+    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    rbd_unplug(&first);
+    CHECK_INT(write_object(&second, 0), 0);
+    close_two(&first, &second);
+}
+
+/* As qcow2 does beside a VM with librbd: its tables are within the image. */
+TEST(rbd_tool_whose_growth_was_refused_writes_nothing_and_takes_no_lock)
+{
+    BlockDriverState tool = { 0 };
+
+    mapped_image();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    rbd_open_ok(&tool, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&tool, ALONE), 0);
+    CHECK_INT(write_object(&tool, OBJECTS), -EROFS);
+    ceph_lock_as(IMAGE, 0, "", "");
+    CHECK_INT(write_object(&tool, 0), -EROFS);
+    CHECK_INT(rbd_flush(&tool), -EROFS);
+    rbd_close(&tool);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
+}
+
+TEST(rbd_one_of_two_vms_that_start_at_once_gets_the_disk)
+{
+    BlockDriverState vms[2] = { 0 };
+
+    mapped_image();
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    for (int i = 0; i < 2; i++) {
+        rbd_open_ok(&vms[i], IMAGE_OPTIONS, WRITE_THROUGH);
+        CHECK_INT(rbd_plug(&vms[i], ALONE), 0);
+    }
+    outage_ends_after(0);
+    clock_pass(5);
+    CHECK_INT(write_object(&vms[0], 0) + write_object(&vms[1], 0), -EROFS);
+    close_two(&vms[0], &vms[1]);
+}
+
+/* --- The cache ------------------------------------------------------------------------------------------ */
+
+static bool is_write_cached(BlockDriverState *bs)
+{
+    unsigned before = ceph_log_count("rbd_data.");
+
+    CHECK_INT(write_object(bs, 0), 0);
+    return ceph_log_count("rbd_data.") == before;
+}
+
+static void caches_only_alone(uint64_t features)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, features);
+    rbd_set_dirty_age("1000");
+    ceph_configure("rbd_cache_policy", "writeback");
+    start_export(&first, CACHED);
+    CHECK(is_write_cached(&first));
+    CHECK_INT(rbd_write_at(&first, OBJECT, BLOCK, 1), 0);
+    start_export(&second, CACHED);
+    check_image(&second, OBJECT, BLOCK, 1);
+    CHECK(!is_write_cached(&first) && !is_write_cached(&second));
+    rbd.close(&second);
+    clock_pass(12);
+    CHECK(is_write_cached(&first));
+    rbd_close(&first);
+}
+
+TEST(rbd_writer_caches_nothing_while_another_one_has_the_image)
+{
+    caches_only_alone(MAPPED);
+}
+
+TEST(rbd_writer_without_a_lock_caches_nothing_while_another_one_has_the_image)
+{
+    caches_only_alone(CEPH_LAYERING);
+}
+
+TEST(rbd_first_write_without_a_lock_waits_for_the_cache_of_the_other_writer)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    start_export(&first, CACHED);
+    ceph_hold_object(ceph_data(IMAGE, 1));
+    CHECK_INT(rbd_write_at(&first, OBJECT, BLOCK, 1), 0);
+    start_export(&second, WRITE_THROUGH);
+    ceph_hold_object("");
+    outage_ends_after(2);
+    CHECK_INT(rbd_write_at(&second, OBJECT, BLOCK, 2), 0);
+    clock_pass(3);
+    check_image(&first, OBJECT, BLOCK, 2);
+    close_two(&first, &second);
+}
+
+TEST(rbd_vm_keeps_its_cache_beside_an_export_unless_it_shares)
+{
+    BlockDriverState vm = { 0 }, export = { 0 };
+
+    mapped_image();
+    start_vm(&vm, ALONE, CACHED);
+    start_export(&export, CACHED);
+    CHECK(is_write_cached(&vm));
+    close_two(&vm, &export);
+    start_vm(&vm, SHARED, CACHED);
+    CHECK(!is_write_cached(&vm));
+    rbd_close(&vm);
+}
