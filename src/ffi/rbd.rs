@@ -401,7 +401,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
 }
 
 /// `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes at @offset, and deallocates their space. Coroutine. 0 or
-/// -errno; -ENOTSUP for an encrypted image, and for one that is mirrored by snapshots.
+/// -errno; -ENOTSUP for an encrypted image.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

@@ -226,8 +226,7 @@ impl Rbd {
     ///
     /// # Errors
     /// As [`Rbd::write`]; `ENOTSUP` makes the block layer write the zeroes as data. That is the answer for an
-    /// encrypted image, as librbd would decrypt unallocated zeroes to garbage, and for an image that is
-    /// mirrored by snapshots.
+    /// encrypted image, as librbd would decrypt unallocated zeroes to garbage.
     pub async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
         self.check_writable()?;
         if self.is_decrypted() {

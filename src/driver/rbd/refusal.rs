@@ -8,7 +8,7 @@
 //! sections 4 and 22.
 
 use super::format::features::{Features, OpFeatures};
-use super::format::header::State;
+use super::format::header::{Snapshot, State};
 use super::format::migration::{Migration, Stage};
 use crate::errno::{Errno, ToErrno};
 
@@ -84,6 +84,18 @@ pub enum FeatureError {
          'rbd mirror image promote'"
     )]
     NonPrimary,
+    /// An operation that removes objects, or makes them shorter.
+    #[error(
+        "the image is mirrored by snapshots, and rbd-mirror would miss {0}, so that its copy keeps old \
+         data: run 'rbd mirror image disable' first"
+    )]
+    Mirrored(&'static str),
+    /// A snapshot that rbd-mirror is still filling.
+    #[error(
+        "rbd-mirror has not completed the snapshot, so it lacks data: wait until 'rbd snap ls --all' shows a \
+         later mirror snapshot as copied"
+    )]
+    IncompleteSnapshot,
     /// The image has unknown op features: I/O is allowed, maintenance operations are not.
     #[error(
         "the image has operations that this driver does not know ({0:#x}): resize and snapshots need a newer \
@@ -95,7 +107,10 @@ pub enum FeatureError {
 impl ToErrno for FeatureError {
     fn errno(&self) -> Errno {
         match self {
-            Self::MigrationNotPrepared | Self::MigrationNotExecuted => Errno::EBUSY,
+            Self::MigrationNotPrepared
+            | Self::MigrationNotExecuted
+            | Self::Mirrored(_)
+            | Self::IncompleteSnapshot => Errno::EBUSY,
             Self::Unknown(_) | Self::DirtyCache | Self::Import => Errno::ENOTSUP,
             Self::NonPrimary | Self::MigratingAway | Self::UnknownOperation(_) => Errno::EROFS,
         }
@@ -109,6 +124,21 @@ impl ToErrno for FeatureError {
 pub fn check_open(access: Access, header: &State) -> Result<(), FeatureError> {
     check_features(access, header.features, header.incompatible)?;
     header.migration.as_ref().map_or(Ok(()), |migration| check_migration(access, migration))
+}
+
+/// Whether the snapshot with this id has all its data. On a mirror's copy, rbd-mirror creates a snapshot
+/// first, and fills it while it copies the next mirror snapshot.
+///
+/// # Errors
+/// [`FeatureError::IncompleteSnapshot`].
+// DIVERGES: librbd reads such a snapshot, and returns wrong data.
+// Test: `rbd_snapshot_of_a_copy_is_refused_until_a_later_mirror_snapshot_is_complete`.
+pub fn check_snapshot(features: Features, snapshots: &[Snapshot], id: u64) -> Result<(), FeatureError> {
+    let is_copy = features.contains(Features::NON_PRIMARY) && !features.contains(Features::JOURNALING);
+    if is_copy && !snapshots.iter().any(|later| later.info.id > id && later.info.kind.is_complete_mirror()) {
+        return Err(FeatureError::IncompleteSnapshot);
+    }
+    Ok(())
 }
 
 fn check_migration(access: Access, migration: &Migration) -> Result<(), FeatureError> {

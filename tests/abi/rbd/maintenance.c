@@ -489,30 +489,16 @@ TEST(rbd_mirror_snapshot_comes_and_goes_with_the_state_of_the_image)
     close_owner(&bs);
 }
 
-TEST(rbd_zeroes_on_an_image_with_a_mirror_snapshot_never_deallocate)
-{
-    BlockDriverState bs = { 0 };
-
-    owner_of(&bs, FAST);
-    CHECK_INT(write_object(&bs, 0), 0);
-    CHECK_INT(order_run(order_snap_create(".mirror.primary.x", 3, 0)), 0);
-    CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), -ENOTSUP);
-    CHECK_INT(rbd_zero(&bs, 0, OBJECT, QBR_REQ_MAY_UNMAP), -ENOTSUP);
-    CHECK_INT(rbd_discard(&bs, 0, OBJECT), 0);
-    check_hole(&bs, 0, OBJECT);
-    CHECK_INT(order_run(order_snap_remove(".mirror.primary.x", 3)), 0);
-    CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), 0);
-    close_owner(&bs);
-}
-
 TEST(rbd_zeroes_heed_a_mirror_snapshot_that_was_made_before_the_node_had_the_lock)
 {
     BlockDriverState bs = { 0 };
 
     ceph_image(IMAGE, SIZE, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
+    fill_objects(IMAGE, 0, 1, 0);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     ceph_snapshot_of(IMAGE, ".mirror.primary.x", 3);
-    CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), -ENOTSUP);
+    CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), 0);
+    CHECK_INT(ceph_log_count("remove "), 0);
     close_owner(&bs);
 }
 

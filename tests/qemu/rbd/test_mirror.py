@@ -8,9 +8,9 @@ import contextlib
 import time
 
 from lib import nbd
-from lib.harness import LONG_PAUSE, Failure, cases, check, test, wait_for
+from lib.harness import LONG_PAUSE, Failure, cases, check, check_equal, test, wait_for
 from lib.model import Load, Model, compare
-from lib.rbd import MIB, MIRRORED_POOL, Served, c_cell, fill, make, spec, url
+from lib.rbd import MIB, MIRRORED_POOL, Served, c_cell, fill, info, make, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import Tool, librbd
 from .test_crash import CRASHES, SEED, SIZE, Versions
@@ -98,14 +98,9 @@ MAINTENANCE = (
 
 def follows(t, mode, *options):
     model = Model(8 * MIB, 1)
-    # Between two snapshots rbd-mirror misses that space was freed, whichever driver did that.
-    discard, commands = (
-        ("unmap", MAINTENANCE)
-        if mode == "journal"
-        else ("ignore", [one for one in MAINTENANCE if "sparsify" not in one])
-    )
+    commands = [one for one in MAINTENANCE if mode == "journal" or "sparsify" not in one]
     with Mirrored(t, mode, 8 * MIB, *options) as image:
-        with image.serve(discard=discard) as client:
+        with image.serve() as client:
             with Load(model, client):
                 # The first copy is made beside the guest, too.
                 image.rbd(f"mirror image enable IMAGE {mode}")
@@ -117,7 +112,7 @@ def follows(t, mode, *options):
             model.run(client, 300)
         for side in ("the other side", "the first side again"):
             image.fail_over()
-            with image.serve(discard=discard) as client:
+            with image.serve() as client:
                 compare(bytes(model.data), client.read_all()[: 8 * MIB], side)
                 model.run(client, 300)
             image.wait_equal(side)
@@ -176,6 +171,54 @@ def mirror_by_snapshots_gets_the_zeroes_of_a_conversion(t):
         image.wait_equal("at first")
         fill(t, b"y" * (MIB // 2) + bytes(2 * MIB + MIB // 2), pool=MIRRORED_POOL, ceph=near)
         image.wait_equal("after the conversion")
+
+
+@test()
+def mirror_by_snapshots_is_equal_after_discards_and_a_shrink_with_a_regrowth(t):
+    with Mirrored(t, "snapshot", 6 * MIB, "--object-size", "1M") as image, image.serve() as client:
+        client.write(0, b"x" * (5 * MIB + MIB // 2), nbd.FUA)
+        image.rbd("mirror image enable IMAGE snapshot")
+        image.wait_equal("at first")
+        client.trim(MIB // 2, MIB // 2 + MIB)
+        client.trim(5 * MIB + MIB // 4, MIB // 2)
+        image.wait_equal("after the discards")
+        for size in (2 * MIB + MIB // 2, 6 * MIB):
+            image.rbd(f"resize --allow-shrink -s {size}B IMAGE")
+        image.wait_equal("after the regrowth")
+        refused = Tool(t, "sparsify", image.spec, ceph=image.near).wait()
+        check(refused.status and "rbd-mirror would miss" in client.daemon.output(), refused)
+
+
+@test()
+def conversion_into_an_image_with_mirror_snapshots_stays_thin(t):
+    with Mirrored(t, "snapshot", 128 * MIB) as image:
+        image.rbd("mirror image enable IMAGE snapshot")
+        fill(t, b"x" * 4096 + bytes(128 * MIB - 4096), pool=MIRRORED_POOL, ceph=image.near)
+        prefix = info(t, pool=MIRRORED_POOL, ceph=image.near)["block_name_prefix"]
+        check_equal(len(image.near.object_sizes(MIRRORED_POOL, prefix)), 1)
+
+
+@test()
+def snapshot_of_a_copy_is_refused_or_right(t):
+    """A reader tries all the time, while rbd-mirror copies the snapshot."""
+    data, path = some_bytes(48 * MIB), t.path("copy")
+    with Mirrored(t, "snapshot", len(data), "--object-size", "64K") as image:
+        image.rbd("mirror image enable IMAGE snapshot")
+        image.wait_equal("at first")
+        fill(t, data, pool=MIRRORED_POOL, ceph=image.near)
+        image.rbd("snap create IMAGE@s")
+        image.rbd("mirror image snapshot IMAGE")
+        name, errors = image.far.url(f"{image.spec}@s"), []
+
+        def is_copied():
+            done = t.cell.run("qemu-img", "convert", "-f", "raw", "-O", "raw", name, path, cwd=t.work)
+            errors.append(done.err)
+            return done.status == 0
+
+        wait_for(is_copied, 120, "the snapshot")
+        t.note(f"{sum('has not completed' in error for error in errors)} attempts were refused")
+        with open(path, "rb") as file:
+            compare(data, file.read(), "the snapshot")
 
 
 @test()

@@ -289,8 +289,8 @@ DIFFERENCES = (
     difference(
         "mirror-snapshots",
         lambda case: case.disk.is_writable and case.image.has_mirror_snapshots,
-        "the guest's zeroes take space, so that rbd-mirror copies them",
-        "Keep discard=ignore: rbd-mirror misses freed space with either driver.",
+        "a rollback from QEMU, and 'rbd sparsify' beside the VM, fail with EBUSY: rbd-mirror would miss them",
+        "Disable the image's mirroring first.",
     ),
     difference(
         "migration",

@@ -111,6 +111,13 @@ impl SnapshotKind {
         matches!(self, Self::Mirror(members) if matches!(members.first(), Some(0 | 1)))
     }
 
+    /// Whether this is a mirror snapshot whose data is all there: it is the primary's, or rbd-mirror has
+    /// copied it.
+    #[must_use]
+    pub fn is_complete_mirror(&self) -> bool {
+        self.is_primary_mirror() || matches!(self, Self::Mirror(members) if members.get(1) == Some(&1))
+    }
+
     /// Encodes the namespace.
     #[must_use]
     pub fn encode(&self, encoder: Encoder) -> Encoder {

@@ -249,13 +249,6 @@ impl Image {
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
     pub(crate) async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
-        // DIVERGES: zeroes on an image with mirror snapshots are data. Between two snapshots rbd-mirror
-        // misses that an object was truncated or removed, and its copy keeps the old data.
-        // Test: `rbd_zeroes_on_an_image_with_a_mirror_snapshot_never_deallocate`.
-        let check_may_deallocate =
-            || if self.state.has_mirror_snapshot() { Err(Errno::ENOTSUP) } else { Ok(()) };
-        // Before the throttle, which will count the writes that the block layer sends instead.
-        check_may_deallocate()?;
         let io = Io::new(Kind::WriteZeroes, range);
         let (tracked, config) = self.begin(io);
         if config.qos.is_limited {
@@ -269,8 +262,6 @@ impl Image {
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.guard_for(rq, range).await?;
-            // The first mirror snapshot may have been made meanwhile.
-            check_may_deallocate()?;
             Journaled { rq, objects: &self.objects, context: &guard }.zero_blocks(range, 0).await
         };
         self.restart(rq, Access::Write, attempt).await

@@ -93,6 +93,7 @@ pub(super) async fn load(
     if let Some(wanted) = snapshot {
         let found = snapshots.iter().find(|snap| snap.is_users() && snap.info.name == wanted.to_bytes());
         let found = found.ok_or_else(|| Error::NoSnapshot { image: name.clone(), snapshot: text(wanted) })?;
+        refusal::check_snapshot(state.features, &snapshots, found.info.id)?;
         link = ParentLink::of(&state, Some(found));
         size = check_size(found.info.size)?;
         data.pool = data.pool.at_snapshot(found.info.id)?;

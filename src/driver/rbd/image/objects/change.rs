@@ -23,6 +23,10 @@ use crate::range::{Exact, as_len, as_u64};
 /// The [footprint](Change::footprint) of a change of any bytes.
 pub(super) const WHOLE_OBJECT: Range<u64> = 0..u64::MAX;
 
+/// How many bytes a [`Change::Hole`] writes at most.
+const PAGE: u64 = 4096;
+static ZEROES: [u8; 4096] = [0; _];
+
 /// A change of a range of an object.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change<'a> {
@@ -39,6 +43,9 @@ pub(crate) enum Change<'a> {
     Discard,
     /// Zeroes the range. Unlike a truncation this never makes an object longer.
     Zero,
+    /// Zeroes the range with a hole that ends before the object does: the last page is written. An OSD would
+    /// turn any other hole into a truncation.
+    Hole,
     /// Leaves an empty object, which hides the parent's data.
     CreateAndTruncate,
     /// Removes the object.
@@ -80,6 +87,12 @@ impl<'a> Change<'a> {
             Self::Version { old, new } => new_object::replace(op, old, new)?,
             Self::Discard if is_tail(data, range) => op.truncate(offset),
             Self::Discard | Self::Zero => op.zero(offset, length),
+            Self::Hole => {
+                let end = offset.plus(length);
+                let last = (end.minus(1) / PAGE).saturating_mul(PAGE).max(offset);
+                let op = op.write(ZEROES.get(..as_len(end.minus(last))).or_broken()?, last);
+                if last > offset { op.zero(offset, last.minus(offset)) } else { op }
+            }
             Self::CreateAndTruncate => op.create().truncate(0),
             Self::Remove => op.remove(),
             Self::Sparsify { block, remove_empty } => {
@@ -102,7 +115,9 @@ impl<'a> Change<'a> {
     /// A range of the object outside of which the change leaves all bytes as they are.
     pub(super) fn footprint(self, range: &ObjectRange) -> Range<u64> {
         match self {
-            Self::Write(_) | Self::Discard | Self::Zero => range.offset..range.offset.plus(range.length),
+            Self::Write(_) | Self::Discard | Self::Zero | Self::Hole => {
+                range.offset..range.offset.plus(range.length)
+            }
             Self::Extents(_) | Self::Stored(_) => self
                 .extents()
                 .map(|(offset, bytes)| offset..offset.plus(as_u64(bytes.len())))

@@ -57,10 +57,44 @@ impl Discard<'_> {
         purpose: Purpose,
         ranges: impl Fn() -> R,
     ) -> Result<(), Error> {
+        if self.objects.state().has_mirror_snapshot() {
+            return self.punch_for_mirror(purpose, ranges).await;
+        }
         let is_removed =
             |range: &ObjectRange| self.is_whole(range) && !self.objects.chain().has_parent_data(range.object);
         self.punch(purpose, || ranges().filter(|range| !is_removed(range))).await?;
         self.remove(|| ranges().filter(is_removed).map(|range| range.object), BATCH).await
+    }
+
+    /// Frees ranges of objects, and makes no object shorter.
+    // DIVERGES: an image with mirror snapshots gets only holes. Between two snapshots rbd-mirror misses that
+    // an object was truncated or removed, and its copy keeps the old data.
+    // Test: `rbd_image_with_a_mirror_snapshot_gets_holes_and_keeps_the_length_of_its_objects`.
+    async fn punch_for_mirror<R: Iterator<Item = ObjectRange>>(
+        self,
+        purpose: Purpose,
+        ranges: impl Fn() -> R,
+    ) -> Result<(), Error> {
+        let when_full = if purpose == Purpose::Discard { WhenFull::Fail } else { WhenFull::Wait };
+        let options = Options { purpose, when_full, when_missing: WhenMissing::HideParent, outcome: None };
+        let changes = changes(ranges, |_, _| Some(Change::Hole));
+        match self.objects.apply(self.rq, self.context, &options, &changes).await {
+            // A discard would free nothing, as the mirror snapshot keeps the data.
+            Err(Error::Errno(errno)) if is_full(errno) && purpose == Purpose::Discard => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Creates objects of full length that are one hole, past the end of the image. `objects` are in
+    /// ascending order.
+    ///
+    /// # Errors
+    /// Returns the librados error, or a `Restart` if the request must be retried.
+    pub(crate) async fn create_holes(self, objects: &[u64]) -> Result<(), Error> {
+        let size = self.objects.state().layout().object_size();
+        let ranges = || objects.iter().map(|object| ObjectRange::of(*object, 0, size));
+        let changes = changes(ranges, |_, _| Some(Change::Hole));
+        self.objects.apply(self.rq, self.context, &Options::WRITE, &changes).await
     }
 
     fn is_whole(self, range: &ObjectRange) -> bool {

@@ -328,7 +328,9 @@ impl Steps<'_> {
 
     fn start(&self, rq: &Request, (range, at): &Item, is_guarded: bool) -> Result<Started, Error> {
         let change = self.changes.change(range, *at)?;
-        let condition = Condition::of(change, self.context, is_guarded);
+        // A hole writes, and so would create its object.
+        let must_exist = matches!(change, Change::Hole) && self.options.when_missing != WhenMissing::Create;
+        let condition = Condition::of(change, self.context, is_guarded || must_exist);
         let mutation = Mutation { range: *range, condition, change: Some(change) };
         let pool = self.context.pool(self.options.when_full);
         let started = self.objects.sender.start(rq, self.context, pool, mutation);

@@ -17,6 +17,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::WhenFull;
+use crate::driver::rbd::refusal::FeatureError;
 use crate::errno::Errno;
 use crate::range::{as_len, as_u64};
 
@@ -27,6 +28,9 @@ use crate::range::{as_len, as_u64};
 /// Returns the librados error, or a `Restart` if the request must be retried.
 pub(crate) async fn sparsify(discard: Discard<'_>, object: u64, block: u64) -> Result<(), Error> {
     let Discard { rq, objects, context } = discard;
+    if objects.state().has_mirror_snapshot() {
+        return Err(FeatureError::Mirrored("what a sparsify frees").into());
+    }
     if context.is_absent(object) {
         return Ok(());
     }

@@ -9,16 +9,18 @@
 //! The header of a migration's target has no overlap that could be lowered: the source shows in every missing
 //! object below both sizes. So empty objects hide the source while the size changes, in either direction.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::task::Task;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::cluster::window::WINDOW;
+use crate::driver::rbd::cluster::window::{WINDOW, join_each};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::object_map::MAX_OBJECTS;
 use crate::driver::rbd::format::operation::Operation;
+use crate::driver::rbd::format::records::SnapshotKind;
 use crate::driver::rbd::format::striping::{Layout, ObjectRange, check_size};
 use crate::driver::rbd::format::{calls, format1, lock};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
@@ -26,6 +28,7 @@ use crate::driver::rbd::journal::OpRecord;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
+use crate::host::{Mutex, Request};
 use crate::range::ByteRange;
 
 /// How many windows of removals a shrink beside the guest sends under one guard. They share the updates of
@@ -190,6 +193,9 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
         let shown = || objects_between(state.layout(), old.unsigned_abs(), size.min(source_size));
         task.discard(context).create_empty(shown).await?;
     }
+    if new > old && state.has_mirror_snapshot() {
+        Box::pin(replace_mirrored_objects(task, context, old.unsigned_abs()..size)).await?;
+    }
     if new != old {
         let steps = |op: WriteOp| match &state.header().kind {
             Kind::Format1 { .. } => op.assert_exists().write(&size.to_le_bytes(), format1::SIZE_OFFSET),
@@ -210,6 +216,33 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
     // Also if an earlier attempt has set the size: the kernel's client refuses a map that is too long.
     let Some(map) = &context.map else { return Ok(()) };
     map.resize(state.owner(), rq, count).await
+}
+
+/// Before a growth over these raw sizes: replaces by holes the objects that a mirror snapshot has, and a
+/// shrink has removed. rbd-mirror may never see the smaller size, and would miss their removal.
+async fn replace_mirrored_objects(
+    task: Task<'_>,
+    context: &WriteContext,
+    sizes: Range<u64>,
+) -> Result<(), Error> {
+    let (snapshots, found) = (task.state.snapshots(), Mutex::new(BTreeSet::new()));
+    for snapshot in
+        snapshots.iter().map(|it| &it.info).filter(|it| matches!(it.kind, SnapshotKind::Mirror(_)))
+    {
+        if snapshot.size <= sizes.start {
+            continue;
+        }
+        let data = task.state.data().at_snapshot(snapshot.id)?;
+        let objects = objects_between(task.state.layout(), sizes.start, sizes.end.min(snapshot.size));
+        let look = async |rq: &Request, object| {
+            let version = data.version(rq, object).await?;
+            found.lock().extend(version.map(|_| object));
+            Ok::<_, Error>(())
+        };
+        join_each(task.rq, WINDOW, objects, look).await?;
+    }
+    let objects: Vec<u64> = found.lock().iter().copied().collect();
+    task.discard(context).create_holes(&objects).await
 }
 
 /// A shrink from the raw size `old` to `size`.

@@ -34,6 +34,12 @@ pub(super) async fn run(
         // An object that the rollback removes would show the source as it is now.
         return Err(FeatureError::MigrationNotExecuted.into());
     }
+    // DIVERGES: an image with mirror snapshots is neither rolled back nor sparsified. librbd does both, and
+    // the copy keeps old data.
+    // Test: `rbd_image_with_a_mirror_snapshot_is_neither_rolled_back_nor_sparsified`.
+    if task.state.has_mirror_snapshot() {
+        return Err(FeatureError::Mirrored("a rollback").into());
+    }
     let ancestry = open_parents(task, context, &snapshot).await?;
     check_encryption(task, &snapshot, &ancestry).await?;
     let record = task.record(context, Operation::Rollback(name.clone())).await?;
