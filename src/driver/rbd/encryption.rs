@@ -44,12 +44,6 @@ pub enum EncryptionError {
         "its header is that of a clone, which it is not any more: it was flattened without its passphrase"
     )]
     Flattened,
-    /// The snapshot has the header of a clone and no parent, but its image was flattened with its passphrase.
-    #[error(
-        "the snapshot is older than the flatten of its image, and still has the header of a clone; librbd \
-         refuses it, too"
-    )]
-    DetachedSnapshot,
     /// The data offset is not at the start of an object set or is beyond the image, or a sector is larger
     /// than the stripe unit.
     #[error("its header doesn't fit to its size or its striping pattern")]
@@ -57,6 +51,11 @@ pub enum EncryptionError {
     /// The journal would hold a copy of the written data.
     #[error("images with a journal can't be encrypted: 'rbd feature disable' it")]
     Journal,
+    /// A new image whose objects take turns.
+    #[error(
+        "librbd misreads an encrypted image with a stripe count above 1: set rbd_default_stripe_count to 1"
+    )]
+    Striping,
     /// Images of the old format.
     #[error("images of format 1 are not made with encryption")]
     Format1,
@@ -67,13 +66,10 @@ impl ToErrno for EncryptionError {
         match self {
             Self::Crypto(error) => error.errno(),
             Self::Passphrase(_) => CryptoError::Passphrase.errno(),
-            Self::Plain
-            | Self::Format { .. }
-            | Self::Layers { .. }
-            | Self::Flattened
-            | Self::DetachedSnapshot
-            | Self::Layout => Errno::EINVAL,
-            Self::Journal | Self::Format1 => Errno::ENOTSUP,
+            Self::Plain | Self::Format { .. } | Self::Layers { .. } | Self::Flattened | Self::Layout => {
+                Errno::EINVAL
+            }
+            Self::Journal | Self::Striping | Self::Format1 => Errno::ENOTSUP,
         }
     }
 }

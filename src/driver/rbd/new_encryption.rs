@@ -41,6 +41,11 @@ impl NewEncryption {
             Format::Luks => (LuksVersion::One, 512),
             Format::Luks2 | Format::LuksAny => (LuksVersion::Two, 4096),
         };
+        // DIVERGES: librbd makes such an image, and misreads it.
+        // Test: `encrypted_image_is_not_created_with_a_stripe_count`.
+        if layout.stripe_count() > 1 {
+            return Err(EncryptionError::Striping);
+        }
         if layout.stripe_unit() < sector {
             return Err(EncryptionError::Layout);
         }

@@ -754,7 +754,7 @@ TEST(rbd_clone_with_a_key_of_its_own_is_not_flattened_without_the_key)
     rbd_close(&bs);
 }
 
-TEST(rbd_header_of_a_clone_without_a_parent_is_refused_with_its_cause)
+TEST(rbd_header_of_a_clone_without_a_parent_is_refused_unless_the_flatten_had_the_key)
 {
     BlockDriverState bs = { 0 };
 
@@ -762,8 +762,8 @@ TEST(rbd_header_of_a_clone_without_a_parent_is_refused_with_its_cause)
     CHECK_INT(rbd_snapshot(&bs, "old"), 0);
     CHECK_INT(order_run(order_flatten()), 0);
     rbd_close(&bs);
-    rbd_open_fails(IMAGE_OPTIONS ",snapshot=old," LUKS_OPTIONS, 0, EINVAL,
-                   "the snapshot is older than the flatten");
+    rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=old," LUKS_OPTIONS, 0);
+    rbd_close(&bs);
     ceph_image("b", SIZE, ORDER, CEPH_LAYERING);
     luks_format("b", 1, OBJECT, true, OBJECTS * OBJECT);
     ceph_snapshot("b", "new");

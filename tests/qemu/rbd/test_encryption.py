@@ -2,6 +2,7 @@
 """Images that librbd encrypts: made, read and written by either side; keys and formats that are wrong; clones
 with keys of their own."""
 
+import hashlib
 import json
 import os
 import re
@@ -14,9 +15,9 @@ from lib.rbd import (
     MIB,
     POOL,
     Served,
-    both_fail,
     c_cell,
     exported,
+    fill,
     info,
     listing,
     make,
@@ -341,13 +342,15 @@ cases(
 )
 
 
-def older_snapshot(t, is_migrated):
+def snapshot_of_a_flattened_clone_with_its_own_key_is_read(t, is_migrated):
     if t.cell.servers == "bookworm":
         raise Skip("librbd 16 has no clones with keys of their own")
-    make(t, "parent", SIZE)
+    plain(t).load(spec(t, "parent"), some_bytes(FULL).ljust(SIZE, b"\0"))
     name = "source" if is_migrated else "a"
     clone(t, "parent", name)
     encrypt(t, name, "luks")
+    io(t, t.cell, name, [("luks", PASSPHRASE)], "write -P 1 1M 4k")
+    content = read(t, t.cell, name, [("luks", PASSPHRASE)])
     plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@old")
     if is_migrated:
         plain(t).rbd(
@@ -364,26 +367,52 @@ def older_snapshot(t, is_migrated):
         plain(t).rbd("migration", "commit", "--no-progress", spec(t))
     io(t, t.cell, "a", [("luks", PASSPHRASE)], f"read -P {ord('x')} 0 4k")
     objects, image = options(t, "a", [("luks", PASSPHRASE)])
-    both_fail(
-        t,
-        "info",
-        *objects,
-        "--image-opts",
-        f"{image},snapshot=old",
-        names=["the snapshot is older than the flatten"],
-    )
+    t.img("convert", *objects, "--image-opts", "-O", "raw", f"{image},snapshot=old", t.path("old"))
+    with open(t.path("old"), "rb") as file:
+        compare(content[:FULL], file.read()[:FULL], "the snapshot")
 
 
 cases(
     "rbd/encryption",
     [
-        ("snapshot from before a flatten is refused by both, and ours says why", older_snapshot, False),
-        (
-            "snapshot from before a migration that flattens is refused by both, and ours says why",
-            older_snapshot,
-            True,
-        ),
+        (f"snapshot from before {what} is read", snapshot_of_a_flattened_clone_with_its_own_key_is_read, how)
+        for what, how in (("a flatten", False), ("a migration that flattens", True))
     ],
+)
+
+
+@test()
+def encrypted_image_is_not_created_with_a_stripe_count(t):
+    objects, _ = options(t, "a", [("luks", PASSPHRASE)])
+    name = plain(t).url(spec(t), rbd_default_stripe_unit=65536, rbd_default_stripe_count=4)
+    words = ("create", "-f", "raw", *objects, "-o", "encrypt.format=luks,encrypt.key-secret=k0", name, "16M")
+    done = t.cell.run("qemu-img", *words, cwd=t.work)
+    check(done.status == 1 and "stripe count above 1" in done.err, done)
+
+
+def rollback_past_a_new_key(t, kind):
+    """As after `cryptsetup reencrypt`, the header has a new key and the old UUID."""
+    make(t, "a", SIZE)
+    encrypt(t, "a", kind)
+    plain(t).rbd("snap", "create", "--no-progress", f"{spec(t)}@old")
+    uuid = exported(t)[168:208]
+    encrypt(t, "a", kind)
+    header = bytearray(exported(t)[: 32 << 10])
+    header[168:208] = uuid
+    if kind == "luks2":
+        header[16384 + 168 : 16384 + 208] = header[168:208]
+        for start in (0, 16384):
+            header[start + 448 : start + 512] = bytes(64)
+            header[start + 448 : start + 480] = hashlib.sha256(header[start : start + 16384]).digest()
+    fill(t, bytes(header))
+    objects, image = options(t, "a", [(kind, PASSPHRASE)])
+    done = t.cell.run("qemu-img", "snapshot", *objects, "--image-opts", "-a", "old", image, cwd=t.work)
+    check(done.status == 1 and "was not encrypted then as it is now" in done.err, done)
+
+
+cases(
+    "rbd/encryption",
+    [(f"rollback past a new key of {kind} is refused", rollback_past_a_new_key, kind) for kind in FORMATS],
 )
 
 

@@ -40,8 +40,8 @@ pub(crate) struct Crypto {
     /// The length of the LUKS header in bytes; a multiple of the size of an object set.
     pub(crate) data_offset: i64,
     pub(crate) cipher: Cipher,
-    /// The UUID in the LUKS header.
-    pub(crate) uuid: Vec<u8>,
+    /// See [`key_id`](crate::driver::rbd::format::encryption::key_id).
+    pub(crate) key_id: Vec<u8>,
 }
 
 impl Crypto {
@@ -128,7 +128,7 @@ mod tests {
     /// Encryption of objects of 64 KiB, two of which share stripes of 4 KiB.
     fn crypto() -> (Crypto, Layout) {
         let cipher = Cipher::new(&Secret::new((0..64).collect()), 512).unwrap();
-        (Crypto { data_offset: 4 << 20, cipher, uuid: Vec::new() }, Layout::striped(16, 4096, 2).unwrap())
+        (Crypto { data_offset: 4 << 20, cipher, key_id: Vec::new() }, Layout::striped(16, 4096, 2).unwrap())
     }
 
     #[test]

@@ -45,6 +45,30 @@ pub fn header_id(start: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((magic, start.get(UUID)?))
 }
 
+/// Where LUKS1 stores the digest of the volume key, and its salt.
+const DIGEST: std::ops::Range<usize> = 112..164;
+/// What precedes such a digest in the JSON of LUKS2.
+const DIGEST_KEY: &[u8] = br#""digest":""#;
+
+/// Identifies the volume key of a header of [`header_size`] bytes: its UUID and its digests. A new passphrase
+/// changes neither, and `cryptsetup reencrypt` keeps the UUID. `None` for an image without a header.
+#[must_use]
+pub fn key_id(header: &[u8]) -> Option<Vec<u8>> {
+    let mut id = header_id(header)?.1.to_vec();
+    if Probe::new(header.first_chunk()?)?.version == 1 {
+        id.extend_from_slice(header.get(DIGEST)?);
+        return Some(id);
+    }
+    // The second half is a copy.
+    let mut rest = header.get(..header.len() / 2)?;
+    while let Some(at) = rest.windows(DIGEST_KEY.len()).position(|window| window == DIGEST_KEY) {
+        rest = rest.get(at..)?.get(DIGEST_KEY.len()..)?;
+        // A library for JSON may or may not escape a slash.
+        id.extend(rest.iter().take_while(|byte| **byte != b'"').filter(|byte| **byte != b'\\'));
+    }
+    Some(id)
+}
+
 /// How many bytes [`header_size`] needs.
 pub const START_SIZE: usize = 16;
 /// The part of a LUKS1 header that isn't key slots, in bytes.
@@ -114,6 +138,24 @@ mod tests {
             assert_ne!(header_id(&other), header_id(&start), "{place}");
         }
         assert_eq!(header_id(&start[..207]), None);
+    }
+
+    #[test]
+    fn key_id_follows_the_digest_and_no_key_slot() {
+        let luks2 = |json: &str| {
+            let mut header = [&b"LUKS\xba\xbe\0\x02"[..], &[0; 4088], json.as_bytes()].concat();
+            header.resize(32 << 10, 0);
+            key_id(&header).unwrap()
+        };
+        let old = luks2(r#"{"digests":{"0":{"keyslots":["0"],"digest":"a\/b="}}}"#);
+        assert_eq!(old, luks2(r#"{"digests":{"1":{"keyslots":["1","2"],"digest":"a/b="}}}"#));
+        assert_ne!(old, luks2(r#"{"digests":{"0":{"keyslots":["0"],"digest":"c/d="}}}"#));
+        let luks1 = |changed: usize| {
+            let mut header = [&b"LUKS\xba\xbe\0\x01"[..], &[0; 4088]].concat();
+            header[changed] = 1;
+            key_id(&header).unwrap()
+        };
+        assert!(luks1(300) == luks1(400) && luks1(300) != luks1(112));
     }
 
     #[test]

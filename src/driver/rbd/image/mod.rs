@@ -30,7 +30,9 @@ mod state;
 mod worker;
 
 pub use chain::BlockStatus;
-pub(crate) use chain::{Ancestry, ParentLink, Parents, Walk, parent_error, read_raw, read_start};
+pub(crate) use chain::{
+    Ancestry, ParentLink, Parents, Walk, parent_error, read_luks_header, read_raw, read_start,
+};
 pub(crate) use state::{ImageState, WriteContext};
 
 use std::mem;

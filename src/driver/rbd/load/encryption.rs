@@ -13,7 +13,7 @@ use crate::driver::rbd::encryption::EncryptionError;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::NO_SNAPSHOT;
 use crate::driver::rbd::format::encryption::{
-    PROBE_SIZE, Probe, START_SIZE, header_id, header_size, restore_magic,
+    PROBE_SIZE, Probe, START_SIZE, header_size, key_id, restore_magic,
 };
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::image::{Parents, Walk, parent_error, read_raw, read_start};
@@ -138,24 +138,26 @@ impl<'a> RawChain<'a> {
             read_start(self.rq, self.walk(), depth, size).await.map_err(|error| error.errno())?;
         if probe.is_layer {
             if self.get(depth.saturating_add(1)).is_none() {
-                return Err(self.refusal_without_parent(depth).await?);
+                self.check_flatten(depth).await?;
             }
             restore_magic(&mut header);
         }
         Ok(Some((probe, header)))
     }
 
-    /// Why an image is refused that has the header of a clone and no parent. A flatten with the passphrase
-    /// changes the header of the image, but not that of its snapshots.
-    async fn refusal_without_parent(self, depth: usize) -> Result<EncryptionError, Errno> {
+    /// Checks an image that has the header of a clone and no parent. A flatten with the passphrase changes
+    /// the header of the image, but not that of its snapshots, whose data is right all the same.
+    // DIVERGES: librbd refuses such a snapshot.
+    // Test: `snapshot_of_a_flattened_clone_with_its_own_key_is_read`.
+    async fn check_flatten(self, depth: usize) -> Result<(), EncryptionError> {
         let head = self.get(depth).ok_or(Errno::EINVAL)?.0.at_snapshot(NO_SNAPSHOT)?;
         let start = read_start(self.rq, Walk::new(&head, 0, None), 0, PROBE_SIZE)
             .await
             .map_err(|error| error.errno())?;
-        Ok(match start.first_chunk().and_then(Probe::new) {
-            Some(probe) if !probe.is_layer => EncryptionError::DetachedSnapshot,
-            _ => EncryptionError::Flattened,
-        })
+        match start.first_chunk().and_then(Probe::new) {
+            Some(probe) if !probe.is_layer => Ok(()),
+            _ => Err(EncryptionError::Flattened),
+        }
     }
 
     /// Reads the key slots that are in use, and opens one of them.
@@ -172,7 +174,7 @@ impl<'a> RawChain<'a> {
         let slots = ByteRange::new(0, end)?.advance(i64::try_from(header.len()).unwrap_or(i64::MAX));
         let stored = read_raw(self.rq, self.walk(), depth, slots).await.map_err(|error| error.errno())?;
         luks.add(slots.offset().unsigned_abs(), &stored)?;
-        let (_, uuid) = header_id(header).ok_or(CryptoError::Damaged)?;
-        Ok(Crypto { data_offset, cipher: luks.unlock(passphrase)?, uuid: uuid.to_vec() })
+        let key_id = key_id(header).ok_or(CryptoError::Damaged)?;
+        Ok(Crypto { data_offset, cipher: luks.unlock(passphrase)?, key_id })
     }
 }

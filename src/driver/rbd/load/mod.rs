@@ -17,12 +17,12 @@ use super::config::Settings;
 use super::data::DataObjects;
 use super::encryption::EncryptionError;
 use super::error::Error;
-use super::format::encryption::{ID_SIZE, header_id};
+use super::format::encryption::key_id;
 use super::format::features::Features;
 use super::format::replies::Pairs;
 use super::format::striping::check_size;
 use super::image::{
-    Ancestry, Image, ImageState, ParentLink, Parents, WriteContext, parent_error, read_start,
+    Ancestry, Image, ImageState, ParentLink, Parents, WriteContext, parent_error, read_luks_header,
 };
 use super::journal;
 use super::owner::Owner;
@@ -128,10 +128,9 @@ pub(super) async fn load(
             Arc::new(chain.load(&name, passphrases).await?)
         }
         (_, Some(own)) => {
-            let start = read_start(rq, chain.walk(), 0, ID_SIZE).await;
-            let start = start.map_err(failed("reading its first bytes"))?;
-            // Only the UUID counts: the rest of the id changes when a clone is flattened.
-            if header_id(&start).is_none_or(|(_, uuid)| uuid != own.uuid) {
+            let header = read_luks_header(rq, || chain.walk()).await;
+            // The magic doesn't count: it changes when a clone is flattened.
+            if key_id(&header.map_err(failed("reading its first bytes"))?).as_ref() != Some(&own.key_id) {
                 return Err(replaced("it was encrypted anew"));
             }
             known

@@ -31,7 +31,7 @@ mod walk;
 pub(crate) use caches::ReadAhead;
 pub(crate) use migration::MigrationTarget;
 pub(crate) use parent::{Parent, ParentLink, Parents, parent_error};
-pub(crate) use read::{read_raw, read_start};
+pub(crate) use read::{read_luks_header, read_raw, read_start};
 pub(crate) use revalidation::{PATIENCE, Revalidation, if_answered};
 pub use status::BlockStatus;
 pub(crate) use walk::{Ancestry, Walk};

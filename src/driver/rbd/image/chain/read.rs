@@ -18,6 +18,7 @@ use crate::backend::rados::{Operation, ReadMode};
 use crate::driver::rbd::cluster::window::{WINDOW, Window};
 use crate::driver::rbd::config::ReadPolicy;
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::encryption::{Probe, START_SIZE, header_size};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
@@ -509,4 +510,19 @@ pub(crate) async fn read_start(
     length: usize,
 ) -> Result<Vec<u8>, Error> {
     read_raw(rq, walk, depth, ByteRange::new(0, i64::try_from(length).map_err(|_| Errno::EINVAL)?)?).await
+}
+
+/// The LUKS header without its key slots, as the image shows it; empty without a valid one.
+///
+/// # Errors
+/// As [`Reader::run`].
+pub(crate) async fn read_luks_header<'a>(
+    rq: &Request,
+    walk: impl Fn() -> Walk<'a>,
+) -> Result<Vec<u8>, Error> {
+    let start = read_start(rq, walk(), 0, START_SIZE).await?;
+    match start.first_chunk().and_then(Probe::new).and_then(|probe| header_size(probe, &start)) {
+        Some(size) => read_start(rq, walk(), 0, size).await,
+        None => Ok(Vec::new()),
+    }
 }

@@ -10,11 +10,11 @@ use super::task::Task;
 use super::{resize, snapshot};
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::encryption::{ID_SIZE, header_id};
+use crate::driver::rbd::format::encryption::{header_id, key_id};
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
-use crate::driver::rbd::image::chain::{Ancestry, ParentLink, Parents, read_start};
+use crate::driver::rbd::image::chain::{Ancestry, ParentLink, Parents, read_luks_header};
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::refusal::FeatureError;
@@ -104,9 +104,10 @@ async fn check_encryption(task: Task<'_>, snapshot: &Snapshot, ancestry: &Ancest
     if data.crypto.is_none() {
         return Ok(());
     }
-    let now = read_start(rq, task.chain.ancestry().walk(data), 0, ID_SIZE).await?;
-    let then = read_start(rq, ancestry.walk(&data.at_snapshot(snapshot.info.id)?), 0, ID_SIZE).await?;
-    if header_id(&then).is_none() || header_id(&then) != header_id(&now) {
+    let (own, snapshot_data) = (task.chain.ancestry(), data.at_snapshot(snapshot.info.id)?);
+    let now = read_luks_header(rq, || own.walk(data)).await?;
+    let then = read_luks_header(rq, || ancestry.walk(&snapshot_data)).await?;
+    if key_id(&then).is_none() || (header_id(&then), key_id(&then)) != (header_id(&now), key_id(&now)) {
         return Err(Error::SnapshotEncryption(String::from_utf8_lossy(&snapshot.info.name).into_owned()));
     }
     Ok(())
