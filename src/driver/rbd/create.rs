@@ -113,7 +113,7 @@ async fn create_in(
     let creator = Creator { lookup: Lookup { rq, pool: &meta }, cluster, name };
     for object in [names::id_object(name.to_bytes())?, names::header1(name.to_bytes())?] {
         match meta.exists(rq, &object).await.and_then(Errno::check) {
-            Ok(_) => return Err(creator.failed("looking for one of that name")(Errno::EEXIST)),
+            Ok(_) => return Err(creator.failed("the pool has an image of that name")(Errno::EEXIST)),
             Err(errno) if errno == Errno::ENOENT => {}
             Err(errno) => return Err(creator.failed("looking for one of that name")(errno)),
         }

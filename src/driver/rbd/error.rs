@@ -113,6 +113,11 @@ pub enum Error {
          format=base64; with libvirt, run 'virsh secret-set-value' without --plain"
     )]
     KeyIsText(String),
+    /// The secret with this id has no content.
+    #[error(
+        "the secret '{0}' is empty, and no keyring can be read. With libvirt, run 'virsh secret-set-value'"
+    )]
+    KeyIsEmpty(String),
     /// The process is at a limit.
     #[error("cannot connect to Ceph: {0}")]
     Shortage(#[from] Shortage),
@@ -331,7 +336,7 @@ impl ToErrno for Error {
             Self::Blocklisted(_) | Self::Fenced { .. } => Errno::from_code(libc::ESHUTDOWN),
             Self::Full(_) => Errno::ENOSPC,
             Self::SnapshotIsReadOnly(_) => Errno::EACCES,
-            Self::SnapshotEncryption(_) | Self::KeyIsText(_) => Errno::EINVAL,
+            Self::SnapshotEncryption(_) | Self::KeyIsText(_) | Self::KeyIsEmpty(_) => Errno::EINVAL,
         }
     }
 }

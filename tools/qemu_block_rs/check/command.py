@@ -153,6 +153,9 @@ class Check(contextlib.ExitStack):
         if client not in self._may_blocklist:
             subject: Subject = {"user": f"client.{client.user}"}
             try:
+                if client.secret and not client.key:
+                    # librados would try without a key, until its timeout.
+                    raise Failure("libvirt's secret is private, or has no value")
                 may_blocklist = self._ceph.ask(client, Connection.may_blocklist)
             except Failure as failure:
                 self._may_blocklist[client] = None

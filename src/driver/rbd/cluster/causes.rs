@@ -73,9 +73,30 @@ pub(super) fn has_false_key(cluster: &Cluster) -> bool {
     let key = setting(c"key");
     // A key begins with its type, which is a small number. The type 0 has no secret.
     let may_be_key = |key: &str| key.starts_with("AAA") || key.starts_with('A') && key.len() >= SHORTEST;
-    let methods = [c"auth_supported", c"auth_client_required"].map(setting);
-    let uses_key = methods.iter().find(|list| !list.is_empty()).is_some_and(|list| list.contains("cephx"));
-    uses_key && !key.is_empty() && !may_be_key(key.trim_start())
+    uses_key(cluster) && !key.is_empty() && !may_be_key(key.trim_start())
+}
+
+fn uses_key(cluster: &Cluster) -> bool {
+    let methods =
+        [c"auth_supported", c"auth_client_required"].map(|name| cluster.get(name).unwrap_or_default());
+    methods.iter().find(|list| !list.is_empty()).is_some_and(|list| list.to_string_lossy().contains("cephx"))
+}
+
+/// Refuses an empty secret, unless a file has a key instead. librados would try without a key, until its
+/// timeout.
+///
+/// # Errors
+/// [`Error::KeyIsEmpty`].
+pub(super) fn check_has_key(cluster: &Cluster, options: &Options) -> Result<(), Error> {
+    let setting = |name| cluster.get(name).unwrap_or_default();
+    let has_keyring = || files::first_readable(&files::in_list(setting(c"keyring").to_bytes())).is_some();
+    let lacks_key = || setting(c"key").is_empty() && setting(c"keyfile").is_empty() && !has_keyring();
+    match &options.key_secret {
+        Some(secret) if uses_key(cluster) && lacks_key() => {
+            Err(Error::KeyIsEmpty(shown_name(secret.to_bytes())))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The likely cause why a client can't connect, if its files or its key are one.
@@ -98,6 +119,11 @@ pub(super) fn of_connect(cluster: &Cluster, options: &Options, errno: Errno) -> 
     match files::first_readable(&keyrings) {
         Some(path) => match errno {
             Errno::EIO => Some(format!("the keyring '{}': {UNPARSABLE}", path.display())),
+            Errno::ENOENT if setting(c"mon_host").or_else(|| setting(c"monmap")).is_none() => Some(
+                "likely cause: no monitor is known. Name one with 'mon_host' in ceph.conf, or with the \
+                 option 'server'"
+                    .to_owned(),
+            ),
             // Ceph 20 has one answer for both.
             Errno::ENOENT => {
                 Some(format!("the keyring '{}' has no key of this user, or {UNPARSABLE}", path.display()))

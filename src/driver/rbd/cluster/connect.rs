@@ -47,6 +47,7 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
 /// The process is at a limit, or no monitor accepts this client.
 pub(super) fn connect_configured(mut cluster: Cluster, options: &Options) -> Result<Cluster, Error> {
     check_limits(&cluster)?;
+    causes::check_has_key(&cluster, options)?;
     leave_out_unknown_monitors(&cluster, options)?;
     let connected = if causes::has_false_key(&cluster) { Err(Errno::EINVAL) } else { cluster.connect() };
     connected.map_err(|errno| Error::Connect {
