@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 39u
+#define QBR_HOST_VERSION 40u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -446,8 +446,9 @@ QBR_HOST_API bool qbr_host_child_disconnect(BdrvChild *child);
 /*
  * Has the kernel discard what the server of an NBD child has not received, when the current connection is
  * closed or the process dies. Has the kernel end a TCP connection whose other host acknowledges nothing for
- * @timeout_ms, and returns whether it will. Does nothing for other children. In a request, while the child
- * has no other operation that could make it reconnect.
+ * @timeout_ms, and returns whether it will. If that host answers, but its server has stopped reading, the
+ * timeout is off until the next call. Does nothing for other children. In a request, while the child has no
+ * other operation that could make it reconnect.
  */
 QBR_HOST_API bool qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms);
 /* The absolute file name, or the URI, of the child's image; never NULL. Main loop. */

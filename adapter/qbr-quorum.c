@@ -4,6 +4,9 @@
 
 #include "qemu/osdep.h"
 
+#include <linux/sockios.h>
+#include <sys/ioctl.h>
+
 #include "block/block_int.h"
 #include "block/nbd.h"
 #include "block/qdict.h"
@@ -676,6 +679,18 @@ static int GRAPH_RDLOCK qbr_nbd_socket(BdrvChild *child)
     return object_dynamic_cast(channel, TYPE_QIO_CHANNEL_SOCKET) ? ((QIOChannelSocket *) channel)->fd : -1;
 }
 
+/* Whether data wait although the other host has acknowledged each packet and each probe of its window. */
+static bool qbr_is_window_closed(int fd)
+{
+    struct tcp_info info;
+    socklen_t length = sizeof(info);
+    int unsent;
+
+    return ioctl(fd, SIOCOUTQNSD, &unsent) == 0 && unsent &&
+           getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &length) == 0 && !info.tcpi_unacked &&
+           !info.tcpi_probes;
+}
+
 bool GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms)
 {
     const struct linger at_once = { .l_onoff = 1, .l_linger = 0 };
@@ -690,6 +705,13 @@ bool GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child, uint32_t t
     /* A Unix socket refuses the first option, and needs none of them. */
     if (fd < 0 || setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &seconds, sizeof(seconds)) < 0) {
         return false;
+    }
+    /*
+     * The timeout would also end the connection to a server that has only stopped reading. That server still
+     * has writes, and only their replies show that they can't overwrite what a resync brings.
+     */
+    if (qbr_is_window_closed(fd)) {
+        timeout_ms = 0;
     }
     if (setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &seconds, sizeof(seconds)) < 0 ||
         setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on)) < 0 ||

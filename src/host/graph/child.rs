@@ -213,8 +213,9 @@ impl Child {
 
     /// Has the kernel discard the requests that the server of an NBD child has not received, when the current
     /// connection is closed, the process dies, or the server's host is unreachable for `timeout`. Returns
-    /// whether the connection has that timeout. In a request, while the child has no other operation that
-    /// could make it reconnect.
+    /// whether the connection has that timeout. If the host answers, but its server has stopped reading, the
+    /// timeout is off until the next call. In a request, while the child has no other operation that could
+    /// make it reconnect.
     pub fn set_socket_options(self, timeout: Duration) -> bool {
         let milliseconds = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         // SAFETY: valid by the constructor's contract.

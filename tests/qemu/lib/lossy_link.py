@@ -75,9 +75,18 @@ class LossyLink(Proxy):
         for client in self._cut:
             client.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
 
-    def unsent_bytes(self):
-        """What the kernel still tries to send on the connections that were cut."""
+    def narrow(self):
+        """The latest connection buffers little, so that a server that stops reading closes its window."""
+        self._clients[-1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 18)
+        self._upstreams[-1].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+
+    def send_queues(self):
+        """The length of the queue of each connection that was cut, until the client's kernel has ended it."""
         ends = [(f":{port:04X}", f":{self.port:04X}") for port in self._cut.values()]
         with open("/proc/net/tcp", encoding="ascii") as table:
             rows = [line.split() for line in table][1:]
-        return sum(int(row[4].partition(":")[0], 16) for row in rows if (row[1][-5:], row[2][-5:]) in ends)
+        return [int(row[4].partition(":")[0], 16) for row in rows if (row[1][-5:], row[2][-5:]) in ends]
+
+    def unsent_bytes(self):
+        """What the kernel still tries to send on the connections that were cut."""
+        return sum(self.send_queues())

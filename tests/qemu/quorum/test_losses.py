@@ -116,7 +116,8 @@ def cut_does_not_block_the_monitor_for_long(t):
 
 
 @test()
-def writes_that_a_stopped_server_has_received_do_not_stay_after_its_connection_has_timed_out(t):
+def stalled_server_with_a_full_socket_is_not_resynced_before_it_has_answered_its_writes(t):
+    """A new connection could overtake them."""
     with members(t, "abc", 2) as (daemon, a, b, c):
         daemon.add(quorum_node(nodes_of((a, b, c)), 2))
         with guest_of(t, daemon) as guest:
@@ -126,11 +127,47 @@ def writes_that_a_stopped_server_has_received_do_not_stay_after_its_connection_h
             # The server's socket takes the first of these writes, and then is full.
             requests = [guest.submit(WRITE, at, data=b"l" * (32 << 10)) for at in range(0, SIZE, 32 << 10)]
             check(not any(guest.receive()[1] for _ in requests), "a write has failed")
-            check_equal(states(daemon)["b"], "failed")
+            check_equal(states(daemon)["b"], "silent")
             guest.write(0, NEW)
             guest.flush()
             b.go_on()
             check_healed(daemon, (a, b, c), NEW)
+
+
+def cut_after_a_stall(t, has_stall_ended):
+    with members(t, "abc", 2) as (daemon, a, b, c), LossyLink(b) as link:
+        daemon.add(quorum_node(nodes_of((a, link, c)), 2))
+        with guest_of(t, daemon) as guest:
+            link.narrow()
+            for at in range(0, SIZE, MIB):
+                guest.write(at, OLD[:PAGE])
+            b.stop()
+            guest.submit(WRITE, 0, data=NEW)
+            check(not guest.has_reply(4), "the connection has timed out")
+            if has_stall_ended:
+                b.go_on()
+                check_equal(guest.receive()[1], 0)
+                guest.flush()
+                # No request waits that could turn the timeout on again.
+                daemon.process.send_signal(signal.SIGSTOP)
+                link.cut()
+                try:
+                    wait_for(lambda: not link.send_queues(), 7, "the timeout")
+                finally:
+                    daemon.process.send_signal(signal.SIGCONT)
+            else:
+                link.cut()
+                check(link.unsent_bytes(), "the window was open")
+                wait_for(lambda: not link.send_queues(), 60, "the timeout")
+
+
+cases(
+    "quorum/losses",
+    [
+        ("connection times out in a cut during a stall", cut_after_a_stall, False),
+        ("connection times out in a cut after a stall", cut_after_a_stall, True),
+    ],
+)
 
 
 # --- QEMU's driver ------------------------------------------------------------------------------------------

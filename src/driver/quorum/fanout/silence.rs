@@ -60,6 +60,10 @@ impl<'a> Silence<'a> {
                 mirror.apply(Event::Answered(replica.id));
             }
         }
+        if let Some((replica, _)) = self.heartbeat {
+            // A server that is only stalled keeps its connection.
+            replica.child.set_socket_options(SEND_TIMEOUT);
+        }
         self.show_delays(&pending, timeout);
         mirror.catch_up();
         let answering = || {

@@ -489,8 +489,13 @@ impl Metadata {
     /// Reads the claim of a member that works, which shows a failure of the member, or another session.
     pub(crate) async fn heartbeat(&self, rq: &Request, replica: &Replica) {
         let began = clock::since_boot();
-        match header::heartbeat(rq, &self.fanout, replica.id).await.inspect(|_| replica.link.answered(began))
-        {
+        let claim = header::heartbeat(rq, &self.fanout, replica.id).await;
+        if claim.is_some() {
+            replica.link.answered(began);
+            // The timeout was off if the server had stalled.
+            replica.child.set_socket_options(SEND_TIMEOUT);
+        }
+        match claim {
             Some(claim) if Some(claim) == self.with_set(|set| set.session()) => self.lease.renew(began),
             Some(_) => self.confirm(rq).await,
             None => {}
