@@ -49,6 +49,7 @@ class Reader:
         self.replacements = {
             # tests/packages/mirror.py has the served set.
             "--name vm1 ": "",
+            " vm1\n": " nbd://10.0.0.1/vm1 nbd://10.0.0.2/vm1 nbd://10.0.0.3/vm1\n",
             "10.0.0.": "127.0.0.",
             "/vm1 ": f":{self.port}/vm1 ",
             "/vm1\n": f":{self.port}/vm1\n",

@@ -8,12 +8,14 @@ import json
 import os
 import pathlib
 import pwd
+import shutil
 import signal
 import subprocess
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+from lib import rbd
 from lib.cell import TOP
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
 from lib.nbd import Client
@@ -21,6 +23,7 @@ from lib.nbd_server import Server
 from lib.qmp import Daemon, connect_unix
 from lib.quorum import is_self
 from lib.quorum_tool import HEADER, is_open_to_others
+from lib.replication import free_port
 
 from .test_kept import cut_power
 
@@ -40,6 +43,7 @@ def systemctl(verb, name):
         while not installation.is_served(name):
             time.sleep(0.02)
 served.systemctl = systemctl
+served.is_stopped = lambda name: not any(pathlib.Path(host, name).iterdir())
 sys.exit(command.main())
 """
 
@@ -174,7 +178,14 @@ def member_is_replaced_and_scrubbed_under_a_guest(t):
         check(len({server.content()[HEADER:] for server in (a, c, d)}) == 1, "the members differ")
 
 
-def daemon_ends(t, number, has_power_cut):
+def kill_during_takeover(host, server):
+    before = pathlib.Path(server.path).read_bytes()
+    host.daemon = host.spawn("daemon", "vm", stderr=subprocess.DEVNULL)
+    wait_for(lambda: pathlib.Path(server.path).read_bytes() != before, 120, "the claim", 0.2)
+    host.stop(signal.SIGKILL)
+
+
+def daemon_ends(t, number, has_power_cut, has_second_failure=False):
     """The servers lose what they haven't flushed, and the guest never flushes before the end."""
     with served(t, image_format="qcow2", cluster_size=4096) as (host, *servers), host.guest() as guest:
         written, is_over = [], False
@@ -192,7 +203,13 @@ def daemon_ends(t, number, has_power_cut):
                     wait_for(lambda count=count: len(written) > count + 20 or writer.done(), 120, "writes")
                     host.stop(number)
                     cut_power(servers * has_power_cut)
+                    if has_second_failure:
+                        kill_during_takeover(host, servers[0])
+                        servers[2].kill()
                     check(host.start(), host.messages())
+                    if has_second_failure:
+                        servers[2].start()
+                        host.wait_until_healthy(*servers)
             finally:
                 is_over = True
             writer.result()
@@ -210,6 +227,13 @@ cases(
             "kill of the daemon and of all servers loses no write of a busy guest",
             daemon_ends,
             signal.SIGKILL,
+            True,
+        ),
+        (
+            "second kill and a dead server in the recovery lose no write",
+            daemon_ends,
+            signal.SIGKILL,
+            True,
             True,
         ),
     ],
@@ -231,6 +255,113 @@ def second_host_takes_the_set_only_at_the_operators_word_and_keeps_it(t):
         first.states(4)
         first.serve("serve", "vm")
         first.wait_until_healthy(*servers)
+
+
+@test()
+def second_client_is_refused_with_a_message_until_the_first_has_left(t):
+    with served(t) as (host, *_):
+        words = "qemu-io", "-f", "raw", "-c", "read 0 512", f"nbd+unix:///vm?socket={host.top}/vm/nbd.sock"
+        with host.guest() as guest:
+            for _ in range(2):
+                done = t.cell.run(*words, cwd=t.work, timeout=30)
+                check(done.status and "the set vm is in use" in done.err, done)
+                guest.write(0, page(1))
+        t.ok(*words)
+
+
+@test()
+def set_is_served_while_the_server_of_a_member_in_json_hangs(t):
+    with served(t) as (host, _, _, c):
+        host.stop()
+        node = {key: c.node()[key] for key in ("driver", "server", "export") if key in c.node()}
+        host.definition.write_text(host.definition.read_text().replace(c.uri(), f"json:{json.dumps(node)}"))
+        c.stop()
+        check("left out" in host.serve("serve", "vm").err, "the member was opened")
+        host.states(3)
+        c.go_on()
+        wait_for(lambda: set(host.states().values()) == {"in-sync"}, 60, "the member", 0.5)
+
+
+@test()
+def set_is_served_while_the_ceph_cluster_of_a_member_is_down(t):
+    with served(t) as (host, _, _, c):
+        host.stop()
+        conf = host.top / "ceph.conf"
+        conf.write_text(f"[global]\nmon_host = 127.0.0.1:{free_port()}\nauth_client_required = none\n")
+        conf.chmod(0o644)
+        host.definition.write_text(host.definition.read_text().replace(c.uri(), f"rbd:p/i:conf={conf}"))
+        check(host.start(), host.messages())
+        host.states(3)
+
+
+@test(needs_gluster=True)
+def members_on_ceph_and_gluster_join_a_served_set_and_outlast_a_kill(t):
+    with served(t) as (host, a, b, c), host.guest() as guest:
+        # The daemon's user has to read both files.
+        keyring = shutil.copyfile(rbd.plain(t).keyring(), host.top / "keyring")
+        text = pathlib.Path(rbd.plain(t).conf).read_text().replace(rbd.plain(t).keyring(), str(keyring))
+        conf = str(host.top / "ceph.conf")
+        pathlib.Path(conf).write_text(text)
+        for path in (conf, keyring):
+            os.chmod(path, 0o644)
+        on_ceph, on_gluster = rbd.url(t).replace(rbd.plain(t).conf, conf), t.url()
+        guest.write(0, page(1))
+        host.run("replace", "vm", "--old", b.uri(), "--new", on_ceph)
+        words = "replace", "vm", "--old", c.uri(), "--new", on_gluster
+        # Root creates the file.
+        host.run(*words, status=1)
+        shutil.chown(t.brick(), "nobody")
+        host.run(*words)
+        guest.write(PAGE, page(2))
+        host.stop(signal.SIGKILL)
+        check(host.start(), host.messages())
+        guest.write(2 * PAGE, page(3))
+        wanted = dict.fromkeys((a.uri(), on_ceph, on_gluster), "in-sync")
+        wait_for(lambda: host.states() == wanted, 120, f"{wanted}\n{host.messages()}", 0.5)
+        for data in (rbd.exported(t), t.gluster_bytes()):
+            check(data[HEADER:].startswith(page(1) + page(2) + page(3)), "a member has other data")
+
+
+@test()
+def stopped_set_is_maintained_by_its_name(t):
+    with served(t, spares=2) as (host, a, b, c, d, e):
+        with host.guest() as guest:
+            guest.write(0, page(1))
+        host.run("examine", "vm")
+        check("systemctl stop" in host.run("resize", "--size", "16M", "vm", status=1).err, "resized")
+        host.stop()
+        before = host.definition.read_text()
+        check("--old" in host.run("replace", "vm", "--new", d.uri(), status=1).err, "replaced")
+        for _ in range(2):
+            # The second time as after an interruption before the last step.
+            host.definition.write_text(before)
+            host.run("replace", "vm", "--old", b.uri(), "--new", d.uri())
+        c.kill()
+        host.run("export", "--to", "plain", "vm")
+        check(pathlib.Path(t.path("plain")).read_bytes().startswith(page(1)), "the export has other data")
+        for _ in range(2):
+            host.run("replace", "vm", "--old", c.uri(), "--new", e.uri())
+        host.serve("serve", "vm")
+        host.wait_until_healthy(a, d, e)
+        host.states(0)
+        check(e.content()[HEADER:].startswith(page(1)), "the new member has other data")
+
+
+@test()
+def set_that_has_lost_two_of_three_servers_is_served_again(t):
+    with served(t, spares=2) as (host, a, b, c, d, e):
+        with host.guest() as guest:
+            guest.write(0, page(1))
+        host.stop(signal.SIGKILL)
+        b.kill()
+        c.kill()
+        host.run("choose", "--not-in-use", a.uri())
+        for old, new in ((b, d), (c, e)):
+            host.run("replace", "vm", "--old", old.uri(), "--new", new.uri())
+        host.serve("serve", "vm")
+        host.wait_until_healthy(a, d, e)
+        host.states(0)
+        check(e.content()[HEADER:].startswith(page(1)), "the new member has other data")
 
 
 def interrupted_replace(t, is_daemon_killed):

@@ -21,7 +21,7 @@ from ..images import Image, Qemu, say
 from ..privileges import Failure
 from . import definition, members, nodes, online, served
 from .members import FAILED, USAGE, UUID
-from .running import Member
+from .running import Entry, Member
 
 DEFAULT_USER = "libvirt-qemu"
 
@@ -217,16 +217,65 @@ def run_status(arguments: argparse.Namespace) -> int:
 
 
 def names_a_set(images: list[Image]) -> bool:
-    """Whether the words in the place of the members are the name of a running set."""
+    """Whether the words in the place of the members are the name of a set."""
     first, *others = images
     return not (
         others or ":" in first.name or first.name.startswith(("/", ".")) or os.path.isfile(first.name)
     )
 
 
+def defined_set(images: list[Image]) -> definition.Definition | None:
+    """The served set whose name is in the place of the members."""
+    is_defined = names_a_set(images) and images[0].name in machine.set_names()
+    return definition.read(images[0].name) if is_defined else None
+
+
+def need_stopped(name: str) -> None:
+    if not served.is_stopped(name):
+        unit = machine.SET_UNIT.format(name)
+        state = "is served" if machine.is_served(name) else f"is starting (see `journalctl -u {unit}`)"
+        raise Failure(f"{name} {state}; to stop the set, shut its VM down, and run `systemctl stop {unit}`")
+
+
+def run_on_members(work: Work, work_by_name: Work, arguments: argparse.Namespace) -> int | None:
+    """A command that takes members, or the name of a served set."""
+    found = defined_set(arguments.images)
+    if found is None:
+        return on_images(work, arguments)
+    if arguments.command != "examine":
+        need_stopped(found.name)
+    arguments.images, arguments.object = found.members, arguments.object or found.objects
+    return on_images(work_by_name, arguments)
+
+
+def replace_stopped(arguments: argparse.Namespace, found: definition.Definition) -> None:
+    need_root()
+    need_stopped(found.name)
+    new, known = nodes.absolute(arguments.new), [Member(one, Entry(one, None), {}) for one in found.members]
+    definition.check_member(new)
+    own = online.member_at(known, new)
+    if UUID.fullmatch(arguments.old or "") or not (arguments.old or own):
+        raise Failure(f"{found.name} is stopped, so give the address of the old member with --old")
+    old = arguments.old and online.leaving(known, new, arguments.old, found.threshold, arguments.force)
+    in_child(
+        members.replace_defined,
+        arguments,
+        images=[member.image for member in known if member not in (own, old)],
+        new=new,
+        old=None,
+        gone=old.image if old else None,
+        object=arguments.object or found.objects,
+    )
+    definition.edit(found.name, added=[] if own else [new], removed=[old.image] if old and old.image else [])
+    say(f"Start the set with `qemu-block-rs quorum serve {found.name}`.")
+
+
 def run_replace(arguments: argparse.Namespace) -> int | None:
     if not names_a_set(arguments.images):
         return on_images(members.run_change, arguments)
+    if (found := defined_set(arguments.images)) and not machine.is_served(found.name):
+        replace_stopped(arguments, found)
+        return 0
     quorum, new = online.find_one(arguments.images[0].name), nodes.absolute(arguments.new)
 
     def prepare(size: int, known: list[Member]) -> None:
@@ -337,14 +386,19 @@ def parser() -> Parser:
                 type=Image,
                 nargs="+",
                 metavar="NAME|MEMBER",
-                help="a served set or a running domain; for a set that doesn't run, the members that stay",
+                help="a served set or a running domain; for any other set, the members that stay",
             )
+        elif name in ("examine", "export", "resize"):
+            own.add_argument("images", type=Image, nargs="+", metavar="NAME|MEMBER")
         else:
             own.add_argument("images", type=Image, nargs="+", metavar="MEMBER")
         return own
 
     def offline(work: Work) -> Callable[[argparse.Namespace], int | None]:
         return functools.partial(on_images, work)
+
+    def by_name(work: Work, other: Work | None = None) -> Callable[[argparse.Namespace], int | None]:
+        return functools.partial(run_on_members, work, other or work)
 
     def on_running(name: str, function: Callable[[argparse.Namespace], int], text: str, default: str) -> Any:
         own = commands.add_parser(name, help=text, description=text)
@@ -391,7 +445,7 @@ def parser() -> Parser:
         "--overwrite", dest="wrong", type=Image, metavar="MEMBER", help="first give it the others' data"
     )
     command(
-        "examine", offline(members.run_examine), "show the superblocks, and whether the set can be opened"
+        "examine", by_name(members.run_examine), "show the superblocks, and whether the set can be opened"
     ).add_argument("--json", action="store_true")
     add = command(
         "add",
@@ -417,7 +471,7 @@ def parser() -> Parser:
     )
     export = command(
         "export",
-        offline(members.run_export),
+        by_name(members.run_export, members.export_defined),
         "copy the disk to a plain image",
         "overwrite an image that has data",
     )
@@ -429,7 +483,7 @@ def parser() -> Parser:
         metavar="IMAGE",
         help="the plain image, such as qcow2:disk.qcow2",
     )
-    resize = command("resize", offline(members.run_resize), "enlarge the disk")
+    resize = command("resize", by_name(members.run_resize), "enlarge the disk")
     resize.add_argument("--size", type=parse_size, required=True, help="the new size, such as 30G")
     # The command of the unit. Without a help text it is not listed.
     daemon = commands.add_parser("daemon")

@@ -6,6 +6,7 @@ Only the driver knows the format of a superblock. This program opens quorums wit
 """
 
 import argparse
+import contextlib
 import json
 import os
 import re
@@ -16,6 +17,7 @@ from typing import NamedTuple
 
 from ..images import Image, Monitor, Options, Progress, Qemu, explain, image_options, say
 from ..privileges import Failure
+from .nodes import node_of, open_variables
 
 HEADER = 1 << 20
 MAX_MEMBERS = 16
@@ -636,18 +638,68 @@ def run_resize(qemu: Qemu, arguments: argparse.Namespace) -> None:
     show(examine(qemu, found.images))
 
 
+def reachable_of(qemu: Qemu, images: list[Image]) -> list[Image]:
+    """Those of a definition's images that the daemon could open."""
+    reachable = []
+    for image in images:
+        # This node doesn't wait for a server that hangs.
+        node = Image(f"json:{json.dumps(node_of(image))}")
+        try:
+            examine(qemu.with_variables(**open_variables()), [node], is_shared=True)
+        except Failure as failure:
+            say(f"left out for now: {image}{str(failure).removeprefix(node.name)}", sys.stderr)
+        else:
+            reachable.append(image)
+    return reachable
+
+
+def usable_of(qemu: Qemu, reachable: list[Image]) -> Findings:
+    """The Findings for those of the images that are members."""
+    if not reachable:
+        raise Failure("no member can be reached")
+    found = examine(qemu, reachable)
+    if found.verdict["verdict"] != "ok":
+        raise Failure(found.verdict.get("reason", "none of these images is a member of a set"))
+    return examine(qemu, [one for one, state in zip(reachable, found.verdict["children"]) if state in USABLE])
+
+
+def export_defined(qemu: Qemu, arguments: argparse.Namespace) -> None:
+    """`export` for the images of a definition."""
+    check_distinct([*arguments.images, arguments.target])
+    arguments.images = usable_of(qemu, reachable_of(qemu, arguments.images)).images
+    run_export(qemu, arguments)
+
+
+def replace_defined(qemu: Qemu, arguments: argparse.Namespace) -> None:
+    """`replace` for a definition: its `images` stay, and the image `gone`, if any, leaves. Does only what an
+    earlier attempt has left."""
+    stay, new, gone = arguments.images, arguments.new, arguments.gone
+    images = reachable_of(qemu, stay + [gone] * bool(gone))
+
+    def set_of(image: Image) -> str | None:
+        with contextlib.suppress(Failure):
+            return examine(qemu, [image]).headers[0].get("set")
+        return None
+
+    own = set_of(new)
+    found = usable_of(qemu, images + [new] * bool(own and own in map(set_of, images)))
+    leaving = [header["member"] for image, header in zip(found.images, found.headers) if image is gone]
+    # The superblocks have no addresses, so only now is it clear that no missing member can return.
+    if all(image in found.images for image in stay):
+        leaving += found.verdict["missing"]
+    arguments.images, arguments.new = found.images, None if new in found.images else new
+    for old in leaving or [None]:
+        arguments.command, arguments.old = "replace" if old else "add", old
+        run_change(qemu, arguments)
+        arguments.images = [image for image in found.images if image not in (gone, new)] + [new]
+        arguments.new = None
+
+
 def adopt(qemu: Qemu, arguments: argparse.Namespace, threshold: int, owner: int) -> None:
     """Opens and closes the set as that owner, whose daemon may open it from then on. The members that can't
     be reached are left out."""
     check_distinct(arguments.images)
-    reachable = []
-    for image in arguments.images:
-        try:
-            examine(qemu, [image], is_shared=True)
-        except Failure as failure:
-            say(f"left out for now: {failure}", sys.stderr)
-        else:
-            reachable.append(image)
+    reachable = reachable_of(qemu, arguments.images)
     if len(reachable) < threshold:
         raise Failure(f"fewer members than the vote-threshold of {threshold} can be reached")
     found = examine(qemu, reachable)

@@ -12,8 +12,15 @@ from ..privileges import Failure
 
 # Seconds. Without this, an open waits for ever for a server that hangs.
 OPEN_TIMEOUT = 5
+# Likewise for a Ceph cluster, whose default of 5 minutes is longer than a VM or the unit waits.
+CEPH_OPEN_TIMEOUT = 20
 RBD = re.compile(r"rbd:(?P<pool>[^/:@\\]+)/(?:(?P<namespace>[^/:@\\]+)/)?(?P<image>[^/:@\\]+)(?P<more>:.*)?")
 RBD_OPTIONS = {"id": "user", "conf": "conf"}
+
+
+def open_variables() -> dict[str, str]:
+    """For the environment of a process that opens members, and can do without some."""
+    return {"CEPH_ARGS": f"--client_mount_timeout={CEPH_OPEN_TIMEOUT} {os.environ.get('CEPH_ARGS', '')}"}
 
 
 def absolute(image: Image) -> Image:
@@ -64,7 +71,13 @@ def _remote(name: str) -> Options:
         server = {"type": "unix", "path": _decoded(url.query.removeprefix("socket="))}
     else:
         raise ValueError
-    return {"driver": "nbd", "server": server, "export": path, "open-timeout": OPEN_TIMEOUT}
+    return {"driver": "nbd", "server": server, "export": path}
+
+
+def _with_timeout(node: Options) -> Options:
+    if isinstance(node.get("file"), dict):
+        return {**node, "file": _with_timeout(node["file"])}
+    return {"open-timeout": OPEN_TIMEOUT, **node} if node.get("driver") == "nbd" else node
 
 
 def node_of(image: Image) -> Options:
@@ -86,4 +99,4 @@ def node_of(image: Image) -> Options:
     if image.filename and image.format != "raw":
         node = {"driver": image.format, "file": node}
     digest = hashlib.sha256(image.name.encode(errors="surrogateescape")).hexdigest()
-    return {"node-name": f"member-{digest[:8]}", "discard": "unmap", **node}
+    return {"node-name": f"member-{digest[:8]}", "discard": "unmap", **_with_timeout(node)}

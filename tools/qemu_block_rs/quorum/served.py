@@ -21,9 +21,9 @@ from .. import installation as machine
 from .. import privileges
 from ..images import Image, Options
 from ..privileges import Failure
-from . import definition
+from . import definition, refusal
 from .definition import Definition
-from .nodes import node_of
+from .nodes import node_of, open_variables
 from .running import Entry, Quorum
 
 DISK_SOCKET, MONITOR_SOCKET = "nbd.sock", "monitor.sock"
@@ -101,6 +101,8 @@ def _listen(path: pathlib.Path, uid: int) -> int:
     os.chmod(path, 0o600)
     os.chown(path, uid, -1)
     listener.listen()
+    # Two processes accept, and neither may wait for a client that the other has taken.
+    listener.setblocking(False)
     listener.set_inheritable(True)
     return listener.detach()
 
@@ -148,17 +150,21 @@ def run_daemon(name: str) -> NoReturn:
         raise Failure(f"{name} is served already")
     disk, monitor = _listen(directory / DISK_SOCKET, uid), _listen(directory / MONITOR_SOCKET, 0)
     words = daemon_words(found, disk, monitor)
+    daemon = os.pidfd_open(os.getpid())
     if (child := os.fork()) == 0:
         try:
             # The daemon would never reap a child of its own.
             if os.fork() == 0:
-                privileges.close_all_but()
+                privileges.close_all_but(disk, daemon)
                 _announce(name)
+                privileges.become(privileges.STRANGER)
+                reason = f"the set {name} is in use by another VM or program"
+                refusal.refuse_others(socket.socket(fileno=disk), daemon, reason)
         finally:
             os._exit(0)
     os.waitpid(child, 0)
     privileges.become(uid)
-    os.environ["QBR_QUORUM_OWNER"] = str(owner)
+    os.environ.update(open_variables(), QBR_QUORUM_OWNER=str(owner))
     os.execvp(words[0], words)
 
 
@@ -174,6 +180,12 @@ def systemctl(verb: str, name: str, *options: str) -> None:
             log = ["journalctl", "--quiet", "--no-pager", "--output=cat", "--lines=8", f"--unit={unit}"]
             subprocess.run(log, stdout=sys.stderr, check=False)
         raise Failure(f"systemctl can't {verb} {unit}")
+
+
+def is_stopped(name: str) -> bool:
+    """Whether the unit neither serves the set nor tries to."""
+    words = ["systemctl", "is-active", machine.SET_UNIT.format(name)]
+    return subprocess.run(words, capture_output=True, check=False).stdout.strip() in (b"inactive", b"failed")
 
 
 class Served(Quorum):
