@@ -251,7 +251,10 @@ unsigned GRAPH_RDLOCK qbr_host_bs_devices(BlockDriverState *bs)
         } else {
             unsigned above = qbr_host_bs_devices(edge->opaque);
             bool is_backing = (edge->role & BDRV_CHILD_COW) && above;
+            bool is_file = (edge->role & BDRV_CHILD_PRIMARY) && !(above & QBR_DEVICE_IS_NEW) &&
+                           (above & (QBR_DEVICE_WRITES | QBR_DEVICE_HAS_FORMAT));
 
+            devices |= is_file ? QBR_DEVICE_HAS_FORMAT : 0;
             devices |= is_backing || (above & QBR_DEVICE_HAS_OVERLAY) ? QBR_DEVICE_HAS_OVERLAY : 0;
         }
     }

@@ -149,6 +149,8 @@ QBR_HOST_API uint64_t qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t
 #define QBR_DEVICE_IS_NEW 4u
 /* A device writes to an overlay of the node. */
 #define QBR_DEVICE_HAS_OVERLAY 8u
+/* A device that has its permission writes to a format, such as qcow2, whose file is the node. */
+#define QBR_DEVICE_HAS_FORMAT 16u
 /* The flags of all devices above the node. Only in `.bdrv_check_perm` and `.bdrv_set_perm`. */
 QBR_HOST_API unsigned qbr_host_bs_devices(BlockDriverState *bs);
 

@@ -662,7 +662,8 @@ fn users(node: Bs, perm: u64, shared: u64) -> Users {
         () if devices.writes => Writing::Device,
         () => Writing::Shared,
     };
-    Users { writing, is_plugged: devices.is_new, is_base: devices.has_overlay }
+    let has_guest = devices.writes && !devices.is_new || devices.has_format;
+    Users { writing, is_plugged: devices.is_new, has_guest, is_base: devices.has_overlay }
 }
 
 /// The error for a preallocation mode: Ceph supports none.

@@ -147,6 +147,7 @@ impl Bs {
             is_alone: flags & raw::QBR_DEVICE_IS_ALONE != 0,
             is_new: flags & raw::QBR_DEVICE_IS_NEW != 0,
             has_overlay: flags & raw::QBR_DEVICE_HAS_OVERLAY != 0,
+            has_format: flags & raw::QBR_DEVICE_HAS_FORMAT != 0,
         }
     }
 
@@ -266,6 +267,8 @@ pub struct Devices {
     pub is_new: bool,
     /// A device writes to an overlay of the node.
     pub has_overlay: bool,
+    /// A device that has its permission writes to a format, such as qcow2, whose file is the node.
+    pub has_format: bool,
 }
 
 /// The VM, the process and the host, for a message on another host. Any thread.

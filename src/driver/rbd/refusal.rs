@@ -42,6 +42,8 @@ pub struct Users {
     pub writing: Writing,
     /// A device is getting the disk right now, and fails if it is refused.
     pub is_plugged: bool,
+    /// A device that already has its disk writes to the node, also through a format.
+    pub has_guest: bool,
     /// A guest writes to an overlay of the node, so the node's data must not change.
     pub is_base: bool,
 }

@@ -252,7 +252,20 @@ TEST(rbd_base_of_a_running_vm_refuses_a_writer)
     close_two(&base, &vm);
 }
 
-TEST(rbd_device_moves_to_a_second_node_of_its_process_but_a_second_device_is_refused)
+TEST(rbd_base_that_is_a_snapshot_refuses_no_writer_of_its_image)
+{
+    BlockDriverState base = { .devices = QBR_DEVICE_HAS_OVERLAY }, vm = { 0 };
+
+    mapped_image();
+    ceph_snapshot(IMAGE, "s");
+    rbd_open_ok(&base, IMAGE_OPTIONS ",snapshot=s", 0);
+    rbd.set_perm(&base, QBR_PERM_CONSISTENT_READ, ALONE);
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&vm, 0), 0);
+    close_two(&base, &vm);
+}
+
+TEST(rbd_device_moves_to_a_second_node_of_its_process_but_a_second_writer_is_refused)
 {
     BlockDriverState first = { 0 }, second = { 0 };
     Error *error = NULL;
@@ -265,9 +278,15 @@ TEST(rbd_device_moves_to_a_second_node_of_its_process_but_a_second_device_is_ref
     CHECK_INT(rbd.check_perm(&second, SHARED, ALONE, &error), -EROFS);
     CHECK_CONTAINS(error->message, "(VM web)");
     error_free(error);
+    /* The target of a mirror. */
+    second.devices = 0;
+    CHECK_INT(rbd_attach(&second, ALONE), -EROFS);
     second.devices = first.devices;
     CHECK_INT(rbd_attach(&second, ALONE), 0);
     rbd_unplug(&first);
+    /* A node that has had a writer gets its permission, as at the end of a job. */
+    CHECK_INT(rbd_attach(&first, ALONE), 0);
+    CHECK_INT(write_object(&first, 0), -EROFS);
     CHECK_INT(write_object(&second, 0), 0);
     close_two(&first, &second);
 }

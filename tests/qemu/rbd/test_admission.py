@@ -204,33 +204,85 @@ def second_vm_does_not_start_on_the_base_of_an_external_snapshot(t):
         first.works()
 
 
-def moves_to_a_second_node(t, move):
+@test()
+def vm_starts_on_an_image_whose_snapshot_is_the_base_of_another_vm(t):
     make_disk(t)
-    with Vm(t, {"driver": "raw", "node-name": "r", "file": node(t, node="one")}) as vm:
-        vm.attach().works()
-        vm.add(node(t, node="two"))
-        move(vm)
-        compare(bytes(vm.works().content), exported(t), "the image")
+    plain(t).rbd("snap", "create", "--no-progress", f"{spec(t)}@s")
+    base = node(t, node="base", snapshot="s", **{"read-only": True})
+    t.img("create", "-q", "-f", "qcow2", t.path("top"), str(SIZE))
+    file = {"driver": "file", "filename": t.path("top")}
+    with Vm(t, {"driver": "qcow2", "node-name": "r", "file": file, "backing": base}) as copy:
+        copy.attach().works()
+        with Vm(t, node(t)) as vm:
+            vm.start()
+            vm.works()
+        copy.works()
 
 
-def reopen(vm):
-    vm.raw("blockdev-reopen", {"options": [{"driver": "raw", "node-name": "r", "file": "two"}]})
+@contextlib.contextmanager
+def two_nodes(t, kind):
+    """A VM with requests in flight on the node "one". The node "two" has the same image."""
+    t.img("create", "-q", "-f", kind, url(t), str(SIZE))
+    with Vm(t, node(t, node="one")) as vm:
+        vm.add({"driver": kind, "node-name": "r", "file": "one"})
+        vm.attach().works().add(node(t, node="two"))
+        vm.send(20)
+        yield vm
+        vm.works()
+        check_equal(vm.quit(), 0)
+    t.img("convert", "-f", kind, url(t), t.path("raw"))
+    with open(t.path("raw"), "rb") as file:
+        compare(bytes(vm.content), file.read(), "the image")
 
 
-def mirror(vm):
-    vm.raw("blockdev-mirror", {"job-id": "j", "device": "r", "target": "two", "sync": "none"})
-    vm.wait_event("BLOCK_JOB_READY")
-    vm.raw("job-complete", {"id": "j"})
-    check_equal(vm.wait_event("BLOCK_JOB_COMPLETED").get("error"), None)
+def moves_to_a_second_node(t, kind):
+    with two_nodes(t, kind) as vm:
+        for file in ("two", "one", "two"):
+            vm.raw("blockdev-reopen", {"options": [{"driver": kind, "node-name": "r", "file": file}]})
+            check_equal(vm.send(50), "running")
+
+
+def is_not_mirrored_onto_itself(t, sync):
+    """The job starts if the roll call takes long. Then its first write fails."""
+    with two_nodes(t, "raw") as vm:
+        job = {"job-id": "j", "device": "r", "target": "two", "sync": sync, "auto-dismiss": False}
+        message = refusal(lambda: vm.raw("blockdev-mirror", job))
+        if message is None:
+            check_equal(vm.send(500), "running")
+            (status,) = vm.command("query-jobs")
+            check("error" in status, status)
+        else:
+            check(IN_USE in message, message)
 
 
 cases(
     "rbd/admission",
     [
-        (f"vm moves to a second node of its image by a {move.__name__}", moves_to_a_second_node, move)
-        for move in (reopen, mirror)
+        (f"busy vm with {kind} moves to a second node of its image", moves_to_a_second_node, kind)
+        for kind in ("raw", "qcow2")
+    ]
+    + [
+        (f"busy disk is not mirrored onto itself with sync={sync}", is_not_mirrored_onto_itself, sync)
+        for sync in ("none", "full")
     ],
 )
+
+
+@test()
+def backup_onto_its_own_disk_fails(t):
+    """Its target tolerates other writers, and so is judged at its first write."""
+    with two_nodes(t, "raw") as vm:
+        vm.flush().raw("blockdev-backup", {"job-id": "j", "device": "r", "target": "two", "sync": "full"})
+        check_equal(vm.wait_event("BLOCK_JOB_COMPLETED").get("error"), "Read-only file system")
+
+
+@test()
+def qcow2_image_is_not_opened_twice_by_one_vm(t):
+    with two_nodes(t, "qcow2") as vm:
+        # A running VM doesn't wait long for a refusal.
+        vm.command("stop")
+        check_refused(lambda: vm.add({"driver": "qcow2", "node-name": "again", "file": "two"}))
+        vm.command("cont")
 
 
 def shared_disk_reads_nothing_old(t, wanted):

@@ -155,8 +155,9 @@ pub(super) struct Caller {
     /// Its writer was admitted before.
     pub(super) is_veteran: bool,
     pub(super) has_lapsed: bool,
-    /// Its writer is a new device, and so not the one that another node of this process has.
-    pub(super) is_plugged: bool,
+    /// Its writer is a guest that may be moving here from another node of this process. A block job is a
+    /// second writer: it would copy the image onto itself, and overwrite the guest's new data with old.
+    pub(super) has_guest: bool,
     /// The map option `exclusive` is set.
     pub(super) is_exclusive: bool,
     /// With that option, the node takes the image from no writer that was there first.
@@ -191,7 +192,7 @@ pub(crate) enum Verdict {
 impl Caller {
     /// The rule of QEMU's locks on files: a second writer is refused unless both share the image.
     fn is_refused_by(&self, answer: &Answer, is_owner: bool) -> bool {
-        let is_moving = answer.is_local && !self.is_plugged && !self.is_exclusive;
+        let is_moving = answer.is_local && self.has_guest && !self.is_exclusive;
         if is_moving || answer.card.yields && self.is_veteran || self.companions.contains(&answer.client) {
             return false;
         }
@@ -328,10 +329,10 @@ mod tests {
     }
 
     #[test]
-    fn node_of_this_process_refuses_only_a_new_device() {
+    fn node_of_this_process_refuses_all_but_a_guest_that_moves() {
         let mut roll = answered(Card::of(Role::Alone));
         roll.answers[0].is_local = true;
-        assert!(!is_refused(&alone(), &roll) && is_refused(&Caller { is_plugged: true, ..alone() }, &roll));
+        assert!(is_refused(&alone(), &roll) && !is_refused(&Caller { has_guest: true, ..alone() }, &roll));
     }
 
     #[test]

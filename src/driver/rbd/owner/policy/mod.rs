@@ -85,8 +85,8 @@ pub(crate) struct Policy {
     admission: Admission,
     /// The writer that was last admitted, unless another one has replaced it.
     admitted: Writing,
-    /// The writer that awaits its admission is a new device.
-    is_plugged: bool,
+    /// See [`Users::has_guest`]; as of the writer's arrival.
+    has_guest: bool,
     /// Why the node is refused.
     refusal: Option<Rival>,
     others: Others,
@@ -325,6 +325,7 @@ impl Policy {
     pub(crate) fn take_over(&mut self, old: &Self) {
         (self.has_written, self.permission, self.is_base) = (old.has_written, old.permission, old.is_base);
         (self.migration, self.admission, self.admitted) = (old.migration, old.admission, old.admitted);
+        self.has_guest = old.has_guest;
         self.refusal.clone_from(&old.refusal);
         self.lose_watch();
     }
@@ -341,7 +342,7 @@ impl Policy {
         if users.is_plugged {
             self.apply(Event::Withdraw);
         }
-        self.is_plugged = users.is_plugged;
+        self.has_guest = users.has_guest;
         self.get_writer();
         let may_fail =
             users.is_plugged || self.migration.is_activating() || self.permission.is_first(self.has_written);

@@ -40,7 +40,9 @@ impl Policy {
     pub(super) fn get_writer(&mut self) {
         let writing = self.permission.prepared;
         // Nobody can have refused the source of a shared image, so it writes even if the header is away.
-        let is_judged_again = self.migration.is_activating() && !self.facts.is_shared;
+        // And the writer that was admitted may have moved to another node of this process.
+        let may_be_replaced = self.migration.is_activating() || self.others.has_local_writer;
+        let is_judged_again = may_be_replaced && !self.facts.is_shared;
         let is_resumed = self.migration.is_activating() && self.facts.is_shared && writing <= self.admitted;
         if writing == Writing::Shared && !self.facts.is_exclusive && !is_resumed {
             self.apply(Event::Offer);
@@ -233,7 +235,7 @@ impl Policy {
             is_alone: self.is_alone(),
             is_veteran: self.admitted != Writing::None,
             has_lapsed: self.admission == Admission::Lapsed,
-            is_plugged: self.is_plugged,
+            has_guest: self.has_guest,
             is_exclusive: self.facts.is_exclusive && !self.is_early(),
             is_newcomer,
             has_found_no_owner: self.others.has_found_no_owner,
@@ -316,7 +318,7 @@ impl Policy {
         if self.withholds_lock() {
             self.others.earlier = Some(earlier.collect());
         }
-        (self.others.is_call_due, self.is_plugged) = (false, false);
+        self.others.is_call_due = false;
         if self.admission.is_pending() {
             // A keeper has refused all others, so it is not judged again when a `-drive` gets its device.
             self.admitted = if self.facts.is_exclusive { Writing::Alone } else { self.permission.prepared };
@@ -362,7 +364,10 @@ impl Policy {
             _ if self.is_inactive() => Role::Inactive,
             _ if self.facts.is_down => Role::Reader,
             Admission::Refused => Role::Reader,
-            _ if !self.writes() && self.is_base => return Card { yields: true, ..Card::of(Role::Alone) },
+            // No writer can change a base that is a snapshot.
+            _ if !self.writes() && self.is_base && self.is_lockable => {
+                return Card { yields: true, ..Card::of(Role::Alone) };
+            }
             _ if !self.writes() => Role::Reader,
             Admission::Absent | Admission::Idle | Admission::Candidate => Role::Idle,
             _ if is_companion => Role::Idle,
