@@ -21,6 +21,8 @@ from lib.rbd import LAZY_CACHE, MIB, Served, exported, make, node, plain, snapsh
 from lib.rbd_lock import DEFAULT, EPERM, WATCH, Party, Scene, free_place
 from lib.virtio import Mix, QueueGuest, storm
 
+from .test_accidents import Vm, make_disk
+
 # How soon somebody goes on who has nobody to wait for. It is tens of milliseconds; the rest is for a machine
 # that is busy.
 SOON = 5
@@ -312,6 +314,47 @@ def has_passed_on(scene):
     """Whether the later of the image's two clients has the lock."""
     target = max(one["client"] for one in scene.ceph.rbd_json("status", scene.spec)["watchers"])
     return [locker for locker, _, _ in scene.lockers()] == [f"client.{target}"]
+
+
+class PostcopyVm(Vm):
+    """Postcopy needs the guest's memory in a tmpfs."""
+
+    def _words(self, name):
+        words, self._memory_fd = super()._words(name), os.memfd_create("ram")
+        os.symlink(f"/proc/{os.getpid()}/fd/{self._memory_fd}", self.ram)
+        return words
+
+    def __exit__(self, *exception):
+        os.close(self._memory_fd)
+        super().__exit__(*exception)
+
+
+@test()
+def busy_guest_moves_there_and_back_by_postcopy(t):
+    make_disk(t)
+    with contextlib.ExitStack() as stack:
+        source = stack.enter_context(PostcopyVm(t, node(t))).attach().works()
+        for _ in range(2):
+            target = stack.enter_context(PostcopyVm(t, node(t), "-incoming", "defer"))
+            source.drive.plug_into(target)
+            for vm in (source, target):
+                capabilities = [{"capability": name, "state": True} for name in ("events", "postcopy-ram")]
+                vm.raw("migrate-set-capabilities", {"capabilities": capabilities})
+            # The precopy never ends at this speed.
+            source.raw("migrate-set-parameters", {"max-bandwidth": 4096, "downtime-limit": 1})
+            target.raw("migrate-incoming", {"uri": f"unix:move{target.tag}"})
+            # QEMU would not notice later changes of the test to the guest's memory.
+            source.send(50)
+            source.raw("migrate", {"uri": f"unix:move{target.tag}"})
+            wait_status(source, "active")
+            source.command("migrate-start-postcopy")
+            source.raw("migrate-set-parameters", {"max-bandwidth": 1 << 30})
+            wait_status(source, "postcopy-active")
+            for vm in (source, target):
+                wait_status(vm, "completed")
+            target.take_over(source)
+            source = target.works()
+        compare(bytes(source.content), exported(t), "the image")
 
 
 @test()
