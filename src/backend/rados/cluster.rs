@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::notifiers::Notifiers;
 use super::pending::{PendingOperations, Slow, Unanswered};
 use super::question::Questions;
 use super::queue::SubmitQueue;
@@ -28,6 +29,9 @@ const LIMITS: [&CStr; 2] = [c"objecter_inflight_ops", c"objecter_inflight_op_byt
 
 /// With the value 1 the library shuts each socket down before it sends or receives anything on it.
 const SOCKET_FAILURES: &CStr = c"ms_inject_socket_failures";
+/// The value after a suspension: one call in 2^31 ends its socket, which the library then replaces. The
+/// library reads the setting twice, and would divide by a 0 that is set in between.
+const RARE_FAILURES: &CStr = c"2147483648";
 
 /// A client of a cluster, connected or about to be.
 ///
@@ -40,8 +44,9 @@ pub struct Cluster {
     /// See [`Cluster::keep`].
     kept: BTreeMap<&'static CStr, Option<CString>>,
     blocklisted: AtomicBool,
-    /// How often the client is [suspended](Cluster::suspend), and its own value of [`SOCKET_FAILURES`].
-    suspensions: Mutex<(usize, CString)>,
+    /// How often the client is [suspended](Cluster::suspend).
+    suspensions: Mutex<usize>,
+    pub(super) notifiers: Notifiers,
     severed: AtomicBool,
     /// The pools in which an operation has failed with `EIO`; see `PoolHandle::check_no_eio_flag`.
     pub(super) failing_pools: Mutex<BTreeSet<i64>>,
@@ -76,6 +81,7 @@ impl Cluster {
             kept: BTreeMap::new(),
             blocklisted: AtomicBool::new(false),
             suspensions: Mutex::default(),
+            notifiers: Notifiers::default(),
             severed: AtomicBool::new(false),
             failing_pools: Mutex::default(),
             queue: OnceLock::new(),
@@ -265,9 +271,8 @@ impl Cluster {
     /// # Errors
     /// `ENOENT` if the library lacks the setting for this.
     pub fn suspend(&self) -> Result<(), Errno> {
-        let (count, own) = &mut *self.suspensions.lock();
+        let mut count = self.suspensions.lock();
         if *count == 0 {
-            *own = self.get(SOCKET_FAILURES).ok_or(Errno::ENOENT)?;
             self.set(SOCKET_FAILURES, c"1")?;
         }
         *count = count.saturating_add(1);
@@ -279,14 +284,14 @@ impl Cluster {
     /// # Errors
     /// The library's.
     pub fn resume(&self) -> Result<(), Errno> {
-        let (count, own) = &mut *self.suspensions.lock();
+        let mut count = self.suspensions.lock();
         *count = count.saturating_sub(1);
-        if *count == 0 { self.set(SOCKET_FAILURES, own) } else { Ok(()) }
+        if *count == 0 { self.set(SOCKET_FAILURES, RARE_FAILURES) } else { Ok(()) }
     }
 
     /// Whether the client is [suspended](Cluster::suspend), and may yet be resumed.
     pub(super) fn is_suspended(&self) -> bool {
-        self.suspensions.lock().0 > 0 && !self.is_severed()
+        *self.suspensions.lock() > 0 && !self.is_severed()
     }
 
     /// Makes a [suspension](Cluster::suspend) last for good. From now on each new or cancelled operation
@@ -297,6 +302,7 @@ impl Cluster {
     pub fn sever(&self) -> Result<(), Errno> {
         self.mark_blocklisted();
         self.severed.store(true, Ordering::Release);
+        self.notifiers.wake_all();
         // For the calls that block.
         self.set(c"rados_osd_op_timeout", c"1")
     }

@@ -55,11 +55,6 @@ impl Operation {
         Self { landing: result, completion: ptr::null_mut(), context: pool.context(), pending: None }
     }
 
-    /// Takes the operation out of the table of those that wait for a server.
-    pub(super) fn untrack(&mut self) {
-        self.pending = None;
-    }
-
     /// The version of the object, once the operation has completed; 0 if nothing was submitted.
     #[must_use]
     pub fn version(&self) -> u64 {
@@ -212,7 +207,7 @@ impl PoolHandle {
         self.cancel_all(|| self.cluster().questions.in_flight());
     }
 
-    fn submit_with_callback<F: FnOnce(Result<(), Errno>) + Send + 'static>(
+    pub(super) fn submit_with_callback<F: FnOnce(Result<(), Errno>) + Send + 'static>(
         &self,
         object: &CStr,
         pending: Option<Entry>,

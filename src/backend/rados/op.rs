@@ -20,17 +20,17 @@ use crate::iov::Span;
 use crate::sys::rados::{
     LIBRADOS_OPERATION_BALANCE_READS, LIBRADOS_OPERATION_FULL_TRY, LIBRADOS_OPERATION_LOCALIZE_READS,
     LIBRADOS_OPERATION_ORDER_READS_WRITES, rados_aio_ioctx_selfmanaged_snap_create,
-    rados_aio_ioctx_selfmanaged_snap_remove, rados_aio_notify, rados_aio_read_op_operate, rados_buffer_free,
+    rados_aio_ioctx_selfmanaged_snap_remove, rados_aio_read_op_operate, rados_buffer_free,
     rados_checksum_type_t_LIBRADOS_CHECKSUM_TYPE_XXHASH64, rados_create_read_op, rados_read_op_assert_exists,
     rados_read_op_checksum, rados_read_op_exec, rados_read_op_read, rados_release_read_op,
 };
 
 /// The output of one step of a [`ReadOp`], or of a notify.
 #[derive(Debug)]
-struct Output {
+pub(super) struct Output {
     /// A buffer that the library allocates, and that `Drop` frees.
-    data: *mut c_char,
-    length: usize,
+    pub(super) data: *mut c_char,
+    pub(super) length: usize,
     result: c_int,
     /// Our own buffer, for a plain read.
     own: Vec<u8>,
@@ -41,12 +41,12 @@ unsafe impl Send for Output {}
 
 impl Output {
     /// An empty output. It is boxed because the library keeps its address.
-    fn new(own: Vec<u8>) -> Box<Self> {
+    pub(super) fn new(own: Vec<u8>) -> Box<Self> {
         Box::new(Self { data: ptr::null_mut(), length: 0, result: 0, own })
     }
 
     /// The bytes that were received.
-    fn bytes(&self) -> &[u8] {
+    pub(super) fn bytes(&self) -> &[u8] {
         if self.data.is_null() {
             return self.own.get(..self.length.min(self.own.len())).unwrap_or_default();
         }
@@ -287,18 +287,6 @@ impl Replies {
     }
 }
 
-/// The replies of the watchers to a notification, in the encoding of the notify protocol.
-#[derive(Debug)]
-pub struct Answers(Box<Output>);
-
-impl Answers {
-    /// The encoded replies; empty if there were none.
-    #[must_use]
-    pub fn bytes(&self) -> &[u8] {
-        self.0.bytes()
-    }
-}
-
 /// An operation in flight, with the buffers that the library writes to. They must outlive the operation, even
 /// if the future is dropped.
 pub(super) struct Pending<T> {
@@ -461,31 +449,5 @@ impl PoolHandle {
         }
         self.cluster().failing_pools.lock().remove(&self.id());
         Ok(())
-    }
-
-    /// Notifies all watchers of the object, and waits for their acknowledgements or for the timeout. Returns
-    /// the replies that have arrived, even if some watchers timed out.
-    pub async fn notify(&self, rq: &Request, object: &CStr, message: Vec<u8>, timeout_ms: u64) -> Answers {
-        let length = c_int::try_from(message.len()).unwrap_or(c_int::MAX);
-        let mut reply = Output::new(Vec::new());
-        // No cancellation would end a notification if the client is severed.
-        while self.cluster().is_suspended() && rq.sleep(Duration::from_secs(1)).await.is_ok() {}
-        let has_failed = self.cluster().failing_pools.lock().contains(&self.id());
-        if has_failed && self.check_no_eio_flag(rq, object).await.is_err() {
-            return Answers(reply);
-        }
-        let (data, data_length) = (&raw mut reply.data, &raw mut reply.length);
-        let mut pending = self.submit_with(rq, object, reply, move |io, object, completion| {
-            let message = message.as_ptr().cast();
-            // SAFETY: the handle is valid, the library copies name and message, and `reply` outlives the
-            // operation.
-            unsafe {
-                rados_aio_notify(io, object, completion, message, length, timeout_ms, data, data_length)
-            }
-        });
-        // A notification waits for other clients.
-        pending.operation.untrack();
-        let (answers, ..) = pending.complete().await;
-        Answers(answers)
     }
 }

@@ -258,6 +258,52 @@ TEST(rbd_writes_that_wait_for_a_socket_arrive_when_a_second_connection_has_confi
     check_block(OBJECT_WITH_DATA, 2);
 }
 
+TEST(rbd_second_connection_finds_monitors_that_were_replaced_since_the_open)
+{
+    struct change change = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    open_writer(&change, WRITE);
+    client = ceph_last_client();
+    clock_pass(atoi(ENTRY) + 10);
+    CHECK_INT(ceph_count(CEPH_MON_COMMAND), 1);
+    ceph_cut_off(client);
+    ceph_fail(CEPH_CONNECT, ETIMEDOUT);
+    change.requests[change.count++] = rbd_start_write(&change.bs, 0, change.qiov);
+    for (int second = 0; second < 2 * TRUST && ceph_count(CEPH_CONNECT) < 2; second++) {
+        clock_pass(1);
+    }
+    CHECK_CONTAINS(ceph_client_log(), "set mon_host=[v2:new:1]");
+    clock_pass(5);
+    CHECK(!strstr(ceph_client_log(), "set mon_host"));
+    ceph_fail(CEPH_CONNECT, 0);
+    ceph_return(client);
+    end_outage(&change, 0);
+}
+
+TEST(rbd_request_that_waits_for_a_notification_ends_with_its_connection)
+{
+    struct change change = { 0 };
+    struct rbd_request growth = { .op = R_TRUNCATE, .bs = &change.bs, .offset = 2 * OBJECTS * OBJECT };
+    struct rbd_request *resize;
+
+    mapped_image();
+    open_writer(&change, WRITE);
+    clock_pass(0);
+    /* This write may still be waiting for a socket. */
+    ceph_fail(CEPH_WRITE, ETIMEDOUT);
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    resize = rbd_start(loop_default(), growth);
+    ceph_wait_for_held(1);
+    CHECK_INT(rbd_write_at(&change.bs, 0, BLOCK, 2), -ETIMEDOUT);
+    ceph_lock_as(IMAGE, 0, "", "");
+    outage();
+    CHECK_INT(rbd_finish(resize), 0);
+    CHECK_INT(rbd_write_at(&change.bs, 0, BLOCK, 2), -ESHUTDOWN);
+    end_outage(&change, 0);
+}
+
 TEST(rbd_owner_without_a_write_in_flight_reads_while_only_its_header_is_away)
 {
     struct change change = { 0 };

@@ -142,7 +142,8 @@ void async_finish(struct op *op, int ret)
     }
     completion->ret = ret;
     completion->done = true;
-    completion->echo = again = twice;
+    /* The callback of a notification owns its buffer. */
+    completion->echo = again = twice && op->call != CEPH_NOTIFY;
     op->client->in_flight--;
     last_completion = completion;
     ceph_release_lock();

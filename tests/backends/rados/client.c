@@ -228,6 +228,9 @@ static int set(struct client *client, const char *option, const char *value, boo
         ret = -ENOENT;
     }
     if (!ret && !strcmp(option, "ms_inject_socket_failures")) {
+        if (client->is_suspended && !strcmp(value, "0")) {
+            ceph_violate("a thread of the library may divide by the new ms_inject_socket_failures");
+        }
         set_away(client, &client->is_suspended, !strcmp(value, "1"));
     }
     if (!ret && client->settings < 64) {
@@ -446,6 +449,9 @@ int rados_mon_command(rados_t cluster, const char **cmd, size_t cmdlen, const ch
     }
     if (strstr(cmd[0], "\"prefix\":\"osd map\"")) {
         *outbuf = strdup("{\"pgid\":\"2.1f\",\"acting\":[4,1,2],\"acting_primary\":4}");
+    } else if (strstr(cmd[0], "\"prefix\":\"mon dump\"")) {
+        *outbuf = strdup("{\"mons\":[{\"public_addrs\":"
+                         "{\"addrvec\":[{\"type\":\"v2\",\"addr\":\"new:1\"}]}}]}");
     } else if (strstr(cmd[0], "\"prefix\":\"osd pool get\"")) {
         *outbuf = strdup("{\"min_size\":2}");
     } else {

@@ -10,6 +10,7 @@ import os
 import random
 import re
 import signal
+import socket
 import subprocess
 import threading
 import time
@@ -454,6 +455,29 @@ def busy_vms_outlast_an_outage(t, begin, end):
             stop.set()
         for n in vms:
             compare(guests[n].result(), exported(t, f"vm{n}", ceph=ceph), f"the disk of VM {n}")
+
+
+@test(alone=True)
+def vm_continues_after_a_long_outage_although_its_configured_monitors_are_gone(t):
+    ceph = t.clusters.killable()
+    settings = {"rbd_blocklist_expire_seconds": SHORT, "ms_max_backoff": 1}
+    conf = ceph.with_settings(t.path("ceph.conf"), **settings)
+    make(t, "a", WRITES * OBJECT, "--object-size", f"{OBJECT}B", ceph=ceph, wanted=DEFAULT)
+    with Served(t, ceph=ceph, conf=conf, cache={"direct": True}) as vm, socket.socket() as gone:
+        vm.write(0, FIRST)
+        before = ceph.monitor_commands()
+        wait_for(lambda: ceph.monitor_commands() > before, 60, "the query for the monitors", LONG_PAUSE)
+        gone.bind(("127.0.0.1", 0))
+        ceph.with_settings(conf, mon_host=f"[v2:127.0.0.1:{gone.getsockname()[1]}]", **settings)
+        ceph.stop_osds()
+        try:
+            submit(vm, LATE)
+            outlast_trust(time.monotonic() + 5)
+        finally:
+            ceph.cont_osds()
+        check_equal(errors(vm), {0})
+    data = exported(t, ceph=ceph)
+    check(all(data[offset : offset + BLOCK] == LATE for offset in OFFSETS), "writes are missing")
 
 
 def freeze(ceph):

@@ -9,6 +9,7 @@ mod files;
 pub(crate) mod header;
 pub(crate) mod lookup;
 pub(crate) mod monitor;
+pub(crate) mod monmap;
 pub(crate) mod placement;
 pub(crate) mod readiness;
 pub(crate) mod share;

@@ -9,6 +9,7 @@
 //! using the network. A second connection asks who has the lock. If that is still this client, the first
 //! connection continues. Otherwise it stays silent for good.
 
+use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,12 +20,12 @@ use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::cluster::connect::{Key, connect};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Lookup;
-use crate::driver::rbd::cluster::{monitor, run};
+use crate::driver::rbd::cluster::{monitor, monmap, run};
 use crate::driver::rbd::error::{Error, is_object_or_pool_gone};
 use crate::driver::rbd::format::lock::{self, Info};
 use crate::driver::rbd::options::Options;
-use crate::host::clock;
 use crate::host::stats::Stats;
+use crate::host::{Mutex, clock};
 
 /// The pause after a query has failed.
 const RETRY: Duration = Duration::from_secs(5);
@@ -38,12 +39,38 @@ pub(crate) struct Suspension {
     origin: OnceLock<(Options, Option<Key>)>,
     /// By [`clock::since_boot`]. The first connection needs time to reconnect, and to renew the trust.
     earliest: AtomicU64,
+    /// The monitors as the first connection has last seen them.
+    monitors: Mutex<Option<CString>>,
+    /// When they are read next, by [`clock::since_boot`]. `None` before the first check.
+    next_read: Mutex<Option<u64>>,
 }
 
 impl Suspension {
     /// Says how the image's connection was made.
     pub(crate) fn set_origin(&self, options: &Options, key: Option<&Key>) {
         self.origin.get_or_init(|| (options.clone(), key.cloned()));
+    }
+
+    /// Has the addresses of the monitors read once in the life of an `entry`, which is usually an hour. Does
+    /// not block.
+    // DIVERGES: an owner asks for the monitors once an hour. librbd never makes a second connection.
+    // Test: `rbd_second_connection_finds_monitors_that_were_replaced_since_the_open`.
+    pub(crate) fn follow_monitors(self: &Arc<Self>, header: &Header, entry: u32) {
+        let (now, mut next) = (clock::since_boot(), self.next_read.lock());
+        if now < *next.get_or_insert_with(|| trust::end_of_entry(now, entry)) {
+            return;
+        }
+        let (this, cluster, stats) =
+            (Arc::clone(self), Arc::clone(header.pool.cluster()), header.stats.clone());
+        let started = monitor::start(move || {
+            if let Some(monitors) = monmap::addresses(&cluster) {
+                *this.monitors.lock() = Some(monitors);
+                stats.event("the addresses of the monitors are read");
+            }
+            *this.next_read.lock() = None;
+        });
+        // One call at a time, as it lasts through an outage.
+        *next = started.is_ok().then_some(u64::MAX);
     }
 }
 
@@ -100,17 +127,18 @@ impl Suspension {
 impl Query {
     /// Asks until the cluster answers, and resumes or severs the connection. Blocks.
     fn run(self, is_exiting: fn() -> bool) {
-        let mut reported = String::new();
+        let mut reported = BTreeSet::new();
+        // In turn with the configured monitors, which the operator may correct meanwhile.
+        let mut monitors = [self.suspension.monitors.lock().clone(), None].into_iter().cycle();
         while self.suspended.strong_count() > 0 && !is_exiting() {
-            match self.ask() {
+            match self.ask(monitors.next().flatten()) {
                 Ok(deadline) => return self.end(deadline),
                 // The image is gone, so no write can harm it.
                 Err(Error::Errno(errno)) if is_object_or_pool_gone(errno) => {
                     return self.end(Some(trust::deadline(clock::since_boot(), self.entry)));
                 }
-                Err(error) if error.to_string() == reported => {}
+                Err(error) if !reported.insert(error.to_string()) => {}
                 Err(error) => {
-                    reported = error.to_string();
                     self.stats.warning(&format!(
                         "rbd image '{}': requests wait until a new connection confirms its lock: {error}",
                         self.image
@@ -123,9 +151,10 @@ impl Query {
     }
 
     /// Until when the lock may be trusted; `None` if it was broken.
-    fn ask(&self) -> Result<Option<u64>, Error> {
+    fn ask(&self, monitors: Option<CString>) -> Result<Option<u64>, Error> {
         let Some((options, key)) = self.suspension.origin.get() else { return Ok(None) };
-        let cluster = Arc::new(connect(options, key.as_ref().map(|key| &key.0))?);
+        let options = Options { mon_host: monitors.or_else(|| options.mon_host.clone()), ..options.clone() };
+        let cluster = Arc::new(connect(&options, key.as_ref().map(|key| &key.0))?);
         let (id, namespace, object) = &self.header;
         let pool = PoolHandle::open_by_id(&cluster, *id)?.in_namespace(namespace)?;
         loop {

@@ -65,8 +65,20 @@ impl News {
 /// The deadline for a confirmation at the time `at`. `entry` is `rbd_blocklist_expire_seconds`. The usual 10
 /// minutes leave TCP its 15 to give up on what it has been sending, well within an entry's life.
 pub(super) fn deadline(at: u64, entry: u32) -> u64 {
-    let entry = if entry == 0 { USUAL_ENTRY } else { entry.min(USUAL_ENTRY) };
-    at.saturating_add(u64::from((entry / 6).max(SHORTEST)).saturating_mul(1_000_000_000))
+    after(at, life(entry) / 6)
+}
+
+/// When another client's entry of the time `at` expires; at the earliest with the shortest trust.
+pub(super) fn end_of_entry(at: u64, entry: u32) -> u64 {
+    after(at, life(entry))
+}
+
+fn life(entry: u32) -> u32 {
+    if entry == 0 { USUAL_ENTRY } else { entry.min(USUAL_ENTRY) }
+}
+
+fn after(at: u64, seconds: u32) -> u64 {
+    at.saturating_add(u64::from(seconds.max(SHORTEST)).saturating_mul(1_000_000_000))
 }
 
 impl Trust {
@@ -98,7 +110,7 @@ impl Trust {
     }
 
     /// Whether this client has acquired the lock, and has not begun to release it.
-    pub(super) fn is_held(&self) -> bool {
+    pub(crate) fn is_held(&self) -> bool {
         self.deadline.load(Ordering::Acquire) != NOT_HELD
     }
 

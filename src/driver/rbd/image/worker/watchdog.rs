@@ -129,6 +129,9 @@ impl Watchdog {
         self.image.state.follow_news();
         self.image.state.owner().follow_watch();
         let (header, entry) = (self.image.state.header(), self.image.state.config().blocklist_expire_seconds);
+        if self.image.state.owner().trust.is_held() {
+            self.image.state.owner().suspension.follow_monitors(header, entry);
+        }
         let suspend = || self.image.state.owner().suspension.begin(header, entry, exit::has_begun);
         self.image.objects.sender().cancel_if_cut_off(suspend);
         header.pool.cancel_if_severed();
