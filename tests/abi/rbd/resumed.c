@@ -127,7 +127,9 @@ TEST(rbd_source_that_resumes_does_not_wait_for_the_watch_of_its_target)
 
     leave_lock_to_stranger(&bs, true);
     activate(&bs, ALONE);
-    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    /* The admission and the attempt for the lock may each blocklist the target. */
+    CHECK(ceph_count(CEPH_BLOCKLIST) >= 1);
+    CHECK_INT(ceph_log_count("blocklist 127.0.0.1:0/9999"), ceph_count(CEPH_BLOCKLIST));
     CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
     CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 2), 0);
     rbd_close(&bs);
