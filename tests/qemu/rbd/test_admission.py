@@ -69,6 +69,9 @@ def fenced_vm_is_not_saved(t):
         check_equal(save(vm), "failed")
         plain(t).blocklist("rm", address)
         wait_for_osds(plain(t))
+        # QEMU 7.2 doesn't migrate a paused VM twice.
+        vm.command("cont")
+        wait_for(lambda: vm.status() == "io-error", 60, "the next pause")
         check_equal(save(vm), "failed")
 
 
