@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 40u
+#define QBR_HOST_VERSION 41u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
