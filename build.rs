@@ -278,6 +278,11 @@ fn gluster(out: &std::path::Path) {
         "discard",
         "readlink",
         "get_volfile",
+        "posix_lock",
+        "fd_set_lkowner",
+        "fgetxattr",
+        "flistxattr",
+        "fsetxattr",
         "preadv_async",
         "pwritev_async",
         "fsync_async",
@@ -287,8 +292,8 @@ fn gluster(out: &std::path::Path) {
         builder = builder.allowlist_function(format!("glfs_{function}"));
     }
     builder
-        .blocklist_type("iovec|stat|timespec|off_t|__off_t|ssize_t|size_t|mode_t")
-        .raw_line("use libc::{iovec, mode_t, off_t, stat};")
+        .blocklist_type("flock|iovec|stat|timespec|off_t|__off_t|ssize_t|size_t|mode_t")
+        .raw_line("use libc::{flock, iovec, mode_t, off_t, stat};")
         .opaque_type("glfs_stat")
         .generate()
         .unwrap_or_else(|error| missing("gluster", "libgfapi", "libglusterfs-dev", &error))

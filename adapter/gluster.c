@@ -60,7 +60,9 @@ static const char *const qbr_gluster_strong_runtime_opts[] = {
     .bdrv_co_block_status = QBR_CO_BLOCK_STATUS(gluster),                                         \
     .bdrv_co_invalidate_cache = qbr_gluster_co_invalidate_cache,                                  \
     .bdrv_refresh_limits = qbr_gluster_refresh_limits,                                            \
+    .bdrv_check_perm = qbr_gluster_check_perm,                                                    \
     .bdrv_set_perm = qbr_gluster_set_perm,                                                        \
+    .bdrv_abort_perm_update = qbr_gluster_abort_perm_update,                                      \
     .create_opts = &qbr_gluster_create_opts,                                                      \
     .strong_runtime_opts = qbr_gluster_strong_runtime_opts
 

@@ -103,11 +103,6 @@ uint32_t qbr_host_bs_alignment(BlockDriverState *bs)
     return MAX(bs->bl.request_alignment, 1);
 }
 
-bool qbr_host_bs_is_inactive(BlockDriverState *bs)
-{
-    return bs->open_flags & BDRV_O_INACTIVE;
-}
-
 bool qbr_host_bs_is_writable(BlockDriverState *bs)
 {
     return (bs->open_flags & (BDRV_O_INACTIVE | BDRV_O_RDWR)) == BDRV_O_RDWR;

@@ -261,6 +261,11 @@ unsigned GRAPH_RDLOCK qbr_host_bs_devices(BlockDriverState *bs)
     return devices;
 }
 
+bool qbr_host_bs_is_inactive(BlockDriverState *bs)
+{
+    return bs->open_flags & BDRV_O_INACTIVE;
+}
+
 void qbr_host_bs_drained_begin(BlockDriverState *bs)
 {
     /* The event loop may take the node's last parent away. */

@@ -374,15 +374,38 @@ void qbr_gluster_co_invalidate_cache(BlockDriverState *bs,
 void qbr_gluster_refresh_limits(BlockDriverState *bs, Error **_errp);
 
 /*
- `.bdrv_set_perm`. Other writers are allowed from here on if @shared has `QBR_PERM_WRITE`. Main loop; does
- not block.
+ `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE`, claims the image, and fails with -EAGAIN beside another
+ writer unless both have that bit in @shared. Main loop; blocks on the network, and for two seconds before
+ a refusal. 0, or -errno with @errp set.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+int qbr_gluster_check_perm(BlockDriverState *bs,
+                           uint64_t perm,
+                           uint64_t shared,
+                           Error **errp);
+
+/*
+ `.bdrv_set_perm`. The node has the permissions @perm from here on. Without a check, its next change claims
+ the image; without this call, it claims the image as a writer that shares. Main loop; blocks for up to two
+ seconds while an inactive node gives up its claim.
 
  # Safety
  Pointers as the block layer passes them.
  */
 void qbr_gluster_set_perm(BlockDriverState *bs,
-                          uint64_t _perm,
+                          uint64_t perm,
                           uint64_t shared);
+
+/*
+ `.bdrv_abort_perm_update`. The node keeps the permissions that it had before the last check. Main loop;
+ does not block.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+void qbr_gluster_abort_perm_update(BlockDriverState *bs);
 
 /*
  `.bdrv_open`. Opens the children that @options describe or name. Main loop, not in a coroutine; children

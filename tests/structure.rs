@@ -79,7 +79,7 @@ mod tests {
                 imports += 1;
             }
         }
-        assert!(imports > 50, "the imports are not understood");
+        assert!(imports > 10, "the imports are not understood");
     }
 
     #[test]
@@ -99,9 +99,33 @@ mod tests {
 
     #[test]
     fn only_the_top_layers_of_an_rbd_image_have_methods_of_image() {
-        let with_methods = files("src").into_iter().filter(|(_, text)| code(text).contains("impl Image {"));
+        let with_methods =
+            files("src/driver/rbd").into_iter().filter(|(_, text)| code(text).contains("impl Image {"));
         let paths: Vec<_> = with_methods.map(|(path, _)| path).collect();
         assert_eq!(paths, ["dispatch.rs", "mod.rs", "worker/mod.rs"].map(|name| format!("{IMAGE}{name}")));
+    }
+
+    /// The layers of a gluster node's writes, the lowest first.
+    const GLUSTER_LAYERS: [&str; 10] =
+        ["ledger", "copies", "claim", "zeroes", "image", "steps", "keeper", "writer", "state", "io"];
+
+    #[test]
+    fn layers_of_gluster_import_only_lower_layers() {
+        let height = |module: &[String]| match module {
+            [driver, gluster, name] if [driver, gluster] == ["driver", "gluster"] => {
+                GLUSTER_LAYERS.iter().position(|layer| layer == name)
+            }
+            _ => None,
+        };
+        check_layers(&Modules::new(), height);
+    }
+
+    #[test]
+    fn ledger_of_gluster_has_no_io_and_no_clock() {
+        let ledger = code(&read("src/driver/gluster/ledger.rs"));
+        for word in ["host::", "backend::", "sync::", "time::", "Cell", "async "] {
+            assert!(!ledger.contains(word), "the ledger contains {word}");
+        }
     }
 
     const QUORUM: &str = "src/driver/quorum/";

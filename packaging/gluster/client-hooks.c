@@ -1,22 +1,26 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Asks the bricks for two things that libgfapi has no argument for, and reports new graphs. make-hooks builds
+/* Asks the bricks for things that libgfapi has no argument for, and reports new graphs. make-hooks builds
  * this file, and only the driver's process loads it. It applies to volumes of any type. */
 
 #include <dlfcn.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include <glusterfs/xlator.h>
 
-/* In disperse-hooks.c. */
-void qbr_hook_dispersed_sets(void);
+/* No brick has this attribute. Its value is "1" if another client has the file open, and otherwise "0". */
+#define OTHER_CLIENTS "user.qbr.other-clients"
+
+/* In shard-hooks.c. */
+void qbr_hook_shards(void);
 
 /* The calls of Gluster's translator protocol/client, which sends requests to one brick. */
-static fop_writev_t send_write;
+static fop_fgetxattr_t send_fgetxattr;
+static fop_seek_t send_seek;
 static fop_zerofill_t send_zerofill;
 static int32_t (*init_client)(xlator_t *this);
 static event_notify_fn_t notify_client;
-static void (*report_other_client)(uint64_t inode_number);
 static void (*report_new_graph)(uint64_t fs);
 
 /* A copy of `xdata` with one more key; the replicas of a request share `xdata`. */
@@ -45,61 +49,107 @@ static int32_t zerofill(call_frame_t *frame, xlator_t *this, fd_t *fd, off_t off
     return 0;
 }
 
-/* A write in flight, with the callback and the cookie of its frame. */
-struct write {
-    fop_writev_cbk_t callback;
-    void *cookie;
-    inode_t *inode;
-    gf_boolean_t has_own_key;
-};
-
-static int32_t written(call_frame_t *parent, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
-                       struct iatt *before, struct iatt *after, dict_t *xdata)
+static int32_t counted(call_frame_t *frame, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
+                       struct iatt *stat, dict_t *xdata)
 {
-    struct write write = *(struct write *)cookie;
-    uint32_t descriptors;
+    inode_t *inode = cookie;
+    dict_t *answer = op_ret < 0 ? NULL : dict_new();
+    uint32_t all, own = __atomic_load_n(&inode->active_fd_count, __ATOMIC_RELAXED);
 
-    free(cookie);
-    if (xdata && dict_get_uint32(xdata, GLUSTERFS_ACTIVE_FD_COUNT, &descriptors) == 0) {
-        if (descriptors > __atomic_load_n(&write.inode->active_fd_count, __ATOMIC_RELAXED)) {
-            report_other_client(gfid_to_ino(write.inode->gfid));
-        }
-        /* A dispersed volume takes a brick for failed whose answer differs from the others. */
-        if (write.has_own_key) {
-            dict_del(xdata, GLUSTERFS_ACTIVE_FD_COUNT);
-        }
+    inode_unref(inode);
+    if (op_ret >= 0 && (!answer || !xdata || dict_get_uint32(xdata, GLUSTERFS_ACTIVE_FD_COUNT, &all) ||
+                        dict_set_static_bin(answer, OTHER_CLIENTS, all > own ? "1" : "0", 1))) {
+        op_ret = -1;
+        op_errno = EIO;
     }
-    inode_unref(write.inode);
-    return write.callback(parent, write.cookie, this, op_ret, op_errno, before, after, xdata);
+    STACK_UNWIND_STRICT(fgetxattr, frame, op_ret, op_errno, answer, NULL);
+    if (answer) {
+        dict_unref(answer);
+    }
+    return 0;
 }
 
-/* With this key a brick's answer says how often all clients have the file open. */
-static int32_t writev_counting(call_frame_t *frame, xlator_t *this, fd_t *fd, struct iovec *vector,
-                               int32_t count, off_t offset, uint32_t flags, struct iobref *iobref,
-                               dict_t *xdata)
+/* A brick says how often all clients have a file open, but only beside the file's attributes. */
+static int32_t fgetxattr_counting(call_frame_t *frame, xlator_t *this, fd_t *fd, const char *name,
+                                  dict_t *xdata)
 {
-    gf_boolean_t has_own_key = !xdata || !dict_get(xdata, GLUSTERFS_ACTIVE_FD_COUNT);
-    struct write *write;
     dict_t *counting;
 
-    /* Nobody opens a shard. */
-    if (fd_is_anonymous(fd)) {
-        return send_write(frame, this, fd, vector, count, offset, flags, iobref, xdata);
+    if (!name || strcmp(name, OTHER_CLIENTS) != 0) {
+        return send_fgetxattr(frame, this, fd, name, xdata);
     }
-    counting = has_own_key ? with_key(xdata, GLUSTERFS_ACTIVE_FD_COUNT) : dict_ref(xdata);
-    write = malloc(sizeof(*write));
-    if (counting && write) {
-        *write = (struct write){ (fop_writev_cbk_t)frame->ret, frame->cookie, inode_ref(fd->inode),
-                                 has_own_key };
-        frame->ret = (ret_fn_t)written;
-        frame->cookie = write;
-        send_write(frame, this, fd, vector, count, offset, flags, iobref, counting);
-    } else {
-        free(write);
-        STACK_UNWIND_STRICT(writev, frame, -1, ENOMEM, NULL, NULL, NULL);
+    counting = with_key(NULL, GLUSTERFS_ACTIVE_FD_COUNT);
+    if (!counting) {
+        STACK_UNWIND_STRICT(fgetxattr, frame, -1, ENOMEM, NULL, NULL);
+        return 0;
     }
-    if (counting) {
-        dict_unref(counting);
+    STACK_WIND_COOKIE(frame, counted, inode_ref(fd->inode), this, this->fops->fstat, fd, counting);
+    dict_unref(counting);
+    return 0;
+}
+
+/* A search for data on all bricks of a dispersed set. */
+struct search {
+    /* The brick that the set has asked, whose fragment is up to date. */
+    xlator_t *asked;
+    int waiting;
+    /* The first data of any fragment, or -1. */
+    off_t first;
+    int error;
+    pthread_mutex_t lock;
+};
+
+static int32_t searched(call_frame_t *frame, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
+                        off_t offset, dict_t *xdata)
+{
+    struct search *search = frame->local, result;
+
+    pthread_mutex_lock(&search->lock);
+    if (op_ret >= 0 && (search->first < 0 || offset < search->first)) {
+        search->first = offset;
+    }
+    /* The set has its quorum without the bricks that are down, and so enough fragments. */
+    if (op_ret < 0 && op_errno != ENXIO &&
+        (cookie == search->asked || (op_errno != ENOTCONN && op_errno != EBADFD))) {
+        search->error = op_errno;
+    }
+    search->waiting--;
+    result = *search;
+    pthread_mutex_unlock(&search->lock);
+    if (!result.waiting) {
+        frame->local = NULL;
+        free(search);
+        op_errno = result.error ? result.error : result.first < 0 ? ENXIO : 0;
+        STACK_UNWIND_STRICT(seek, frame, op_errno ? -1 : 0, op_errno, op_errno ? 0 : result.first, NULL);
+    }
+    return 0;
+}
+
+/* A dispersed set searches one fragment. But a fragment can be all zero where the file is not, and a brick's
+ * file system may store zeroes as a hole. */
+static int32_t seek_in_all(call_frame_t *frame, xlator_t *this, fd_t *fd, off_t offset, gf_seek_what_t what,
+                           dict_t *xdata)
+{
+    xlator_t *set = frame->parent->this;
+    struct search *search;
+
+    if (what != GF_SEEK_DATA || strcmp(set->type, "cluster/disperse") != 0) {
+        return send_seek(frame, this, fd, offset, what, xdata);
+    }
+    search = malloc(sizeof(*search));
+    if (!search) {
+        STACK_UNWIND_STRICT(seek, frame, -1, ENOMEM, 0, NULL);
+        return 0;
+    }
+    *search = (struct search){ .asked = this, .first = -1, .lock = PTHREAD_MUTEX_INITIALIZER };
+    for (xlator_list_t *brick = set->children; brick; brick = brick->next) {
+        search->waiting++;
+    }
+    frame->local = search;
+    for (xlator_list_t *brick = set->children; brick; brick = brick->next) {
+        xlator_t *client = brick->xlator;
+
+        STACK_WIND_COOKIE(frame, searched, client, client, client->fops->seek, fd, offset, what, xdata);
     }
     return 0;
 }
@@ -131,10 +181,9 @@ static int32_t notify_reporting(xlator_t *this, int32_t event, void *data, ...)
 
 /* Hooks all clients of the process. Returns whether the hooks are in place; then don't call it again.
  *
- * `other_client` is called on Gluster's threads, for each write to a file that another client has open.
  * `new_graph` gets the address of a glfs_t, before a graph other than its first becomes the newest, and again
  * before that graph is connected. */
-int qbr_hook_clients(void (*other_client)(uint64_t inode_number), void (*new_graph)(uint64_t fs))
+int qbr_hook_translators(void (*new_graph)(uint64_t fs))
 {
     /* The handle stays open, so libglusterfs gets the same object. */
     void *client = dlopen(TRANSLATORS "/protocol/client.so", RTLD_NOW);
@@ -143,16 +192,17 @@ int qbr_hook_clients(void (*other_client)(uint64_t inode_number), void (*new_gra
     if (!api) {
         return 0;
     }
-    report_other_client = other_client;
     report_new_graph = new_graph;
     init_client = api->init;
     notify_client = api->notify;
-    send_write = api->fops->writev;
+    send_fgetxattr = api->fops->fgetxattr;
+    send_seek = api->fops->seek;
     send_zerofill = api->fops->zerofill;
     __atomic_store_n(&api->init, init_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->notify, notify_reporting, __ATOMIC_RELEASE);
-    __atomic_store_n(&api->fops->writev, writev_counting, __ATOMIC_RELEASE);
+    __atomic_store_n(&api->fops->fgetxattr, fgetxattr_counting, __ATOMIC_RELEASE);
+    __atomic_store_n(&api->fops->seek, seek_in_all, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->zerofill, zerofill, __ATOMIC_RELEASE);
-    qbr_hook_dispersed_sets();
+    qbr_hook_shards();
     return 1;
 }

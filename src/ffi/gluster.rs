@@ -13,7 +13,9 @@ use crate::abi::{
     QBR_O_NO_FLUSH, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL,
     QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_WANT_ZERO,
 };
-use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
+use crate::driver::gluster::{
+    self, Access, Error as GlusterError, Gluster, Preallocation, Truncate, Writing,
+};
 use crate::errno::Errno;
 use crate::host::Flags;
 use crate::host::options::{CreateOpts, from_create_options, take_from_qdict};
@@ -459,14 +461,60 @@ pub unsafe extern "C" fn qbr_gluster_refresh_limits(bs: *mut BlockDriverState, _
     unsafe { guard::query(c"qbr_gluster_refresh_limits", bs, drop, body) }
 }
 
-/// `.bdrv_set_perm`. Other writers are allowed from here on if @shared has `QBR_PERM_WRITE`. Main loop; does
-/// not block.
+/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE`, claims the image, and fails with -EAGAIN beside another
+/// writer unless both have that bit in @shared. Main loop; blocks on the network, and for two seconds before
+/// a refusal. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn qbr_gluster_set_perm(bs: *mut BlockDriverState, _perm: u64, shared: u64) {
-    let body = |_, state: &Gluster| state.set_shared(shared & QBR_PERM_WRITE != 0);
+pub unsafe extern "C" fn qbr_gluster_check_perm(
+    bs: *mut BlockDriverState,
+    perm: u64,
+    shared: u64,
+    errp: *mut *mut Error,
+) -> c_int {
+    let body = || {
+        let check = |node, state: &Gluster| state.check_perm(writing(node, perm, shared));
+        // QEMU relies on it that permissions can be given up, also after a panic.
+        // SAFETY: the block layer passes a valid node.
+        unsafe { guard::query(c"qbr_gluster_check_perm", bs, |_| Ok(()), check) }.map(|()| 0)
+    };
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::call_errp::<Gluster, GlusterError>(c"qbr_gluster_check_perm", bs, errp, body) }
+}
+
+/// `.bdrv_set_perm`. The node has the permissions @perm from here on. Without a check, its next change claims
+/// the image; without this call, it claims the image as a writer that shares. Main loop; blocks for up to two
+/// seconds while an inactive node gives up its claim.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_gluster_set_perm(bs: *mut BlockDriverState, perm: u64, shared: u64) {
+    let body = |node: Bs, state: &Gluster| state.set_perm(writing(node, perm, shared), node.is_inactive());
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_gluster_set_perm", bs, drop, body) }
+}
+
+/// `.bdrv_abort_perm_update`. The node keeps the permissions that it had before the last check. Main loop;
+/// does not block.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_gluster_abort_perm_update(bs: *mut BlockDriverState) {
+    let body = |_, state: &Gluster| state.abort_perm_update();
+    // SAFETY: the block layer passes a valid node.
+    unsafe { guard::query(c"qbr_gluster_abort_perm_update", bs, drop, body) }
+}
+
+/// The filter of a backup shares less than its guest, and that of a mirror more. Other writers stay or come
+/// during such a job, so only the guest counts.
+fn writing(node: Bs, perm: u64, shared: u64) -> Writing {
+    match (perm & QBR_PERM_WRITE, node.shared_by_users(shared) & QBR_PERM_WRITE) {
+        (0, _) => Writing::None,
+        (_, 0) => Writing::Alone,
+        _ => Writing::Shared,
+    }
 }

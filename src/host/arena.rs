@@ -29,8 +29,8 @@ pub struct Arena {
 #[derive(Debug, Default)]
 struct Block(Arc<Memory>);
 
-/// Bytes of an arena that don't change.
-#[derive(Debug, Clone)]
+/// Bytes of an arena that don't change. The default has no bytes, and belongs to no arena.
+#[derive(Debug, Clone, Default)]
 pub struct Extent {
     block: Arc<Block>,
     at: usize,

@@ -68,7 +68,7 @@ impl<K> Default for Kept<K> {
     }
 }
 
-impl<K: Copy + Send> Kept<K> {
+impl<K: Clone + Send> Kept<K> {
     /// Takes the room for a change of `range`, and copies its data from that byte of the guest's memory on.
     /// `None` if the memory is full.
     ///
@@ -143,6 +143,36 @@ impl<K: Copy + Send> Kept<K> {
         state.forgotten = state.forgotten.saturating_add(count);
     }
 
+    /// Forgets the oldest writes, up to the first one that is not `covered`.
+    pub fn forget(&self, covered: impl Fn(&K) -> bool) {
+        let state = self.state.lock();
+        let count = state.writes.partition_point(|write| covered(&write.kind));
+        let covered = state.forgotten.saturating_add(count);
+        drop(state);
+        self.end_flush(covered);
+    }
+
+    /// Frees the data of the writes that are `selected`. Each gets its `summary` as its kind, which is made
+    /// while other writes go on.
+    pub fn condense(&self, selected: impl Fn(&K) -> bool, summary: impl Fn(&KeptWrite<K>) -> K) {
+        let state = self.state.lock();
+        let numbered = (state.forgotten..).zip(&state.writes).filter(|(_, write)| selected(&write.kind));
+        let writes: Vec<_> = numbered.map(|(number, write)| (number, write.clone())).collect();
+        drop(state);
+        let kinds: Vec<_> = writes.into_iter().map(|(number, write)| (number, summary(&write))).collect();
+        let (mut state, no_data) = (self.state.lock(), Extent::default());
+        for (number, kind) in kinds {
+            if let Some(write) = number.checked_sub(state.forgotten).and_then(|at| state.writes.get_mut(at)) {
+                (write.data, write.kind) = (no_data.clone(), kind);
+            }
+        }
+    }
+
+    /// Whether a write or a resize is in flight, or [excluded](Kept::exclude_changes).
+    pub fn is_changing(&self) -> bool {
+        self.changes.try_write().is_none()
+    }
+
     /// Forgets what was written beyond the offset `end`.
     pub fn truncate(&self, end: i64) {
         for KeptWrite { range, .. } in &mut self.state.lock().writes {
@@ -195,12 +225,16 @@ impl<K: Copy + Send> Kept<K> {
     }
 }
 
-impl<K: Copy> KeptWrite<K> {
+impl<K: Clone> KeptWrite<K> {
     /// The part between the offsets `start` and `end`, if there is one.
     fn part(&self, start: i64, end: i64) -> Option<Self> {
         let range = ByteRange::between(start.max(self.range.offset()), end.min(self.range.end()));
         let skipped = ByteRange::between(self.range.offset(), range.offset());
-        (!range.is_empty()).then(|| Self { range, data: self.data.after(skipped.len()), kind: self.kind })
+        (!range.is_empty()).then(|| Self {
+            range,
+            data: self.data.after(skipped.len()),
+            kind: self.kind.clone(),
+        })
     }
 }
 
@@ -225,6 +259,17 @@ mod tests {
         }
         flushes.into_iter().rev().for_each(|covered| kept.end_flush(covered));
         assert_eq!(kept.ranges::<Vec<_>>(), [ByteRange::between(2, 3)]);
+    }
+
+    #[test]
+    fn condensed_write_keeps_its_range_and_frees_its_memory() {
+        let kept = Kept::default();
+        (0..3).for_each(|number| add(&kept, ByteRange::new(number, 1).unwrap(), number.try_into().unwrap()));
+        kept.forget(|kind| *kind == 0);
+        kept.condense(|_| true, |write| write.kind.saturating_add(10));
+        kept.trim();
+        let found: Vec<_> = kept.newest().iter().map(|write| (write.range.offset(), write.kind)).collect();
+        assert_eq!((found, kept.has_memory()), (vec![(1, 11), (2, 12)], false));
     }
 
     proptest! {

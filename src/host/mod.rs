@@ -59,6 +59,6 @@ pub use range_lock::{RangeGuard, RangeLock};
 pub use request::{Request, block_on, block_on_measured};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};
 pub use shared_answer::SharedAnswer;
-pub use thread::{run_at_idle_priority, run_parallel, spawn as spawn_thread};
+pub use thread::{run_at_idle_priority, run_both, run_parallel, spawn as spawn_thread};
 pub use timer::{Alarm, Ticker};
 pub use token::{Completion, Promise, Signal, Token};

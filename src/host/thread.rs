@@ -4,6 +4,7 @@
 //! Starts the drivers' own threads, with all signals blocked.
 
 use std::mem::MaybeUninit;
+use std::panic::resume_unwind;
 use std::ptr;
 use std::thread::Builder;
 
@@ -30,6 +31,16 @@ pub fn run_parallel(name: &str, count: usize, work: impl Fn() + Sync) {
         }
         work();
     });
+}
+
+/// Runs two calls in parallel, or one after the other if the system can't create a thread.
+pub fn run_both<A, B: Send>(name: &str, first: impl FnOnce() -> A, second: impl Fn() -> B + Sync) -> (A, B) {
+    std::thread::scope(|scope| {
+        let thread = without_signals(|| named(name).spawn_scoped(scope, &second));
+        let first = first();
+        let joined = thread.map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        (first, joined.unwrap_or_else(|_| second()))
+    })
 }
 
 /// Runs `work` on a new thread, and waits for it. `None` if the thread can't be created, or has panicked. An

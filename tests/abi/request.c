@@ -119,6 +119,18 @@ void node_open_ok(BlockDriverState *bs, const char *options, int flags)
     CHECK(!error);
 }
 
+int node_writes(BlockDriverState *bs, bool is_shared)
+{
+    uint64_t shared = is_shared ? QBR_PERM_WRITE : 0;
+    int ret = qbr_gluster_check_perm(bs, QBR_PERM_WRITE, shared, NULL);
+
+    if (!ret) {
+        qbr_gluster_set_perm(bs, QBR_PERM_WRITE, shared);
+        clock_pass(0);
+    }
+    return ret;
+}
+
 void node_with_image(BlockDriverState *bs, int64_t length)
 {
     fake_image(IMAGE, length);

@@ -71,6 +71,8 @@ void wait_allocated(BlockDriverState *bs, int64_t expected);
 int node_open(BlockDriverState *bs, const char *options, int flags, Error **errp);
 /* Opens it, and can't fail. */
 void node_open_ok(BlockDriverState *bs, const char *options, int flags);
+/* Asks for the permission to write as QEMU does, and lets the driver settle its claim. 0 or -errno. */
+int node_writes(BlockDriverState *bs, bool is_shared);
 /* Makes an image of @length bytes, filled, and opens it for reading and writing. */
 void node_with_image(BlockDriverState *bs, int64_t length);
 

@@ -194,14 +194,25 @@ impl Connection {
         self.volume().map(Volume::mark_changed)
     }
 
-    /// The client's connections to its bricks.
-    pub(super) async fn sessions(&self, request: &Request) -> Result<Arc<Sessions>, Errno> {
+    /// The client's connections to its bricks. They hold for the calls that have ended.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    #[inline]
+    pub async fn sessions(&self, request: &Request) -> Result<Arc<Sessions>, Errno> {
         if let Some(sessions) = self.volume.get().and_then(Volume::try_sessions) {
             return Ok(sessions);
         }
         let connection = self.share();
-        spawn_blocking(request, move || connection.volume.get().map(Volume::sessions).ok_or(Errno::EIO))
-            .await?
+        spawn_blocking(request, move || connection.wait_for_sessions()).await?
+    }
+
+    /// As [`Connection::sessions`], but blocks while the volume changes.
+    ///
+    /// # Errors
+    /// None for a connection that is in use.
+    pub fn wait_for_sessions(&self) -> Result<Arc<Sessions>, Errno> {
+        self.volume.get().map(Volume::sessions).ok_or(Errno::EIO)
     }
 
     /// The client.

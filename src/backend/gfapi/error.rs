@@ -39,6 +39,12 @@ impl Error {
     }
 }
 
+/// Whether a call's bricks are unreachable, or have reconnected without the file being open there again.
+#[must_use]
+pub fn is_disconnected(errno: Errno) -> bool {
+    [libc::ENOTCONN, libc::EBADFD].contains(&errno.code())
+}
+
 impl ToErrno for Error {
     fn errno(&self) -> Errno {
         self.errno

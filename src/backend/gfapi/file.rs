@@ -10,7 +10,7 @@ use std::ffi::{CStr, c_int};
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use libc::off_t;
 use once_cell::sync::OnceCell;
@@ -18,26 +18,26 @@ use once_cell::sync::OnceCell;
 use super::calls::Call;
 use super::connection::Connection;
 use super::descriptor::{close, close_unrecorded, fstat, open_again};
-use super::durability::{Change, Doubt, Standing};
-use super::error::Error;
+use super::error::{Error, is_disconnected};
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
+use super::locks::{self, Holder, Lock};
 use super::missed::{self, Missed};
-use super::own_times::LastWriter;
+use super::owner::Owner;
 use super::position::Position;
 use super::seekers::Seekers;
-use super::spares::Spare;
-use super::state::{DISCONNECTED, State, Unblock};
+use super::state::{State, SyncFailures, Unblock};
 use super::transfer::{Operation, Transfer, Vector};
 use super::translator;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{Mutex, ReadGuard, Request, RwLock, WriteGuard, spawn_blocking};
+use crate::host::{Mutex, ReadGuard, Request, WriteGuard, spawn_blocking};
 use crate::invariant::OrBroken;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
-    glfs_fallocate, glfs_fd, glfs_ftruncate, glfs_lseek, glfs_pread, glfs_pwritev, glfs_zerofill,
+    glfs_discard, glfs_fallocate, glfs_fd, glfs_fgetxattr, glfs_flistxattr, glfs_fsetxattr, glfs_ftruncate,
+    glfs_lseek, glfs_pread, glfs_pwritev, glfs_zerofill,
 };
 
 /// The name of the seek call in errors.
@@ -64,16 +64,24 @@ pub enum Source<'a> {
     Copy(&'a [u8]),
 }
 
+/// The descriptors for a file's requests.
+#[derive(Debug)]
+struct Descriptors {
+    current: NonNull<glfs_fd>,
+    /// The earlier values of `current`, which calls in flight may still use.
+    retired: Vec<NonNull<glfs_fd>>,
+}
+
 /// An open file.
 ///
 /// # Invariants
-/// `fd` and `retired` are valid until `close` or drop. Operations in flight hold their own
-/// reference to `fd` inside the library.
+/// The descriptors are valid until `close` or drop. Operations in flight hold their own reference to their
+/// descriptor inside the library.
 #[derive(Debug)]
 pub struct File {
-    fd: Mutex<NonNull<glfs_fd>>,
-    /// The earlier values of `fd`, which calls in flight may still use.
-    retired: Mutex<Vec<NonNull<glfs_fd>>>,
+    descriptors: Mutex<Descriptors>,
+    /// The owner of the file's byte locks.
+    owner: Owner,
     seekers: Seekers,
     /// The flags of `open(2)` for another descriptor.
     flags: i32,
@@ -85,15 +93,12 @@ pub struct File {
     allocated: Mutex<Option<(i64, Moment)>>,
     /// The last hole that was confirmed.
     last_hole: Mutex<Option<LastHole>>,
-    /// Held during the fsync of [`File::commit`], so that the changes which complete meanwhile share the next
-    /// one.
-    committing: RwLock<()>,
-    /// See [`File::look_for_outages`].
-    looks_for_outages: AtomicBool,
+    /// Whether [`File::close`] waits for the result.
+    is_awaited: AtomicBool,
     missed: Missed,
     state: Arc<State>,
     /// The result of closing the file. `Drop` sets it, and [`File::close`] waits for it.
-    closed: Arc<OnceCell<Result<(), Error>>>,
+    closed: Arc<OnceCell<SyncFailures>>,
     /// Dropped after the file is closed, because `Drop` runs before the fields go.
     connection: Connection,
 }
@@ -129,7 +134,7 @@ impl File {
         let volume = self.connection.volume()?;
         let version = || volume.versions.lock().get(&self.state.path).copied();
         let Some(seen) = version() else { return Ok(()) };
-        self.stat()?;
+        self.length()?;
         if version() != Some(seen) {
             return Err(Error { op: "glfs_open", errno: Errno::from_code(libc::ESTALE) });
         }
@@ -157,20 +162,22 @@ impl File {
     /// Wraps a new descriptor of `connection`'s.
     fn new(fd: NonNull<glfs_fd>, connection: &Connection, path: &CStr, flags: i32) -> Self {
         let state = Arc::new(State::new(connection.name(), path));
-        // INVARIANT: the caller has just opened `fd`.
+        let owner = Owner::new();
+        // SAFETY: the caller has just opened `fd`.
+        unsafe { owner.assign(fd) };
+        // INVARIANT: as above.
         Self {
-            fd: Mutex::new(fd),
-            retired: Mutex::default(),
+            descriptors: Mutex::new(Descriptors { current: fd, retired: Vec::new() }),
+            owner,
             seekers: Seekers::default(),
             flags: flags & (libc::O_ACCMODE | libc::O_DIRECT),
             position: Position::new(),
             known_length: AtomicI64::new(0),
             allocated: Mutex::new(None),
             last_hole: Mutex::new(None),
-            committing: RwLock::new(()),
-            looks_for_outages: AtomicBool::new(false),
+            is_awaited: AtomicBool::new(false),
             // SAFETY: `fd` is valid as long as this file (type invariant).
-            missed: unsafe { Missed::new(fd, Arc::clone(&state)) },
+            missed: unsafe { Missed::new(fd) },
             state,
             closed: Arc::default(),
             connection: connection.share(),
@@ -178,17 +185,19 @@ impl File {
     }
 
     fn fd(&self) -> NonNull<glfs_fd> {
-        *self.fd.lock()
+        self.descriptors.lock().current
     }
 
     /// Replaces the descriptor, if the file can be opened again. Once the client of a dispersed volume has
-    /// failed to record a write, it fails each fsync of an older descriptor with `EBADF`.
-    async fn renew(&self, request: &Request) {
-        if let Some(Spare { fd, .. }) = self.open_spare(request, 0).await {
-            // INVARIANT: the descriptor is new, and the old one stays open.
-            let old = std::mem::replace(&mut *self.fd.lock(), fd);
-            self.retired.lock().push(old);
-        }
+    /// failed to record a write, it fails each call on an older descriptor with `EBADF`. Blocks.
+    fn renew(&self) {
+        let Some(fd) = open_again(&self.connection, &self.state, self.flags) else { return };
+        // SAFETY: the descriptor is new.
+        unsafe { self.owner.assign(fd) };
+        let mut descriptors = self.descriptors.lock();
+        // INVARIANT: the descriptor is new, and the old one stays open.
+        let old = std::mem::replace(&mut descriptors.current, fd);
+        descriptors.retired.push(old);
     }
 
     /// Puts the file into an `Arc`, and adds it to the list of open files.
@@ -205,148 +214,106 @@ impl File {
         &self.connection
     }
 
-    /// Whether a change was acknowledged that is not durable yet.
-    #[must_use]
-    pub fn is_at_risk(&self) -> bool {
-        self.state.durability.is_at_risk()
-    }
-
-    /// Takes over the unsynced changes of `old`, the file of the same image before a reopen. Closing `old`
-    /// does not make them durable.
-    pub fn inherit(&self, old: &Self) {
-        if old.is_at_risk() {
-            self.state.durability.inherit();
-        }
-    }
-
-    /// Begins a request that changes the file, before its first call; `None` if the file is in doubt.
-    #[must_use]
-    pub fn begin_change(&self) -> Option<Change> {
-        self.state.durability.begin()
-    }
-
-    /// Ends a change whose calls have succeeded. The change is at risk until the next fsync.
-    ///
-    /// # Errors
-    /// The error of an fsync, a close or a connection that has failed since the change began: the client may
-    /// have dropped the change.
-    pub fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
-        self.state.durability.acknowledge(change)
-    }
-
-    /// Ends a change whose calls have succeeded, and makes it durable. The change is never at risk. Returns
-    /// false if the file is in doubt: the change may be gone.
-    ///
-    /// # Errors
-    /// As for [`File::acknowledge`] and [`File::fsync`].
-    pub async fn commit(&self, request: &Request, change: &Change) -> Result<bool, Errno> {
-        let durability = &self.state.durability;
-        let sequence = durability.complete();
-        let _guard = self.committing.write(request).await?;
-        // Changes that queue up during an outage don't each wait for an fsync of their own.
-        durability.check(change)?;
-        let is_durable = durability.is_synced(sequence) || self.fsync(request).await?;
-        durability.check(change).map(|()| is_durable)
-    }
-
-    /// From here on an outage counts as a failed fsync, and a switch of the graph puts the file in doubt.
-    pub fn look_for_outages(&self) {
-        self.looks_for_outages.store(true, Ordering::Relaxed);
-    }
-
-    /// Looks for outages, and returns the standing. It holds for the calls that have ended.
-    ///
-    /// # Errors
-    /// That of [`File::lost`]; `ENOMEM`.
+    /// The failed fsyncs and closes so far. Does not contact a brick.
     #[inline]
-    pub async fn standing(&self, request: &Request) -> Result<Standing, Errno> {
-        if !self.looks_for_outages.load(Ordering::Relaxed) {
-            return Ok(Standing::default());
-        }
-        let standing = self.state.durability.observe(self.connection.sessions(request).await?);
-        self.check_lost().map(|()| standing)
-    }
-
-    /// Ends the doubt of `standing`, unless another one has arisen. The bricks have all changes.
-    pub fn end_doubt(&self, standing: Standing) {
-        self.state.durability.end_doubt(standing);
-    }
-
-    /// Says whether the caller can send the changes again that it acknowledges from now on. That has no
-    /// effect on a volume where [`File::last_change`] misses writes.
-    pub fn set_resendable(&self, is_resendable: bool) {
-        let dates_writes = self.connection.volume().is_ok_and(|volume| volume.graph().dates_writes());
-        self.state.durability.set_resendable(is_resendable && dates_writes);
-    }
-
-    /// Records that the caller can't send the changes again that it has acknowledged so far.
-    pub fn outdate_changes(&self) {
-        self.state.durability.outdate();
-    }
-
-    /// Whether the caller can send all changes again that are at risk. A failure then only puts the file in
-    /// doubt.
     #[must_use]
-    pub fn may_resend(&self) -> bool {
-        self.state.durability.may_resend()
+    pub fn sync_failures(&self) -> SyncFailures {
+        self.state.sync_failures()
     }
 
-    /// Records that no change before `time` matters any more, neither this node's nor another writer's.
-    pub fn settle(&self, time: SystemTime) {
-        self.state.times.lock().settle(time);
+    /// Takes, changes or removes the file's lock of one byte, in the name of `holder`. Blocks on the network.
+    ///
+    /// # Errors
+    /// `EAGAIN` if another owner's lock on any brick conflicts; the byte may then be unlocked. Else the
+    /// server's.
+    pub fn lock(&self, byte: i64, lock: Lock, holder: Holder) -> Result<(), Error> {
+        // SAFETY: the descriptor is valid (type invariant).
+        unsafe { locks::set(self.connection.volume()?, self.fd(), byte, lock, holder) }
     }
 
-    /// Records that the bricks have answered a call that began at `time`, with no outage before it.
-    pub fn record_answer(&self, time: SystemTime) {
-        self.state.times.lock().answer(time);
+    /// The holder of another owner's lock of one byte. Of replicas, only the last one that is connected
+    /// counts. Blocks on the network.
+    ///
+    /// # Errors
+    /// The server's; `EIO` if the bricks of a dispersed set disagree, and the byte may then be unlocked.
+    pub fn holder(&self, byte: i64) -> Result<Option<Holder>, Error> {
+        // SAFETY: the descriptor is valid (type invariant).
+        unsafe { locks::get(self.connection.volume()?, self.fd(), byte) }
     }
 
-    /// Whether the bricks have answered within the last `duration`.
-    #[must_use]
-    pub fn has_answer(&self, duration: Duration) -> bool {
-        self.state.times.lock().has_answer(SystemTime::now(), duration)
-    }
-
-    /// When the file or its attributes were last changed, by the writer's clock; `None` if the volume doesn't
-    /// record that. Waits for the writes that the client holds back. Blocks on the network.
+    /// Makes the client forget the file's locks, which stay on the bricks (see `locks.rs`). No other call for
+    /// locks may be in flight. Blocks on the network.
     ///
     /// # Errors
     /// The server's.
-    pub fn last_change(&self) -> Result<Option<SystemTime>, Error> {
-        let stat = self.attributes()?;
-        let (seconds, nanos) = (stat.st_mtime, stat.st_mtime_nsec).max((stat.st_ctime, stat.st_ctime_nsec));
-        let time = || {
-            SystemTime::UNIX_EPOCH
-                .checked_add(Duration::new(seconds.try_into().ok()?, nanos.try_into().ok()?))
-        };
-        let dates_writes = self.connection.volume()?.graph().dates_writes();
-        Ok(time().filter(|_| dates_writes))
+    pub fn hide_locks(&self) -> Result<(), Error> {
+        // SAFETY: the descriptor is valid (type invariant).
+        unsafe { locks::hide(self.connection.volume()?, self.fd(), self.owner) }
     }
 
-    /// Judges a result of [`File::last_change`].
-    #[must_use]
-    pub fn last_writer(&self, changed: Option<SystemTime>) -> LastWriter {
-        if self.state.has_other_writer() {
-            return LastWriter::Other;
+    /// The value of an extended attribute, of up to 256 bytes; `None` if the file has no such attribute.
+    /// Blocks on the network.
+    ///
+    /// # Errors
+    /// The server's.
+    pub fn attribute(&self, name: &CStr) -> Result<Option<Vec<u8>>, Error> {
+        let (volume, mut value) = (self.connection.volume()?, [0_u8; 256]);
+        let (start, bytes) = (value.as_mut_ptr().cast(), value.len());
+        // SAFETY: the descriptor is valid (type invariant), and the buffer has room for `bytes` bytes.
+        let get = || unsafe { glfs_fgetxattr(self.fd().as_ptr(), name.as_ptr(), start, bytes) };
+        let mut length = volume.call("glfs_fgetxattr", get);
+        if length.as_ref().is_err_and(|error| error.errno.code() == libc::EBADF) {
+            self.renew();
+            length = volume.call("glfs_fgetxattr", get);
         }
-        changed.map_or(LastWriter::Unknown, |at| self.state.times.lock().judge(at, SystemTime::now()))
+        match length {
+            Ok(length) => Ok(value.get(..usize::try_from(length).unwrap_or(0)).map(<[u8]>::to_vec)),
+            Err(error) if [libc::ENODATA, libc::ENOTSUP].contains(&error.errno.code()) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// As [`File::attribute`], for one that may well be missing: the client would log that as an error.
+    ///
+    /// # Errors
+    /// The server's.
+    pub fn optional_attribute(&self, name: &CStr) -> Result<Option<Vec<u8>>, Error> {
+        let mut names = [0_u8; 4096];
+        let (start, bytes) = (names.as_mut_ptr().cast(), names.len());
+        // SAFETY: the descriptor is valid (type invariant), and the buffer has room for `bytes` bytes.
+        let listed = self.call("glfs_flistxattr", |fd| unsafe { glfs_flistxattr(fd, start, bytes) });
+        if listed.is_ok() && !names.split(|byte| *byte == 0).any(|listed| listed == name.to_bytes()) {
+            return Ok(None);
+        }
+        self.attribute(name)
+    }
+
+    /// Sets an extended attribute. Blocks on the network.
+    ///
+    /// # Errors
+    /// The server's.
+    pub fn set_attribute(&self, name: &CStr, value: &[u8]) -> Result<(), Error> {
+        // It changes the file's version.
+        self.state.count_change();
+        // SAFETY: `fd` is valid (type invariant), and the library copies the name and the value.
+        self.call("glfs_fsetxattr", |fd| unsafe {
+            glfs_fsetxattr(fd, name.as_ptr(), value.as_ptr().cast(), value.len(), 0)
+        })
+    }
+
+    /// Whether another client has the file open; `None` without our hooks. Blocks on the network.
+    ///
+    /// # Errors
+    /// The server's.
+    pub fn has_other_clients(&self) -> Result<Option<bool>, Error> {
+        // No brick has this attribute: `client-hooks.c` answers in their place.
+        Ok(self.attribute(c"user.qbr.other-clients")?.map(|answer| answer.starts_with(b"1")))
     }
 
     /// The bytes in a shard, if the volume has shards.
     #[must_use]
     pub fn shard_size(&self) -> Option<i64> {
         self.connection.volume().ok()?.graph().shard_size()
-    }
-
-    /// The error because of which acknowledged writes may be lost, if any.
-    #[must_use]
-    pub fn lost(&self) -> Option<Errno> {
-        self.state.durability.lost()
-    }
-
-    /// Records that acknowledged writes may be lost.
-    pub fn lose(&self, errno: Errno) {
-        self.state.durability.lose(errno);
     }
 
     /// Takes the lock that [`File::zero`] and [`File::truncate`] need on a file with concurrent requests.
@@ -401,7 +368,7 @@ impl File {
         // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the
         // client forget which bricks are good, and a concurrent write is lost. The C driver searches there
         // when it opens an image. Test: `block_status_behind_the_end_is_zero_and_searches_nothing`.
-        if offset >= self.known_length() && offset >= self.stat()? {
+        if offset >= self.known_length() && offset >= self.length()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
         Ok(())
@@ -421,7 +388,7 @@ impl File {
         // the client has acknowledged but still holds back, and the C driver reports them as a hole.
         // Test: `block_status_of_a_write_that_is_held_back_is_data`.
         if held_back.is_some_and(|at| is_hole(&first) || first.as_ref().is_ok_and(|data| at < *data)) {
-            self.stat()?;
+            self.length()?;
             first = self.search(offset, Target::Data);
         }
         let last_hole = || self.last_hole.lock();
@@ -447,7 +414,7 @@ impl File {
     fn search_again(&self, offset: i64) -> Result<i64, Error> {
         if self.search(offset, Target::Hole).is_err() {
             // The fstat reveals the move to the client.
-            self.stat()?;
+            self.length()?;
             let stale = |_| Error { op: LSEEK, errno: Errno::from_code(libc::ESTALE) };
             self.search(offset, Target::Hole).map_err(stale)?;
         }
@@ -463,6 +430,11 @@ impl File {
             Target::Hole => libc::SEEK_HOLE,
         };
         let volume = self.connection.volume()?;
+        // DIVERGES: all fragments are searched, which needs our hooks. The C driver takes a hole of one
+        // fragment for a hole of the file. Test: `hole_of_one_fragment_is_data`.
+        if !translator::has_hooks() && volume.graph().is_dispersed() {
+            return Err(Error { op: LSEEK, errno: Errno::ENOTSUP });
+        }
         // SAFETY: `Seekers::with` lends a valid descriptor.
         let seek = |fd: NonNull<_>| volume.call(LSEEK, || unsafe { glfs_lseek(fd.as_ptr(), offset, whence) });
         // SAFETY: `fd` is valid (type invariant).
@@ -494,7 +466,7 @@ impl File {
     fn refresh(self: &Arc<Self>) {
         if self.recent_length().is_none() {
             // After an error the old values stay, and the next call tries again.
-            let stat = |file: &Self| drop(file.stat());
+            let stat = |file: &Self| drop(file.length());
             let done = spawn_helper(&self.state, &Arc::downgrade(self), |state| &state.is_refreshed, stat);
             done.recv_timeout(REFRESH_TIMEOUT).unwrap_or_default();
         }
@@ -508,21 +480,12 @@ impl File {
         began.is_recent(self.now()).then(|| self.known_length())
     }
 
-    /// The length in bytes, for an open, an activation or a resize. Also refreshes [`File::allocated`].
+    /// The length in bytes. Waits for the writes that the client holds back, and replaces the length that the
+    /// client has cached for a file with shards. Also refreshes [`File::allocated`].
     ///
     /// # Errors
     /// The server's.
     pub fn length(&self) -> Result<i64, Error> {
-        self.state.noticed(self.stat())
-    }
-
-    /// As [`File::length`], for queries and for the watchdog. Their failures reach no guest, and leave the
-    /// file as it was.
-    fn stat(&self) -> Result<i64, Error> {
-        self.attributes().map(|stat| stat.st_size)
-    }
-
-    fn attributes(&self) -> Result<libc::stat, Error> {
         /// The unit of `st_blocks`, in bytes.
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
@@ -536,7 +499,7 @@ impl File {
         self.connection.volume()?.versions.lock().insert(self.state.path.clone(), version);
         let allocated = stat.st_blocks.saturating_mul(BLOCK);
         *self.allocated.lock() = Some((allocated, began));
-        Ok(stat)
+        Ok(stat.st_size)
     }
 
     /// Forgets what is known of the file's content, as another client may have written to it. Blocks on the
@@ -551,7 +514,7 @@ impl File {
         *self.last_hole.lock() = None;
         let _call = begin_call(&self.state);
         match self.connection.volume()?.look_up(&self.state.path) {
-            Err(error) if !DISCONNECTED.contains(&error.errno.code()) => Ok(()),
+            Err(error) if !is_disconnected(error.errno) => Ok(()),
             result => result,
         }
     }
@@ -597,7 +560,6 @@ impl File {
         let _call = self.begin_changing_call();
         self.known_length.fetch_min(length, Ordering::Relaxed);
         self.missed.truncate(length);
-        self.state.date_change();
         // SAFETY: `fd` is valid (type invariant); the attributes are not wanted.
         self.call("glfs_ftruncate", |fd| unsafe {
             glfs_ftruncate(fd, length, ptr::null_mut(), ptr::null_mut())
@@ -610,9 +572,18 @@ impl File {
     /// The server's; `ENOTSUP` where a brick can't.
     pub fn allocate(&self, range: ByteRange) -> Result<(), Error> {
         let _call = self.begin_changing_call();
-        self.state.date_change();
         // SAFETY: `fd` is valid (type invariant).
         self.call("glfs_fallocate", |fd| unsafe { glfs_fallocate(fd, 0, range.offset(), range.len()) })
+    }
+
+    /// Deallocates a range. Blocks.
+    ///
+    /// # Errors
+    /// The server's; `ENOTSUP` where a brick can't.
+    pub fn punch(&self, range: ByteRange) -> Result<(), Error> {
+        let _call = self.begin_changing_call();
+        // SAFETY: `fd` is valid (type invariant).
+        self.call("glfs_discard", |fd| unsafe { glfs_discard(fd, range.offset(), range.len()) })
     }
 
     /// Writes zeroes to a range. Blocks.
@@ -621,20 +592,18 @@ impl File {
     /// The server's.
     pub fn zero(&self, range: ByteRange) -> Result<(), Error> {
         let _call = self.begin_changing_call();
-        self.state.date_change();
         // SAFETY: `fd` is valid (type invariant).
         self.call("glfs_zerofill", |fd| unsafe { glfs_zerofill(fd, range.offset(), range.bytes()) })
     }
 
     /// Drops this reference, and blocks until the last reference is gone and the file is closed. Closing
-    /// writes what the client held back.
-    ///
-    /// # Errors
-    /// The error of closing. The file is closed in any case.
-    pub fn close(self: Arc<Self>) -> Result<(), Error> {
+    /// writes what the client held back. The result includes a failure of the close.
+    #[must_use]
+    pub fn close(self: Arc<Self>) -> SyncFailures {
         let closed = Arc::clone(&self.closed);
+        self.is_awaited.store(true, Ordering::Relaxed);
         drop(self);
-        closed.wait().clone()
+        *closed.wait()
     }
 
     /// Reads from `offset` on into `iov`, skipping the first `skip` bytes of `iov`. Returns the number of
@@ -663,8 +632,7 @@ impl File {
         let operation = Operation::Read(Vector { elements: &raw const element, count: 1, offset });
         // SAFETY: this future has the element and borrows the buffer, and `block_on` keeps the future until
         // the operation has ended.
-        let read = unsafe { self.transfer(request, operation) };
-        self.state.noticed(read.await)
+        unsafe { self.transfer(request, operation) }.await
     }
 
     /// Writes `source`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of
@@ -681,7 +649,6 @@ impl File {
     ) -> Result<i64, Errno> {
         let (_call, offset) = (self.begin_changing_call(), range.offset());
         let write = async {
-            self.state.date_change();
             match source {
                 Source::Guest(iov) => self.vectored(request, iov, skip, offset, Operation::Write).await,
                 Source::Copy(bytes) => {
@@ -691,8 +658,7 @@ impl File {
                     let operation =
                         Operation::Write(Vector { elements: &raw const element, count: 1, offset });
                     // SAFETY: as in `pread`; the library only reads the bytes.
-                    let written = unsafe { self.transfer(request, operation) };
-                    self.state.noticed(written.await)
+                    unsafe { self.transfer(request, operation) }.await
                 }
             }
         };
@@ -702,33 +668,15 @@ impl File {
         result
     }
 
-    /// Makes everything durable that was acknowledged. Returns false if the file is in doubt: changes may be
-    /// gone although the call has succeeded.
+    /// Syncs the writes that the client has acknowledged. It drops those that it can't send. So a success
+    /// says nothing about the writes from before a [failure](File::sync_failures) or a change of the
+    /// sessions.
     ///
     /// # Errors
-    /// The server's; `ENOMEM` if memory ran out before libgfapi was called. Once acknowledged changes may be
-    /// lost, always the error of [`File::lost`].
-    pub async fn fsync(&self, request: &Request) -> Result<bool, Errno> {
-        self.sync(request, None).await
-    }
-
-    /// As [`File::fsync`], and ends the doubt of `standing`, unless another one has arisen. The caller has
-    /// sent all changes again that are at risk, and has no change in flight.
-    ///
-    /// # Errors
-    /// As for [`File::fsync`].
-    pub async fn fsync_resent(&self, request: &Request, standing: Standing) -> Result<bool, Errno> {
-        self.sync(request, Some(standing)).await
-    }
-
-    async fn sync(&self, request: &Request, resent: Option<Standing>) -> Result<bool, Errno> {
-        self.check_lost()?;
+    /// The server's; `ENOMEM` if memory ran out before libgfapi was called.
+    pub async fn fsync(self: &Arc<Self>, request: &Request) -> Result<(), Errno> {
         let _call = begin_call(&self.state);
-        let covered = self.state.durability.covered();
-        // This fsync can't count in a doubt, and an allocation would hide the time of the last change.
-        if resent.is_some() || self.state.durability.standing().doubt.is_none() {
-            self.missed.record(request, &self.connection).await?;
-        }
+        self.missed.record(request, &self.connection).await?;
         // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the
         // earlier fsync is syncing, even if they were written since it began. When the second call begins,
         // every fsync in flight began after the changes in `covered`. The C driver calls fsync once, so its
@@ -736,21 +684,14 @@ impl File {
         // Test: `a_flush_that_overlaps_an_earlier_one_syncs_again_after_it`.
         let overlaps = self.state.is_sync_in_flight();
         let mut synced = self.sync_once(request).await;
-        if overlaps && synced.is_ok() && self.lost().is_none() {
+        if overlaps && synced.is_ok() {
             synced = self.sync_once(request).await;
         }
-        self.check_lost()?;
         if synced == Err(Errno::from_code(libc::EBADF)) {
-            self.renew(request).await;
+            let file = Arc::clone(self);
+            spawn_blocking(request, move || file.renew()).await?;
         }
-        synced?;
-        self.standing(request).await?;
-        Ok(self.state.durability.mark_synced(covered, resent))
-    }
-
-    /// Fails if acknowledged changes may be lost.
-    fn check_lost(&self) -> Result<(), Errno> {
-        self.lost().map_or(Ok(()), Err)
+        synced
     }
 
     /// Calls fsync once, and then waits for the other sync calls of the same image that are in flight.
@@ -772,76 +713,30 @@ impl File {
     pub async fn discard(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
         // SAFETY: the operation has no memory.
-        let discarded = unsafe { self.transfer(request, Operation::Discard(range)) };
-        self.state.noticed(discarded.await).map(drop)
+        unsafe { self.transfer(request, Operation::Discard(range)) }.await.map(drop)
     }
 
     /// Writes zeroes to a range.
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
-    // DIVERGES: the bricks perform one zerofill at a time, or each has a descriptor of its own. With the C
-    // driver, zeroes land on top of data on some file systems.
-    // Test: `concurrent_zeroes_leave_the_right_bytes_on_tmpfs`.
+    // DIVERGES: the bricks perform one zerofill at a time. With the C driver, zeroes land on top of data on
+    // some file systems. Test: `concurrent_zeroes_leave_the_right_bytes_on_tmpfs`.
     pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        if Self::zerofills_share_descriptor() {
-            let _position = self.position.share_with_zerofills(request).await?;
-            return self.zerofill_on(request, None, range).await;
-        }
-        let mut position = self.position.try_lock();
-        let spare = if position.is_none() { self.spare(request).await? } else { None };
-        if position.is_none() && spare.is_none() {
-            position = Some(self.lock_position(request).await?);
-        }
-        let zeroed = self.zerofill_on(request, spare.as_ref(), range).await;
-        drop(position);
-        if spare.is_some() {
-            self.state.spares.put(spare);
-        }
-        zeroed
+        let _position = if Self::has_concurrent_zerofills() {
+            (Some(self.position.share_with_zerofills(request).await?), None)
+        } else {
+            (None, Some(self.lock_position(request).await?))
+        };
+        // SAFETY: the operation has no memory.
+        unsafe { self.transfer(request, Operation::Zero(range)) }.await.map(drop)
     }
 
-    /// Whether a concurrent zerofill needs no open of its own.
+    /// Whether several zerofills can be in flight.
     #[must_use]
-    pub fn zerofills_share_descriptor() -> bool {
+    pub fn has_concurrent_zerofills() -> bool {
         translator::has_hooks()
-    }
-
-    /// Sends a zerofill on `spare`, or else on the file's descriptor.
-    async fn zerofill_on(
-        &self,
-        request: &Request,
-        spare: Option<&Spare>,
-        range: ByteRange,
-    ) -> Result<(), Errno> {
-        self.state.date_change();
-        let fd = spare.map_or_else(|| self.fd(), |spare| spare.fd);
-        // SAFETY: both descriptors are valid (type invariant; only idle spares are closed), and the operation
-        // has no memory.
-        let transfer = unsafe { Transfer::new(fd, Operation::Zero(range)) };
-        self.state.noticed(transfer.run(request, &self.connection, &self.state).await).map(drop)
-    }
-
-    /// Takes or opens a spare descriptor; `None` if there are too many, or the path no longer leads to the
-    /// file.
-    async fn spare(&self, request: &Request) -> Result<Option<Spare>, Errno> {
-        let (spares, sessions) = (&self.state.spares, self.connection.sessions(request).await?.number);
-        let idle = spares.take(sessions);
-        if idle.is_some() || !spares.reserve() {
-            return Ok(idle);
-        }
-        let spare = self.open_spare(request, sessions).await;
-        if spare.is_none() {
-            spares.put(None);
-        }
-        Ok(spare)
-    }
-
-    async fn open_spare(&self, request: &Request, sessions: u64) -> Option<Spare> {
-        let (connection, state, flags) = (self.connection.share(), Arc::clone(&self.state), self.flags);
-        let open = move || open_again(&connection, &state, flags).map(|fd| Spare { fd, sessions });
-        spawn_blocking(request, open).await.unwrap_or(None)
     }
 
     /// Runs a request's synchronous call with the file's descriptor.
@@ -850,7 +745,7 @@ impl File {
         op: &'static str,
         call: impl FnOnce(*mut glfs_fd) -> T,
     ) -> Result<(), Error> {
-        self.state.noticed(self.connection.volume()?.call(op, || call(self.fd().as_ptr()))).map(drop)
+        self.connection.volume()?.call(op, || call(self.fd().as_ptr())).map(drop)
     }
 
     /// Transfers `iov` without its first `skip` bytes, from `offset` on.
@@ -868,8 +763,7 @@ impl File {
         let vector = Vector { elements, count: c_int::try_from(count).map_err(|_| Errno::EINVAL)?, offset };
         // SAFETY: this future has the array, and `block_on` keeps the future and the guest's memory until the
         // operation has ended.
-        let transferred = unsafe { self.transfer(request, operation(vector)) };
-        self.state.noticed(transferred.await)
+        unsafe { self.transfer(request, operation(vector)) }.await
     }
 
     /// Runs an operation on the file's descriptor.
@@ -886,45 +780,28 @@ impl Unblock for File {
     fn retry_writes(&self) {
         // Any call makes the client retry, and the result is not needed. If this call hangs too, the watchdog
         // has to unblock it like any other, because `File::close` waits for it.
-        drop(self.stat());
-    }
-
-    fn close_spares(&self) {
-        // A close makes the client drop the writes that it can't send, and an fstat waits for them.
-        if self.state.first_held_back(0).is_none() || self.stat().is_ok() {
-            let spares = self.state.spares.remove(false).into_iter().map(|spare| spare.fd);
-            // SAFETY: nobody else has these descriptors. An error is recorded in the state.
-            drop(unsafe { close(&self.connection, &self.state, spares) });
-        }
+        drop(self.length());
     }
 }
 
 impl Drop for File {
     fn drop(&mut self) {
-        let spares = self.state.spares.remove(true).into_iter().map(|spare| spare.fd);
         let mut seekers = std::mem::take(&mut self.seekers).into_descriptors();
-        let mut retired = std::mem::take(&mut *self.retired.lock());
+        let mut retired = std::mem::take(&mut self.descriptors.lock().retired);
         if !retired.is_empty() {
             retired.append(&mut seekers);
         }
-        // SAFETY: no descriptor is used again.
-        let mut closed =
-            unsafe { close(&self.connection, &self.state, spares.chain(seekers).chain([self.fd()])) };
+        // SAFETY: no descriptor is used again. An error is recorded in the state.
+        drop(unsafe { close(&self.connection, &self.state, seekers.into_iter().chain([self.fd()])) });
         // These come last, as only the first close of a file reports its lost writes.
         // SAFETY: as above. Their error is the one that has retired them.
         drop(unsafe { close_unrecorded(&self.connection, retired.into_iter()) });
-        if self.is_at_risk() {
+        if self.is_awaited.load(Ordering::Relaxed) {
+            // The client may have reported a lost write to another node's fsync.
             State::wait_for_syncs(&self.state);
-            if let Some(Doubt::Failure(errno)) = self.state.durability.standing().doubt {
-                self.lose(errno);
-            }
-            if let (Ok(()), Some(errno)) = (&closed, self.lost()) {
-                closed = Err(Error { op: "glfs_close", errno });
-            }
         }
         self.state.unlist();
-        // `set` can't fail: only this line sets the cell.
-        drop(self.closed.set(closed));
+        self.closed.get_or_init(|| self.state.sync_failures());
     }
 }
 

@@ -99,7 +99,7 @@ impl Gate {
     }
 
     /// Records the first graph of a client that has just connected. Waits for the volfile, without which the
-    /// volume would seem to have no shards, replicas or times.
+    /// volume would seem to have no shards or replicas.
     pub(super) fn open(&self, meta: Meta) -> Result<(), Error> {
         let (mut volfile, began) = (Vec::new(), Instant::now());
         meta.copy_volfile(&mut volfile);

@@ -88,10 +88,9 @@ impl Graph {
         sets
     }
 
-    /// Whether a file's mtime is the time of its last write, by the clock of the writer. A write to a shard
-    /// leaves the file's mtime alone.
-    pub(super) fn dates_writes(&self) -> bool {
-        self.of_kind("features/utime").next().is_some() && self.shard_size().is_none()
+    /// Whether the volume stores fragments of its files.
+    pub(super) fn is_dispersed(&self) -> bool {
+        self.of_kind("cluster/disperse").next().is_some()
     }
 
     /// The names of the replicate translators.

@@ -14,9 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::connection::Connection;
-use super::error::Error;
+use super::error::{Error, is_disconnected};
 use super::graph::Graph;
-use super::state::{DISCONNECTED, State};
 use super::translator;
 use super::volume::Volume;
 use crate::errno::Errno;
@@ -67,7 +66,6 @@ fn count_bricks(state: &str) -> (usize, usize) {
 #[derive(Debug)]
 pub(super) struct Missed {
     fd: Descriptor,
-    state: Arc<State>,
     written: Mutex<Written>,
     /// Writes hold it shared, and an allocation exclusively.
     pause: RwLock<()>,
@@ -104,10 +102,9 @@ impl Descriptor {
 impl Missed {
     /// # Safety
     /// `fd` is valid during each call of [`Missed::write`] and [`Missed::record`].
-    pub(super) unsafe fn new(fd: NonNull<glfs_fd>, state: Arc<State>) -> Self {
+    pub(super) unsafe fn new(fd: NonNull<glfs_fd>) -> Self {
         Self {
             fd: Descriptor(fd),
-            state,
             written: Mutex::new(Written { offsets: BTreeMap::new(), last_look: Instant::now() }),
             pause: RwLock::new(()),
             recording: RwLock::new(()),
@@ -178,7 +175,6 @@ impl Missed {
                 allocated
             };
             let _pause = self.pause.write(request).await?;
-            self.state.date_change();
             if let Err(error) = spawn_blocking(request, allocate).await? {
                 self.warn(error.errno);
                 break;
@@ -197,7 +193,7 @@ impl Missed {
 
     /// The guest's write has succeeded, and the next fsync leaves the usual delayed record.
     fn warn(&self, errno: Errno) {
-        if !DISCONNECTED.contains(&errno.code()) && !self.has_warned.swap(true, Ordering::Relaxed) {
+        if !is_disconnected(errno) && !self.has_warned.swap(true, Ordering::Relaxed) {
             qemu::report_warning(&format!(
                 "gluster: a missing brick may destroy data when it returns, as fallocate has failed: {errno}"
             ));

@@ -28,11 +28,6 @@ impl Position {
         self.wait_for_zerofills(request).await.map(|()| guard)
     }
 
-    /// As [`Position::lock`]; `None` if it would wait.
-    pub(super) fn try_lock(&self) -> Option<WriteGuard<'_, ()>> {
-        self.gate.try_write().filter(|_| self.zerofills.try_write().is_some())
-    }
-
     /// Takes the lock for a search.
     pub(super) async fn share_with_searches(&self, request: &Request) -> Result<ReadGuard<'_, ()>, Errno> {
         let guard = self.gate.read(request).await?;

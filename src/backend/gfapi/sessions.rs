@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::graph::Graph;
+use super::graph::{Graph, Set};
 use super::meta::Meta;
 use crate::host::Mutex;
 
@@ -21,14 +21,27 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The connections at one time.
 #[derive(Debug)]
-pub(super) struct Sessions {
+pub struct Sessions {
     /// Grows whenever a connection has ended or begun.
-    pub(super) number: u64,
+    pub number: u64,
     /// Whether a set of bricks lacks its quorum.
-    pub(super) is_set_down: bool,
+    pub is_set_down: bool,
     graph: Arc<Graph>,
     /// The session of each connected brick.
     names: BTreeMap<String, String>,
+}
+
+/// How the connections have changed, from the least to the most serious change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SessionChange {
+    /// Bricks have gone or come, and each set that had a quorum has kept one without a break.
+    Bricks,
+    /// A set has lost its quorum, or has one again.
+    Quorum,
+    /// A set has a quorum, but only with bricks that have reconnected.
+    Outage,
+    /// The client uses another graph, which has connections of its own.
+    Graph,
 }
 
 impl Sessions {
@@ -37,19 +50,32 @@ impl Sessions {
         Self { number, is_set_down, graph, names }
     }
 
-    /// Whether the client has not switched its graph since `earlier`.
-    pub(super) fn has_graph_of(&self, earlier: &Self) -> bool {
-        self.graph.name == earlier.graph.name
+    /// Compares these connections with earlier ones that differ.
+    #[must_use]
+    pub fn change_since(&self, earlier: &Self) -> SessionChange {
+        if self.graph.name != earlier.graph.name {
+            return SessionChange::Graph;
+        }
+        let is_same =
+            |brick: &str| self.names.get(brick).is_some_and(|name| earlier.names.get(brick) == Some(name));
+        let change = |set: &Set<'_>| {
+            let [had, has] =
+                [earlier, self].map(|when| set.has_quorum(|brick| when.names.contains_key(brick)));
+            if had != has {
+                SessionChange::Quorum
+            } else if has && !set.has_quorum(is_same) {
+                SessionChange::Outage
+            } else {
+                SessionChange::Bricks
+            }
+        };
+        self.graph.sets().iter().map(change).max().unwrap_or(SessionChange::Bricks)
     }
 
-    /// Whether an fsync could succeed without the changes since `earlier`: a brick that had them is back,
-    /// and its set has not kept a quorum meanwhile.
-    pub(super) fn follows_outage(&self, earlier: &Self) -> bool {
-        let is_same = |brick: &str| Some(self.names.get(brick)? == earlier.names.get(brick)?);
-        self.graph.sets().iter().any(|set| {
-            set.bricks.iter().any(|brick| is_same(brick) == Some(false))
-                && !set.has_quorum(|brick| is_same(brick) == Some(true))
-        })
+    /// Whether a rebalance can move a file to other bricks.
+    #[must_use]
+    pub fn is_distributed(&self) -> bool {
+        self.graph.sets().len() > 1
     }
 }
 
@@ -118,13 +144,21 @@ mod tests {
     }
 
     #[test]
-    fn outage_ends_with_a_brick_that_returns_to_a_set_without_a_quorum() {
-        for (before, now) in [("aaa", "aa-"), ("aaa", "aab"), ("aaa", "---"), ("aa-", "-ab"), ("---", "bbb")]
-        {
-            assert!(!sessions(now).follows_outage(&sessions(before)), "{before} {now}");
-        }
-        for (before, now) in [("aaa", "bbb"), ("aaa", "ab-"), ("aaa", "b--"), ("aa-", "abb")] {
-            assert!(sessions(now).follows_outage(&sessions(before)), "{before} {now}");
+    fn change_depends_on_the_bricks_that_have_stayed_connected() {
+        use SessionChange::{Bricks, Outage, Quorum};
+        for (before, now, change) in [
+            ("aaa", "aa-", Bricks),
+            ("aaa", "aab", Bricks),
+            ("a--", "--b", Bricks),
+            ("aaa", "---", Quorum),
+            ("aaa", "b--", Quorum),
+            ("---", "bbb", Quorum),
+            ("aaa", "bbb", Outage),
+            ("aaa", "ab-", Outage),
+            ("aa-", "-ab", Outage),
+            ("aa-", "abb", Outage),
+        ] {
+            assert_eq!(sessions(now).change_since(&sessions(before)), change, "{before} {now}");
         }
     }
 

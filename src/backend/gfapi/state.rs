@@ -11,28 +11,36 @@
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
 use std::iter;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, Weak, mpsc};
-use std::time::SystemTime;
 
 use super::calls::Calls;
-use super::durability::Durability;
 use super::held_back::{HeldBack, Mark};
-use super::own_times::OwnTimes;
-use super::spares::Spares;
-use crate::errno::{Errno, ToErrno};
-use crate::host::{Mutex, RwLock, Signal, qemu};
+use crate::errno::Errno;
+use crate::host::{Mutex, RwLock, Signal};
 
-/// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there
-/// again.
-pub(super) const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
+/// The sync calls of an image that have failed since a file was opened, through any descriptor of its client.
+/// With each of them the client may have dropped writes that it had acknowledged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SyncFailures {
+    count: u64,
+    /// The error of the last one.
+    code: i32,
+}
+
+impl SyncFailures {
+    /// The error of the last failure, if there has been one since `earlier`.
+    #[inline]
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Option<Errno> {
+        (self.count > earlier.count).then(|| Errno::from_code(self.code))
+    }
+}
 
 /// What the watchdog does with a file.
 pub(super) trait Unblock: Send + Sync {
     /// Makes the client retry the writes that it has acknowledged and holds back. Blocks, and may hang too.
     fn retry_writes(&self);
-    /// Closes the spare descriptors that have expired. Blocks.
-    fn close_spares(&self);
 }
 
 /// The state of one open file.
@@ -49,12 +57,9 @@ pub(super) struct State {
     pub(super) path: CString,
     /// The inode number; 0 until the first `File::length`.
     pub(super) number: AtomicU64,
-    /// Which changes are not durable yet.
-    pub(super) durability: Durability,
-    pub(super) times: Mutex<OwnTimes>,
-    pub(super) spares: Spares,
-    /// Whether a thread is in [`Unblock::close_spares`].
-    pub(super) is_closing_spares: AtomicBool,
+    /// See [`SyncFailures`].
+    failures: AtomicU64,
+    last_failure: AtomicI32,
     /// Held during a transfer while the volume changes.
     pub(super) turn: RwLock<()>,
     /// Whether a thread is in [`Unblock::retry_writes`].
@@ -120,14 +125,6 @@ pub(super) fn open_files() -> Vec<Open> {
     files().open.clone()
 }
 
-/// Records that another client has the file with that inode number open. Runs on the library's threads.
-pub(super) extern "C" fn report_other_client(number: u64) {
-    let files = files();
-    for (state, _) in files.open.iter().filter(|(state, _)| state.number.load(Ordering::Relaxed) == number) {
-        state.times.lock().add_sign(SystemTime::now());
-    }
-}
-
 impl Files {
     /// Whether a sync call of the same image as `state`, with a sequence number below `number`, is in flight.
     fn has_sync_before(&self, state: &State, number: u64) -> bool {
@@ -145,10 +142,8 @@ impl State {
             connection,
             path: path.to_owned(),
             number: AtomicU64::new(0),
-            durability: Durability::default(),
-            times: Mutex::new(OwnTimes::new(SystemTime::now())),
-            spares: Spares::default(),
-            is_closing_spares: AtomicBool::new(false),
+            failures: AtomicU64::new(0),
+            last_failure: AtomicI32::new(0),
             turn: RwLock::new(()),
             is_retried: AtomicBool::new(false),
             is_refreshed: AtomicBool::new(false),
@@ -164,9 +159,6 @@ impl State {
     pub(super) fn unlist(&self) {
         let mut files = files();
         files.open.retain(|(state, _)| !std::ptr::eq(&raw const **state, self));
-        if self.has_changes() {
-            self.others(&files.open).for_each(|other| other.durability.outdate());
-        }
         files.changes_of_closed = files.changes_of_closed.wrapping_add(self.changes.load(Ordering::Acquire));
     }
 
@@ -176,21 +168,9 @@ impl State {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Records that the client is about to date a change. It dates all changes but discards.
-    pub(super) fn date_change(&self) {
-        if self.durability.may_resend() {
-            self.times.lock().add(SystemTime::now());
-        }
-    }
-
     /// Whether a call has begun that changes the file.
     pub(super) fn has_changes(&self) -> bool {
         self.changes.load(Ordering::Acquire) > 0
-    }
-
-    /// Whether another open node of this process has changed the image.
-    pub(super) fn has_other_writer(&self) -> bool {
-        self.others(&files().open).any(Self::has_changes)
     }
 
     /// A counter that grows with every change by any node of the same image. It may also grow when any file
@@ -228,34 +208,18 @@ impl State {
         drop(done);
     }
 
-    /// Passes the result of a request's other calls on. After a lost connection the bricks may have lost
-    /// power, and the next fsync would succeed all the same.
-    // DIVERGES: a lost connection fails the changes in flight, and is logged if acknowledged changes are not
-    // durable and not kept. The C driver continues silently.
-    // Test: `a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed_writes`.
-    pub(super) fn noticed<T, E: ToErrno>(&self, result: Result<T, E>) -> Result<T, E> {
-        result.inspect_err(|error| {
-            let errno = error.errno();
-            if DISCONNECTED.contains(&errno.code()) && self.interrupt_all(errno) {
-                qemu::report_warning(&format!(
-                    "gluster: a request to '{}' failed: {errno}. If the bricks have lost power, data written \
-                     since the last successful flush may be lost",
-                    self.path.to_string_lossy()
-                ));
-            }
-        })
-    }
-
-    /// Calls [`Durability::interrupt`] for all open files of the image. Returns true if any call does.
-    fn interrupt_all(&self, errno: Errno) -> bool {
-        let files = files();
-        let states = iter::once(self).chain(self.others(&files.open));
-        states.filter(|state| state.durability.interrupt(errno)).count() > 0
-    }
-
-    /// Records for all open files of the image that changes which were not durable may be gone.
+    /// Records a failed sync call for all open files of the image.
     fn fail_all(&self, files: &Files, errno: Errno) {
-        iter::once(self).chain(self.others(&files.open)).for_each(|state| state.durability.fail(errno));
+        for state in iter::once(self).chain(self.others(&files.open)) {
+            state.last_failure.store(errno.code(), Ordering::Relaxed);
+            state.failures.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    #[inline]
+    pub(super) fn sync_failures(&self) -> SyncFailures {
+        let count = self.failures.load(Ordering::Acquire);
+        SyncFailures { count, code: self.last_failure.load(Ordering::Relaxed) }
     }
 
     /// Whether a sync call of the same image is in flight.

@@ -7,9 +7,9 @@
 //! One is our build of the replicate translator. Its SONAME is the path of the distribution's translator.
 //! libglusterfs opens that path with `dlopen`, which first looks for a loaded object of that name.
 //!
-//! The other has the hooks for volumes of any type (`client-hooks.c`). They let concurrent zerofills share a
-//! descriptor, and report new graphs and the other clients of a file that is written. On a dispersed volume
-//! they keep the lookups of a shard apart from its creation (`disperse-hooks.c`).
+//! The other has the hooks for volumes of any type. They let concurrent zerofills share a descriptor, report
+//! new graphs, count the clients of a file, and search all fragments for data (`client-hooks.c`). And they
+//! keep the lookups of a shard apart from its creation (`shard-hooks.c`).
 
 use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -18,7 +18,6 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::gate::report_new_graph;
-use super::state::report_other_client;
 use crate::host::{Mutex, qemu};
 
 /// Where `qemu-block-rs-auto` puts the files, below the directory of libglusterfs.
@@ -60,8 +59,8 @@ pub(super) fn warn_of_missing_hooks() {
     // A program with another implementation of libgfapi has nothing to hook.
     if loaded_objects().iter().any(Object::is_libglusterfs) && !HAS_WARNED.swap(true, Ordering::Relaxed) {
         qemu::report_warning(&format!(
-            "gluster: without our hooks a change of a volume may crash this process, and other writers may \
-             go unnoticed: {reason}"
+            "gluster: without our hooks a change of a volume may crash this process, and writers with \
+             QEMU's driver go unnoticed: {reason}"
         ));
     }
 }
@@ -112,16 +111,16 @@ fn loader_error() -> String {
 /// Only for [`attempt`]: hooks that are put in place twice would call themselves.
 fn load_hooks() -> Result<(), String> {
     type Report = extern "C" fn(u64);
-    type Hook = unsafe extern "C" fn(Report, Report) -> c_int;
+    type Hook = unsafe extern "C" fn(Report) -> c_int;
     let file = open(find("hooks")?)?;
     // SAFETY: the handle is open, and the name is a C string.
-    let symbol = unsafe { libc::dlsym(file.as_ptr(), c"qbr_hook_clients".as_ptr()) };
+    let symbol = unsafe { libc::dlsym(file.as_ptr(), c"qbr_hook_translators".as_ptr()) };
     #[expect(clippy::disallowed_methods, reason = "no cast leads to a pointer to a function")]
     // SAFETY: `client-hooks.c` defines the function with that type, and null becomes `None`.
     let hook = unsafe { std::mem::transmute::<*mut c_void, Option<Hook>>(symbol) };
     let hook = hook.ok_or_else(loader_error)?;
-    // SAFETY: `attempt` repeats no success. The callbacks stay valid, as QEMU never unloads a module.
-    if unsafe { hook(report_other_client, report_new_graph) } == 0 {
+    // SAFETY: `attempt` repeats no success. The callback stays valid, as QEMU never unloads a module.
+    if unsafe { hook(report_new_graph) } == 0 {
         return Err(loader_error());
     }
     HAS_HOOKS.store(true, Ordering::Release);

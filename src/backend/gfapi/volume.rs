@@ -16,6 +16,7 @@ use super::frames;
 use super::gate::{Gate, take_new_graph};
 use super::graph::Graph;
 use super::meta::Meta;
+use super::owner::Owner;
 use super::server::{Family, Server};
 use super::sessions::{LastLook, Sessions, session};
 use super::translator;
@@ -158,6 +159,12 @@ impl Volume {
         for (xlator, key, value) in NO_CACHES {
             self.set_option(xlator, key, value)?;
         }
+        // DIVERGES: a name that its bricks lack is looked up on all bricks. With the C driver a shard that
+        // was created after a rebalance can read as zeroes. Test: `new_shards_are_found_after_a_rebalance`.
+        self.set_option(c"*-dht", c"lookup-optimize", c"off")?;
+        // This option would leave a file with locks closed after a reconnection. The driver checks for itself
+        // whether it still has the image.
+        self.set_option(c"*-client-*", c"strict-locks", c"off")?;
         if family == Family::Ipv6 {
             // DIVERGES: the C driver leaves the library at IPv4, and reaches no server with IPv6.
             // Test: `server_is_reached_with_ipv6`.
@@ -199,7 +206,10 @@ impl Volume {
         op: &'static str,
         call: impl FnOnce() -> *mut glfs_fd,
     ) -> Result<NonNull<glfs_fd>, Error> {
-        self.pass(|| NonNull::new(call()).ok_or_else(|| Error::last(op)))
+        let fd = self.pass(|| NonNull::new(call()).ok_or_else(|| Error::last(op)))?;
+        // SAFETY: the descriptor is new.
+        unsafe { Owner::new().assign(fd) };
+        Ok(fd)
     }
 
     /// Lets an asynchronous call in: see [`Gate::admit`].

@@ -8,8 +8,6 @@
 //! when another call arrives. A guest that waits for a blocked call sends no other, and QEMU's monitor hangs
 //! too. So the watchdog checks once a second for old calls, and sends an extra call. It never makes the
 //! client drop a write: the bricks may return, or get space, at any time.
-//!
-//! The watchdog also closes the spare descriptors that are no longer used (see `spares.rs`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak, mpsc};
@@ -56,9 +54,6 @@ fn watch() {
         std::thread::sleep(TICK);
         let files = open_files();
         idle_ticks = if has_work() { 0 } else { idle_ticks.saturating_add(1) };
-        for (state, file) in files.iter().filter(|(state, _)| state.spares.has_expired()) {
-            spawn_helper(state, file, |state| &state.is_closing_spares, |file| file.close_spares());
-        }
         for (waiting, _) in &files {
             let ticks = waiting.calls.tick();
             // The call may be waiting for the writes of another node of the same image.
@@ -77,9 +72,9 @@ fn watch() {
     }
 }
 
-/// Whether any call is in flight, or any spare descriptor is open.
+/// Whether any call is in flight.
 fn has_work() -> bool {
-    open_files().iter().any(|(state, _)| state.calls.any() || !state.spares.is_empty())
+    open_files().iter().any(|(state, _)| state.calls.any())
 }
 
 /// Runs `work` for a file on a new thread, because `work` may hang too. Does nothing if the flag `is_running`

@@ -5,10 +5,12 @@
 
 use std::sync::Arc;
 
+use super::claim::Claim;
 use super::error::Error;
+use super::ledger::Writing;
 use super::open::through_connection;
 use super::options::{Options, parse_debug};
-use super::resize::{Preallocation, resize};
+use super::resize::{BEHIND_END, Preallocation, resize};
 use crate::backend::gfapi::{self, Connection, File};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Request, spawn_blocking};
@@ -79,15 +81,13 @@ pub async fn create(rq: &Request, create: Create) -> Result<(), Error> {
 fn create_now(create: &Create) -> Result<(), Error> {
     let create_file = |connection: &Connection| create_file(connection, create);
     let (connection, (file, is_new)) = through_connection(&create.options, true, create_file)?;
-    let result = if is_new { Ok(0) } else { file.length() }
-        .map_err(Error::from)
-        // DIVERGES: a new image reads as zeroes, and the adapter says so. `O_TRUNC` empties only the first
-        // shard, so the C driver keeps the others' data, and has QEMU fill each hole.
-        // Test: `conversion_is_thin_and_leaves_nothing_of_an_old_image`.
-        .and_then(|length| resize(&file, length, 0, Preallocation::Off))
+    let failures = file.sync_failures();
+    let result = if is_new { Ok(()) } else { empty(&file, create) }
         .and_then(|()| resize(&file, 0, create.length, create.preallocation));
     file.record_version();
-    let result = result.and(file.close().map_err(|source| failed(create, source)));
+    let closed =
+        file.close().since(failures).map_or(Ok(()), |errno| Err(gfapi::Error { op: "glfs_close", errno }));
+    let result = result.and(closed.map_err(|source| failed(create, source)));
     // DIVERGES: what could not be made as requested is removed, so a failed create leaves no empty file. The
     // C driver leaves the file. Test: `a_failed_create_leaves_no_new_file_behind`.
     if result.is_err() && is_new {
@@ -101,16 +101,38 @@ fn create_now(create: &Create) -> Result<(), Error> {
     result
 }
 
-/// Creates the file, or truncates an existing one. The flag is true if the file is new.
+/// Claims an existing image until it is closed, and removes its data.
+// DIVERGES: a new image reads as zeroes, and the adapter says so. `O_TRUNC` empties only the first shard, so
+// the C driver keeps the others' data, and has QEMU fill each hole.
+// Test: `conversion_is_thin_and_leaves_nothing_of_an_old_image`.
+fn empty(file: &File, create: &Create) -> Result<(), Error> {
+    /// A truncate looks all its shards up at once.
+    const MAX_SHARDS: i64 = 16384;
+    let mut claim = Claim::default();
+    claim
+        .take(file, Writing::None, Writing::Alone)
+        .map_err(|source| Error::claim(&create.options, source))?;
+    // A volume that is full has no room for the token until the image is empty.
+    drop(claim.sign(file, Writing::Alone));
+    let mut length = file.length()?;
+    if let Some(shard_size) = file.shard_size() {
+        // A truncate removes only the shards within the length. An earlier create may have left others.
+        let end =
+            length.saturating_add(BEHIND_END).max(create.length.min(shard_size.saturating_mul(MAX_SHARDS)));
+        resize(file, length, end, Preallocation::Off)?;
+        length = end;
+    }
+    resize(file, length, 0, Preallocation::Off)
+}
+
+/// Creates the file, or opens an existing one. The flag is true if the file is new.
 fn create_file(connection: &Connection, create: &Create) -> Result<(Arc<File>, bool), Error> {
     let path = &create.options.path;
     match File::create(connection, path, libc::O_WRONLY | libc::O_EXCL) {
         Ok(file) => Ok((file, true)),
-        Err(error) if error.errno() == Errno::EEXIST => {
-            File::create(connection, path, libc::O_WRONLY | libc::O_TRUNC)
-                .map(|file| (file, false))
-                .map_err(|source| failed(create, source))
-        }
+        Err(error) if error.errno() == Errno::EEXIST => File::create(connection, path, libc::O_WRONLY)
+            .map(|file| (file, false))
+            .map_err(|source| failed(create, source)),
         Err(source) => Err(failed(create, source)),
     }
 }

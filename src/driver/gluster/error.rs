@@ -3,9 +3,15 @@
 
 //! The errors of the gluster driver, and the errno of each.
 
-use super::options::OptionsError;
+use super::options::{Options, OptionsError};
 use crate::backend::gfapi;
 use crate::errno::{Errno, ToErrno};
+
+const ENDED: &str = "the node is unusable because it has lost writes, or another writer has taken its image";
+
+/// What to do about another writer.
+const IN_USE: &str = "Stop that process, or set share-rw=on for all writers. The lock of a dead host ends \
+                      after the volume's server.tcp-user-timeout: 42 seconds, or 20 in the group virt.";
 
 /// An error, with the details for its message.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +44,16 @@ pub enum Error {
     /// The image can't be created.
     #[error("cannot create image '{path}' on gluster volume '{volume}': {}", .source.errno)]
     Create {
+        /// The volume.
+        volume: String,
+        /// The image.
+        path: String,
+        /// The error of libgfapi.
+        source: gfapi::Error,
+    },
+    /// The image can't be claimed for writing.
+    #[error("cannot write to image '{path}' on gluster volume '{volume}': {}", claim_reason(.source.errno))]
+    Claim {
         /// The volume.
         volume: String,
         /// The image.
@@ -82,9 +98,8 @@ pub enum Error {
         /// The request alignment, in bytes.
         alignment: u32,
     },
-    /// An fsync has failed while acknowledged changes were not durable. The changes may be lost, so the node
-    /// is unusable.
-    #[error("the node is unusable because writing back its data failed")]
+    /// The node has ended: acknowledged changes are lost, or another writer has taken the image.
+    #[error("{ENDED}")]
     Failed,
     /// Any other error of libgfapi.
     #[error(transparent)]
@@ -106,6 +121,14 @@ fn connect_reason(error: &gfapi::Error) -> String {
     }
 }
 
+fn claim_reason(errno: Errno) -> String {
+    match errno {
+        Errno::EAGAIN => "another process is using the image, and holds its lock".to_owned(),
+        Errno::ENOMEDIUM => ENDED.to_owned(),
+        _ => format!("its lock can't be taken: {errno}"),
+    }
+}
+
 impl From<Errno> for Error {
     fn from(errno: Errno) -> Self {
         Self::Errno(errno)
@@ -113,12 +136,19 @@ impl From<Errno> for Error {
 }
 
 impl Error {
+    /// The error of a claim on the image that `options` name.
+    pub(super) fn claim(options: &Options, source: gfapi::Error) -> Self {
+        let [volume, path] = [&options.volume, &options.path].map(|name| name.to_string_lossy().into_owned());
+        Self::Claim { volume, path, source }
+    }
+
     /// A hint that QEMU prints below the message.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         match self {
             Self::Options(_) => Some(super::options::USAGE),
             Self::Connect { hint, .. } => Some(hint),
+            Self::Claim { source, .. } if source.errno == Errno::EAGAIN => Some(IN_USE),
             _ => None,
         }
     }
@@ -131,6 +161,7 @@ impl ToErrno for Error {
             Self::Connect { source, .. }
             | Self::Open { source, .. }
             | Self::Create { source, .. }
+            | Self::Claim { source, .. }
             | Self::Resize { source, .. }
             | Self::Gfapi(source) => source.errno(),
             Self::Size(_) => Errno::EFBIG,

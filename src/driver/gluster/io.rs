@@ -5,9 +5,10 @@
 
 use std::sync::atomic::Ordering;
 
+use super::copies::Kind;
 use super::error::Error;
+use super::ledger::{Actor, Step};
 use super::state::Gluster;
-use super::unflushed::Kind;
 use crate::backend::gfapi::File;
 use crate::errno::Errno;
 use crate::host::Request;
@@ -21,7 +22,7 @@ impl Gluster {
     /// Reads a range. Bytes beyond the end of the file read as zeroes.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
+    /// The server's; `ENOMEDIUM` once the node has ended.
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
@@ -50,7 +51,7 @@ impl Gluster {
     /// Writes a range; with `fua` it is durable when this returns.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
+    /// The server's; `ENOMEDIUM` once the node has ended.
     pub async fn write(
         &self,
         rq: &Request,
@@ -69,7 +70,7 @@ impl Gluster {
     /// Writes zeroes; with `fua` they are durable when this returns.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost. `ENOTSUP` if a brick can't write
+    /// The server's; `ENOMEDIUM` once the node has ended. `ENOTSUP` if a brick can't write
     /// zeroes, or if a write is faster: the block layer then writes a buffer.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, fua: bool) -> Result<(), Error> {
         self.check_usable()?;
@@ -91,7 +92,7 @@ impl Gluster {
     // DIVERGES: the C driver always sends a zerofill. Test: `few_zeroes_are_written_as_data`.
     async fn is_data_faster(&self, rq: &Request) -> bool {
         let is_alone = || self.zero_requests.load(Ordering::Relaxed) == 1;
-        if !File::zerofills_share_descriptor() {
+        if !File::has_concurrent_zerofills() {
             return true;
         }
         if is_alone() {
@@ -104,7 +105,7 @@ impl Gluster {
     /// Deallocates a range, which then reads as zeroes.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
+    /// The server's; `ENOMEDIUM` once the node has ended.
     pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
@@ -125,34 +126,32 @@ impl Gluster {
 
     /// Makes everything that was acknowledged durable.
     ///
-    /// If acknowledged changes may be lost and can't be sent again, the node fails all later flushes and
-    /// other requests. Any other failure concerns only this flush and the changes in flight.
+    /// If acknowledged changes are lost and can't be sent again, or another writer has taken the image, the
+    /// node ends: it fails all later flushes and other requests. Any other failure concerns only this flush.
     ///
     /// # Errors
-    /// The server's. Once acknowledged writes may be lost, always the error that caused the loss. `ENOMEM` if
+    /// The server's. Once the node has ended, always the error that has ended it. `ENOMEM` if
     /// memory ran out before libgfapi was called; then nothing is lost.
     pub async fn flush(&self, rq: &Request, name: impl FnOnce() -> String) -> Result<(), Error> {
         // DIVERGES: the C driver takes the node away after a failed fsync, so later flushes succeed, and it
         // closes the file under requests in flight. Here the file stays open until the node is closed, when
         // nothing is in flight any more. Test: `flush_after_a_failed_fsync_never_succeeds`.
         self.writer.flush(rq).await.map_err(|errno| {
-            if self.file.lost().is_some() {
-                self.report_loss(name, "fsync of", errno);
-            }
+            self.report_loss(name, "fsync of");
             errno.into()
         })
     }
 
-    /// Fails if acknowledged writes may be lost. Does not contact a server.
+    /// Fails if the node has ended. Does not contact a server.
     ///
     /// # Errors
-    /// The error that caused the loss.
+    /// The error that has ended it.
     // DIVERGES: QEMU leaves out the flushes of a node with cache.no-flush, and flushes with no write since
     // the previous flush. QEMU calls this function first, so even those flushes fail after a loss. With the C
     // driver they succeed. Test: `after_a_reopen_that_has_lost_writes_the_question_before_a_flush_fails_too`.
     pub fn check_writes(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
-        let Some(errno) = self.file.lost() else { return Ok(()) };
-        self.report_loss(name, "writing back", errno);
+        let Step::Fail(errno) = self.writer.ledger().step(Actor::Flush) else { return Ok(()) };
+        self.report_loss(name, "writing back");
         Err(errno.into())
     }
 }

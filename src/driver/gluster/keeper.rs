@@ -1,156 +1,184 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The threads that look after a node's unflushed changes while the guest doesn't flush. They never send a
-//! copy: a paused VM may be about to start on another host.
+//! The threads that look after a node while its guest doesn't: the keeper for as long as the node has a
+//! claim, and a helper for chores that can wait long. The keeper has to stay free for an outage.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::unflushed::Unflushed;
+use super::image::{Effect, Image};
+use super::ledger::{Actor, Event, Step, Writing};
+use super::steps::perform;
 use crate::errno::Errno;
 use crate::host::{Condvar, Mutex, Request, block_on, spawn_thread};
 
 /// The interval between two rounds. A round has to fall into the three seconds before a reconnection.
 const TICK: Duration = Duration::from_millis(500);
-/// The thread exits after this many rounds without a change.
-const IDLE_TICKS: u32 = 10;
-/// After this many rounds at risk, the changes are synced: an idle guest need not flush, and an outage would
-/// end its node for ever after. Linux writes dirty pages back after the same 30 s.
-const RISK_TICKS: u32 = 60;
+/// The memory for copies is freed after this time without a use.
+const IDLE: Duration = Duration::from_secs(5);
+/// How long the main loop waits for a round, which silent bricks can hold up.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Starts and wakes the threads of one node. If a thread can't start, the next change tries again.
 #[derive(Debug)]
 pub(super) struct Keeper {
-    unflushed: Weak<Unflushed>,
+    image: Weak<Image>,
     state: Mutex<State>,
-    woken: Condvar,
+    changed: Condvar,
+    /// Spare the changes the mutex.
+    is_running: AtomicBool,
+    has_helper: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 struct State {
-    is_running: bool,
-    is_making_room: bool,
-    /// Whether a change was acknowledged since the last round.
-    has_change: bool,
     /// Whether the next round begins at once.
     is_urgent: bool,
+    is_in_round: bool,
     is_closed: bool,
     /// When the copies last took much memory, until that memory is freed.
     last_burst: Option<Instant>,
 }
 
 impl Keeper {
-    pub(super) fn new(unflushed: &Arc<Unflushed>) -> Arc<Self> {
+    pub(super) fn new(image: &Arc<Image>) -> Arc<Self> {
         Arc::new(Self {
-            unflushed: Arc::downgrade(unflushed),
+            image: Arc::downgrade(image),
             state: Mutex::default(),
-            woken: Condvar::new(),
+            changed: Condvar::new(),
+            is_running: AtomicBool::new(false),
+            has_helper: AtomicBool::new(false),
         })
     }
 
-    /// Reports an acknowledged change.
+    /// Makes sure that the keeper runs, for a node with a claim.
     #[inline]
-    pub(super) fn add_change(self: &Arc<Self>, unflushed: &Unflushed) {
+    pub(super) fn start(self: &Arc<Self>) {
+        if !self.is_running.load(Ordering::Relaxed) {
+            self.wake();
+        }
+    }
+
+    /// Begins a round at once. Returns false if there is no thread for it.
+    pub(super) fn wake(self: &Arc<Self>) -> bool {
         let mut state = self.state.lock();
-        if std::mem::replace(&mut state.has_change, true) && state.is_running {
-            return;
-        }
-        // Without an answer of the bricks, the change would pass for another writer's.
-        if unflushed.file.may_resend() && !unflushed.file.has_answer(TICK.saturating_mul(2)) {
-            state.is_urgent = true;
-            self.woken.notify_one();
-        }
-        if !state.is_running {
+        if !self.is_running.load(Ordering::Relaxed) {
             let this = Arc::clone(self);
-            state.is_running = spawn_thread("qbr-gluster-keep", move || this.run()).is_ok();
+            self.is_running
+                .store(spawn_thread("qbr-gluster-keep", move || this.run()).is_ok(), Ordering::Relaxed);
         }
+        state.is_urgent = self.is_running.load(Ordering::Relaxed);
+        self.changed.notify_all();
+        state.is_urgent
     }
 
-    /// Ends the rounds, as the node is closed.
+    /// Waits until no round is due or under way, but not for long.
+    pub(super) fn wait(&self) {
+        let is_busy = |state: &mut State| state.is_in_round || state.is_urgent && !state.is_closed;
+        drop(self.changed.wait_timeout_while(self.state.lock(), PATIENCE, is_busy));
+    }
+
+    /// Ends the rounds, as the node is closed. The process may exit next.
     pub(super) fn close(&self) {
-        let mut state = self.state.lock();
-        (state.is_closed, state.is_urgent) = (true, true);
-        drop(state);
-        self.woken.notify_one();
+        if !std::mem::replace(&mut self.state.lock().is_closed, true) {
+            self.changed.notify_all();
+            self.wait();
+        }
     }
 
-    fn run(&self) {
-        let (mut idle_ticks, mut risk_ticks, mut synced) = (0_u32, 0_u32, None);
+    fn run(self: &Arc<Self>) {
+        let (mut next_tick, mut used) = (Instant::now().checked_add(TICK), None);
         loop {
-            let (mut state, _) =
-                self.woken.wait_timeout_while(self.state.lock(), TICK, |state| !state.is_urgent);
-            if state.is_closed {
-                return;
+            let left = next_tick.map_or(TICK, |tick| tick.saturating_duration_since(Instant::now()));
+            let is_idle = |state: &mut State| !state.is_urgent && !state.is_closed;
+            let (mut state, _) = self.changed.wait_timeout_while(self.state.lock(), left, is_idle);
+            let Some(image) = self.image.upgrade().filter(|_| !state.is_closed) else { return };
+            let (is_tick, ledger) = (!std::mem::take(&mut state.is_urgent), image.ledger());
+            if is_tick && ledger.held() == Writing::None {
+                image.kept.trim();
+                return self.is_running.store(false, Ordering::Relaxed);
             }
-            let has_change = std::mem::take(&mut state.has_change);
-            let unflushed = self.unflushed.upgrade().filter(|unflushed| unflushed.file.lost().is_none());
-            let is_at_risk = unflushed.as_ref().is_some_and(|unflushed| unflushed.file.is_at_risk());
-            idle_ticks = if is_at_risk || has_change { 0 } else { idle_ticks.saturating_add(1) };
-            (state.is_urgent, state.is_running) = (false, unflushed.is_some() && idle_ticks < IDLE_TICKS);
-            let is_running = state.is_running;
+            state.is_in_round = true;
             drop(state);
-            let Some(unflushed) = unflushed else { return };
-            if !is_running {
+            if is_tick {
+                next_tick = Instant::now().checked_add(TICK);
+                image.apply(Event::Tick(image.sessions().is_some_and(|sessions| sessions.is_distributed())));
                 // Not at each flush: a busy guest would pay for the page faults again and again.
-                return unflushed.kept.trim();
+                match used {
+                    Some((position, since)) if position == ledger.mark().position => {
+                        if Instant::now().saturating_duration_since(since) >= IDLE {
+                            image.kept.trim();
+                        }
+                    }
+                    _ => used = Some((ledger.mark().position, Instant::now())),
+                }
             }
-            risk_ticks = if is_at_risk { (risk_ticks % RISK_TICKS).saturating_add(1) } else { 0 };
-            if is_at_risk {
-                let is_old = risk_ticks == RISK_TICKS;
-                // A failure leaves the file in doubt or lost, and the guest's next request finds that.
-                drop(block_on(async |rq| round(rq, &unflushed, has_change, is_old, &mut synced).await));
+            if block_on(async |rq| self.round(rq, &image).await) != Ok(Ok(())) {
+                image.apply(Event::KeeperFailed);
+            }
+            drop(image);
+            self.state.lock().is_in_round = false;
+            self.changed.notify_all();
+        }
+    }
+
+    async fn round(self: &Arc<Self>, rq: &Request, image: &Arc<Image>) -> Result<(), Errno> {
+        while !self.state.lock().is_closed {
+            let ledger = image.look(rq).await?;
+            match ledger.step(Actor::Keeper) {
+                Step::Go | Step::Fail(_) => {
+                    if ledger.chore(image.kept.is_flush_due()).is_some() {
+                        self.start_helper();
+                    }
+                    break;
+                }
+                step => perform(rq, image, Actor::Keeper, step).await?,
             }
         }
+        Ok(())
+    }
+
+    /// Reports that the copies have grown by much.
+    pub(super) fn add_burst(&self) {
+        self.state.lock().last_burst = Some(Instant::now());
     }
 
     /// Reports a flush. It frees the memory of a past burst, as a guest that writes a log is never idle.
-    pub(super) fn add_flush(&self, unflushed: &Unflushed) {
+    pub(super) fn add_flush(&self, image: &Image) {
         let mut state = self.state.lock();
-        if state.last_burst.is_some_and(|burst| burst.elapsed() >= TICK.saturating_mul(IDLE_TICKS)) {
-            unflushed.kept.trim();
-            state.last_burst.take_if(|_| !unflushed.kept.has_memory());
+        if state.last_burst.is_some_and(|burst| burst.elapsed() >= IDLE) {
+            image.kept.trim();
+            state.last_burst.take_if(|_| !image.kept.has_memory());
         }
     }
 
-    /// Frees copies on another thread, so that a guest which doesn't flush rarely finds the memory full.
-    pub(super) fn make_room(self: &Arc<Self>) {
-        let mut state = self.state.lock();
-        state.last_burst = Some(Instant::now());
-        if state.is_making_room {
+    /// Does the ledger's chores on another thread. After a failure the keeper's next round tries again.
+    pub(super) fn start_helper(self: &Arc<Self>) {
+        if self.has_helper.swap(true, Ordering::Acquire) {
             return;
         }
         let this = Arc::clone(self);
         let work = move || {
-            if let Some(unflushed) = this.unflushed.upgrade() {
-                let is_due = || unflushed.kept.is_flush_due();
-                drop(block_on(async |rq| while unflushed.free(rq, is_due).await == Ok(true) {}));
+            if let Some(image) = this.image.upgrade() {
+                drop(block_on(async |rq| this.chores(rq, &image).await));
             }
-            this.state.lock().is_making_room = false;
+            this.has_helper.store(false, Ordering::Release);
         };
-        state.is_making_room = spawn_thread("qbr-gluster-sync", work).is_ok();
-    }
-}
-
-/// Looks after changes that are at risk. `synced` are the connections for which a round has called fsync.
-async fn round(
-    rq: &Request,
-    unflushed: &Unflushed,
-    has_change: bool,
-    is_old: bool,
-    synced: &mut Option<u64>,
-) -> Result<(), Errno> {
-    let connections = unflushed.file.standing(rq).await?.new_connections;
-    if connections.is_some() && std::mem::replace(synced, connections) != connections {
-        // The fsync succeeds if the file's own bricks are still there. Otherwise the client drops the writes
-        // that it holds back, which it would send unchecked when the bricks return.
-        unflushed.cover(unflushed.file.fsync(rq)).await?;
-    } else if has_change || is_old || unflushed.file.may_resend() {
-        // The answer comes first: in a full volume it waits, where an fsync would fail.
-        if unflushed.confirm(rq).await? && is_old {
-            unflushed.cover(unflushed.file.fsync(rq)).await?;
+        if spawn_thread("qbr-gluster-sync", work).is_err() {
+            self.has_helper.store(false, Ordering::Release);
         }
     }
-    Ok(())
+
+    async fn chores(&self, rq: &Request, image: &Arc<Image>) -> Result<(), Errno> {
+        while !self.state.lock().is_closed {
+            let ledger = image.look(rq).await?;
+            let Some(chore) = ledger.chore(image.kept.is_flush_due()) else { break };
+            if image.work(rq, chore, ledger.mark()).await? == Effect::InDoubt {
+                break;
+            }
+        }
+        Ok(())
+    }
 }

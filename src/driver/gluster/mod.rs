@@ -13,23 +13,28 @@
 pub mod options;
 pub mod uri;
 
+mod claim;
+mod copies;
 mod create;
 mod error;
+mod image;
 mod io;
 mod keeper;
+mod ledger;
 mod open;
 mod resize;
 mod search;
 mod sectors;
 mod state;
 mod status;
-mod unflushed;
+mod steps;
 mod walk;
 mod writer;
 mod zeroes;
 
 pub use create::{Create, create, parse_create_options, parse_create_opts};
 pub use error::Error;
+pub use ledger::Writing;
 pub use open::{directory, open, reopen};
 pub use resize::{Preallocation, Truncate};
 pub use state::{Access, Gluster};

@@ -56,7 +56,7 @@ pub fn open(
 /// Opens the file of `old` again with another access mode, and returns the node that replaces `old`.
 ///
 /// # Errors
-/// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
+/// The server's; `ENOMEDIUM` once the node has ended.
 // DIVERGES: a reopen can't change the path. The C driver would put another file under the running guest.
 // Test: `reopen_ignores_other_servers_and_refuses_another_path`.
 pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {

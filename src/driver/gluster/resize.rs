@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::error::Error;
 use super::state::Gluster;
 use crate::backend::gfapi::{self, File};
+use crate::errno::Errno;
 use crate::host::{Request, spawn_blocking};
 use crate::range::ByteRange;
 
@@ -56,27 +57,49 @@ impl Gluster {
     ///
     /// # Errors
     /// The server's; `ENOTSUP` for preallocation when the image shrinks; `EINVAL` for an exact length that is
-    /// no multiple of the request alignment; `ENOMEDIUM` once acknowledged writes may be lost.
+    /// no multiple of the request alignment; `ENOMEDIUM` once the node has ended.
     pub async fn truncate(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         self.check_usable()?;
         // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that
         // waits for a server while the node is open. Test: `truncate_does_not_block_the_event_loop`.
-        self.writer.change_without_copy(rq, async || self.truncate_once(rq, truncate).await).await
+        self.writer.resize(rq, truncate.length, async || self.truncate_once(rq, truncate).await).await
     }
 
-    async fn truncate_once(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
+    /// Returns the new length.
+    async fn truncate_once(&self, rq: &Request, truncate: Truncate) -> Result<i64, Error> {
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
         // Full preallocation uses zerofills, which move the descriptor's position. And no search may find the
         // file shorter than it was.
         let _guard = self.file.lock_position(rq).await?;
-        let length = spawn_blocking(rq, move || {
+        spawn_blocking(rq, move || {
             let old = file.length()?;
             let length = fitting(old, truncate.length, alignment, truncate.exact)?;
+            // DIVERGES: the added part reads as zeroes also if a writer has left data behind the end. With
+            // the C driver it has that data. Test: `data_behind_the_recorded_size_never_shows`.
+            if file.shard_size().is_some() && length > old {
+                clear_behind_end(&file, old, length)?;
+            }
             resize(&file, old, length, truncate.preallocation).map(|()| length)
         })
-        .await??;
-        self.writer.truncate(length);
-        Ok(())
+        .await?
+    }
+}
+
+/// A write to a shard comes before the file's new length, so a writer that is killed can leave data behind
+/// the end. Formats append, and QEMU has fewer than this many bytes in flight.
+pub(super) const BEHIND_END: i64 = 1 << 30;
+
+/// Begins to grow a file with shards from `old` to `length`, and discards what the added part may have. If
+/// that fails, restores the old length.
+fn clear_behind_end(file: &File, old: i64, length: i64) -> Result<(), Error> {
+    let added = ByteRange::between(old, length).truncate(BEHIND_END);
+    let cleared = file.truncate(added.end()).and_then(|()| file.punch(added));
+    match cleared {
+        Err(source) if source.errno != Errno::ENOTSUP => {
+            drop(file.truncate(old));
+            Err(failed("grow the image", length, source))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -163,7 +186,7 @@ fn failed(what: &'static str, length: i64, source: gfapi::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::errno::{Errno, ToErrno};
+    use crate::errno::ToErrno;
 
     #[test]
     fn parse_knows_the_modes_of_the_c_driver() {

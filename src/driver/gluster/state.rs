@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::error::Error;
+use super::ledger::{Actor, Step, Writing};
 use super::options::Options;
 use super::search::Searches;
 use super::writer::Writer;
 use crate::backend::gfapi::File;
-use crate::errno::{Errno, ToErrno};
+use crate::errno::Errno;
 use crate::host::stats::Stats;
 
 /// The mode in which a node opens its file.
@@ -100,50 +101,63 @@ impl Gluster {
         self.end(name, "");
     }
 
-    /// As [`Gluster::close`], for a node that a reopen has replaced with `new`. If acknowledged writes may be
-    /// lost, `new` becomes unusable, as after a failed fsync.
+    /// As [`Gluster::close`], for a node that a reopen has replaced with `new`, which gets its claim. If
+    /// acknowledged writes may be lost, `new` ends.
     pub fn close_for(self, new: &Self, name: impl FnOnce() -> String) {
-        new.file.inherit(&self.file);
-        new.set_shared(self.writer.is_shared());
+        new.writer.inherit(&self.writer, new.access.writable);
         if let Some(errno) = self.end(name, NO_MORE_REQUESTS) {
-            new.file.lose(errno);
+            new.writer.lose(errno);
             new.is_loss_reported.store(true, Ordering::Relaxed);
         }
     }
 
     /// Closes the file. Returns the error if acknowledged writes may have been lost, now or earlier.
     ///
-    /// A thread that refreshes the size on disk may still hold the file open. If all acknowledged changes are
-    /// durable, that thread closes the file later: nothing can be lost, and its call may take long while a
-    /// brick is down.
+    /// Another thread may still hold the file open. If all acknowledged changes are durable, that thread
+    /// closes the file later: nothing can be lost, and its call may take long while a brick is down.
     fn end(self, name: impl FnOnce() -> String, consequence: &str) -> Option<Errno> {
         let Self { file, writer, options, is_loss_reported, stats, .. } = self;
-        drop(writer);
+        let (failures, ledger) = (file.sync_failures(), writer.close());
         file.record_version();
-        let lost = file.lost();
         // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held
         // back have failed. The C driver ignores the error.
         // Test: `a_reopen_that_loses_writes_with_the_old_file_is_a_failed_flush`.
-        let closed = if file.is_at_risk() { file.close() } else { Ok(()) };
-        let errno = lost.or_else(|| Some(closed.err()?.errno()))?;
+        let failure = if ledger.is_at_risk() { file.close().since(failures) } else { None };
+        let errno = ledger.loss().or(failure)?;
         if !is_loss_reported.into_inner() {
             report_loss(&stats, &name(), &options, "closing", errno, consequence);
         }
         Some(errno)
     }
 
-    /// Reports a loss of acknowledged writes, once.
-    pub(super) fn report_loss(&self, name: impl FnOnce() -> String, work: &str, errno: Errno) {
-        if !self.is_loss_reported.swap(true, Ordering::Relaxed) {
+    /// Reports once that the node has ended with a loss of acknowledged writes, if it has.
+    pub(super) fn report_loss(&self, name: impl FnOnce() -> String, work: &str) {
+        let ledger = self.writer.ledger();
+        if let (Step::Fail(_), Some(errno)) = (ledger.step(Actor::Flush), ledger.loss())
+            && !self.is_loss_reported.swap(true, Ordering::Relaxed)
+        {
             report_loss(&self.stats, &name(), &self.options, work, errno, NO_MORE_REQUESTS);
         }
     }
 
-    /// Says whether QEMU's permissions allow other writers from now on.
-    pub fn set_shared(&self, is_shared: bool) {
-        self.writer.set_shared(is_shared);
+    /// Claims the image if QEMU's new permissions need more than the node's claim. Blocks on the network.
+    ///
+    /// # Errors
+    /// `EAGAIN` if another writer is in the way; `ENOMEDIUM` once the node has ended; the server's.
+    pub fn check_perm(&self, writing: Writing) -> Result<(), Error> {
+        self.writer.check_perm(writing).map_err(|source| Error::claim(&self.options, source))
+    }
+
+    /// Takes note of QEMU's new permissions. An inactive node gives up its claim before this call returns.
+    pub fn set_perm(&self, writing: Writing, is_inactive: bool) {
+        self.writer.set_perm(writing, is_inactive);
         // A backup may begin, for which no earlier hole counts.
         self.searches.forget();
+    }
+
+    /// Goes back to the permissions from before the last checks.
+    pub fn abort_perm_update(&self) {
+        self.writer.abort_perm_update();
     }
 
     /// The request alignment, in bytes.
@@ -157,11 +171,12 @@ impl Gluster {
         offset.checked_rem(self.alignment.into()) == Some(0)
     }
 
-    /// Fails once acknowledged writes may be lost.
+    /// Fails once the node has ended.
+    #[inline]
     pub(super) fn check_usable(&self) -> Result<(), Error> {
-        match self.file.lost() {
-            None => Ok(()),
-            Some(_) => Err(Error::Failed),
+        match self.writer.ledger().step(Actor::Flush) {
+            Step::Fail(_) => Err(Error::Failed),
+            _ => Ok(()),
         }
     }
 }

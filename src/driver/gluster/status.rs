@@ -27,7 +27,7 @@ impl Gluster {
     /// or activates the node.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
+    /// The server's; `ENOMEDIUM` once the node has ended.
     pub async fn length(&self, rq: &Request) -> Result<i64, Error> {
         self.check_usable()?;
         if self.is_just_opened.swap(false, Ordering::Relaxed)
@@ -69,7 +69,7 @@ impl Gluster {
     /// of the node runs.
     ///
     /// # Errors
-    /// `ENOMEDIUM` once acknowledged writes may be lost; `ENOMEM`. A failed search is no error: the range
+    /// `ENOMEDIUM` once the node has ended; `ENOMEM`. A failed search is no error: the range
     /// counts as data.
     pub async fn block_status(
         &self,

@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The way of a node's requests past its unflushed changes. Runs in coroutines, on any thread.
+//! The way of a node's requests and of QEMU's permissions past its ledger.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::SystemTime;
 
+use super::copies::Kind;
 use super::error::Error;
+use super::image::{Effect, Image};
 use super::keeper::Keeper;
-use super::unflushed::{Kind, Unflushed};
-use crate::backend::gfapi::{Change, File, Source};
-use crate::errno::Errno;
+use super::ledger::{Actor, Event, Ledger, Mark, Step, Writing};
+use super::steps::{hold, ready, take_claim};
+use crate::backend::gfapi::{self, File, Source};
+use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
 use crate::host::{KEPT_LIMIT, Request, Room};
 use crate::iov::GuestIov;
@@ -26,37 +27,92 @@ const SHARED_LIMIT: usize = 2 * KEPT_LIMIT;
 /// Makes a node's changes, and lets no other request miss one.
 #[derive(Debug)]
 pub(super) struct Writer {
-    unflushed: Arc<Unflushed>,
+    image: Arc<Image>,
     keeper: Arc<Keeper>,
-    /// False for a node that never calls fsync, and so promises nothing about outages.
-    keeps: bool,
-    /// Whether QEMU's permissions allow other writers. Those of tools and exports do, below a raw image.
-    is_shared: AtomicBool,
 }
 
 impl Writer {
+    /// `keeps` is false for a node that never calls fsync.
     pub(super) fn new(file: Arc<File>, keeps: bool, path: String, stats: Stats) -> Self {
-        if keeps {
-            file.look_for_outages();
-        }
-        let unflushed = Arc::new(Unflushed::new(file, path, stats));
-        Self { keeper: Keeper::new(&unflushed), unflushed, keeps, is_shared: AtomicBool::new(true) }
+        let image = Arc::new(Image::new(file, keeps, path, stats));
+        Self { keeper: Keeper::new(&image), image }
     }
 
-    pub(super) fn is_shared(&self) -> bool {
-        self.is_shared.load(Ordering::Relaxed)
+    /// The ledger as it is now.
+    #[inline]
+    pub(super) fn ledger(&self) -> Ledger {
+        self.image.ledger()
     }
 
-    /// Says whether others may write to the image from now on.
-    pub(super) fn set_shared(&self, is_shared: bool) {
-        let file = &self.unflushed.file;
-        if self.is_shared.swap(is_shared, Ordering::Relaxed) && !is_shared {
-            // Until now others were allowed to write, such as the source of a migration.
-            file.settle(SystemTime::now());
+    // The main loop's calls. They block, and never wait for a coroutine.
+
+    /// Claims the image if the permissions need more than the present claim.
+    ///
+    /// # Errors
+    /// `EAGAIN` if another writer is in the way; `ENOMEDIUM` for a node that has ended; the server's.
+    pub(super) fn check_perm(&self, writing: Writing) -> Result<(), gfapi::Error> {
+        match self.image.apply(Event::Checks(writing)).check(writing) {
+            Step::Claim(writing) => {
+                take_claim(&self.image, writing).inspect_err(|_| self.abort_perm_update())?;
+                self.settle();
+                Ok(())
+            }
+            Step::Fail(_) => Err(gfapi::Error { op: "glfs_posix_lock", errno: Errno::ENOMEDIUM }),
+            _ => Ok(()),
         }
-        file.set_resendable(self.keeps && !is_shared);
-        self.unflushed.kept.set_limit(if is_shared { SHARED_LIMIT } else { KEPT_LIMIT });
     }
+
+    /// The keeper gives up what the permissions no longer need. For an inactive node this call waits for
+    /// that, as the target of a migration is about to claim the image.
+    pub(super) fn set_perm(&self, writing: Writing, is_inactive: bool) {
+        let ledger = self.image.apply(Event::Sets(writing));
+        self.image.kept.set_limit(if writing == Writing::Alone { KEPT_LIMIT } else { SHARED_LIMIT });
+        if is_inactive && ledger.held() != Writing::None {
+            self.settle();
+            self.keeper.wait();
+        }
+    }
+
+    pub(super) fn abort_perm_update(&self) {
+        self.image.apply(Event::Aborts);
+    }
+
+    /// Has the locks put into the form that the ledger asks for.
+    fn settle(&self) {
+        if !self.keeper.wake() {
+            // After an error the locks are taken again, or end with the file.
+            drop(hold(&self.image));
+        }
+    }
+
+    /// Takes over from the writer before a reopen, whose locks end with its file.
+    pub(super) fn inherit(&self, old: &Self, is_writable: bool) {
+        old.keeper.close();
+        // Write locks would keep the new file's locks out.
+        drop(hold(&old.image));
+        let claim = old.image.claim.lock();
+        old.image.wait_and_look().map(drop).unwrap_or_default();
+        self.image.inherit(&old.image, is_writable);
+        self.image.claim.lock().clone_from(&claim);
+        drop(claim);
+        if self.ledger().held() != Writing::None {
+            drop(hold(&self.image));
+            self.keeper.wake();
+        }
+    }
+
+    /// Ends the node, as the close of its previous file has lost writes.
+    pub(super) fn lose(&self, errno: Errno) {
+        self.image.apply(Event::Ends(errno));
+    }
+
+    /// Ends the threads, and returns the last ledger.
+    pub(super) fn close(self) -> Ledger {
+        self.keeper.close();
+        self.ledger()
+    }
+
+    // Requests. They run in coroutines, on any thread.
 
     /// Changes a range, which is not empty. `data` is for [`Kind::Data`].
     pub(super) async fn change(
@@ -67,25 +123,23 @@ impl Writer {
         data: Option<&GuestIov<'_>>,
         has_fua: bool,
     ) -> Result<(), Error> {
-        let unflushed @ Unflushed { file, kept, .. } = &*self.unflushed;
-        // The client would acknowledge a write to bricks that are down, and send it whenever they return.
-        let is_durable = unflushed.recover(rq).await?.is_set_down || has_fua;
+        let image = &self.image;
+        let ledger = self.ready(rq, Actor::Change).await?;
+        let is_durable = has_fua || self.may_lack_shards();
+        let directly =
+            async || Ok(image.send(rq, kind, range, data.map_or(Source::Copy(&[]), Source::Guest)).await?);
         // A copy has to follow each change of its bytes, or a comparison with the bricks would find a loss.
-        if !self.keeps || is_durable && !kept.overlaps(range) {
-            let source = data.map_or(Source::Copy(&[]), Source::Guest);
-            return self
-                .change_without_copy(rq, async || Ok(unflushed.send(rq, kind, range, source).await?))
-                .await;
+        if !ledger.keeps() || is_durable && !image.kept.overlaps(range) {
+            return self.change_without_copy(rq, (kind, range), directly).await;
         }
         for piece in range.chunks(if kind == Kind::Data { PIECE } else { i64::MAX }) {
             let skip = ByteRange::between(range.offset(), piece.offset()).len();
-            let (room, change) = self.room(rq, piece, data.map(|iov| (iov, skip))).await?;
-            unflushed.send(rq, kind, piece, Source::Copy(room.data.as_slice())).await?;
-            file.acknowledge(&change)?;
-            if kept.add(&room, piece, kind) {
-                self.keeper.make_room();
+            if !self.change_with_copy(rq, kind, piece, data.map(|iov| (iov, skip))).await? {
+                // DIVERGES: without memory for a copy, a change is made durable at once. The C driver keeps
+                // no copies. Test: `writes_go_on_without_memory_for_their_copies`.
+                self.flush(rq).await?;
+                return self.change_without_copy(rq, (kind, range), directly).await;
             }
-            self.keeper.add_change(unflushed);
         }
         if is_durable {
             self.flush(rq).await?;
@@ -93,96 +147,162 @@ impl Writer {
         Ok(())
     }
 
+    /// Whether a set of bricks is down that may have shards. The client would acknowledge a write to them,
+    /// and all requests would fail after the next flush.
+    fn may_lack_shards(&self) -> bool {
+        self.image.sessions().is_some_and(|sessions| sessions.is_set_down)
+            && self.image.file.shard_size().is_some()
+    }
+
+    /// Returns false, without a change, if the system has no memory for the copy.
+    async fn change_with_copy(
+        &self,
+        rq: &Request,
+        kind: Kind,
+        range: ByteRange,
+        source: Option<(&GuestIov<'_>, usize)>,
+    ) -> Result<bool, Error> {
+        let image = &self.image;
+        loop {
+            let room = match image.kept.take_room(rq, range, source).await {
+                Err(Errno::ENOMEM) => return Ok(false),
+                room => room?,
+            };
+            if let Some(room) = room {
+                if let Some(mark) = image.begin() {
+                    let sent = image.send(rq, kind, range, Source::Copy(room.data.as_slice())).await;
+                    if self.end(mark, (kind, range), Some(&room), sent)?.is_some() {
+                        return Ok(true);
+                    }
+                }
+            } else {
+                Box::pin(self.make_room(rq)).await?;
+            }
+            self.ready(rq, Actor::Change).await?;
+        }
+    }
+
+    async fn make_room(&self, rq: &Request) -> Result<(), Error> {
+        // Only the room of the writes that have ended can be freed.
+        drop(self.image.kept.exclude_changes(rq).await?);
+        let ledger = self.ready(rq, Actor::Change).await?;
+        if !self.image.kept.has_room() {
+            // In doubt, the recovery frees the copies.
+            self.image.work(rq, ledger.chore_for_room(), ledger.mark()).await.map(drop)?;
+        }
+        Ok(())
+    }
+
+    /// As [`Image::end`], and starts the chores that the change has made due.
+    #[inline]
+    fn end(
+        &self,
+        mark: Mark,
+        change: (Kind, ByteRange),
+        room: Option<&Room<'_>>,
+        sent: Result<(), Errno>,
+    ) -> Result<Option<Ledger>, Errno> {
+        let Some((ledger, is_memory_due)) = self.image.end(mark, change, room, sent)? else {
+            return Ok(None);
+        };
+        if is_memory_due {
+            self.keeper.add_burst();
+        }
+        if room.is_some() && ledger.chore(is_memory_due).is_some() {
+            self.keeper.start_helper();
+        }
+        Ok(Some(ledger))
+    }
+
     /// Makes a change of which no copy is kept. So the change is made durable, unless the node never calls
-    /// fsync. After a switch of the client's graph `send` is called again.
+    /// fsync. After a fault `send` is called again.
     // DIVERGES: the driver implements FUA. QEMU emulates FUA with a write and a flush. If that flush fails, a
     // driver can't tell that the failure concerns only a write that the guest will repeat. With the C driver
     // the node ends then. Test: `a_node_that_writes_with_fua_survives_a_failed_fsync`.
-    pub(super) async fn change_without_copy(
+    async fn change_without_copy(
         &self,
         rq: &Request,
+        change: (Kind, ByteRange),
         send: impl AsyncFn() -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let unflushed @ Unflushed { file, kept, .. } = &*self.unflushed;
+        let image = &self.image;
         loop {
-            unflushed.recover(rq).await?;
-            let _guard = kept.begin_change(rq).await?;
-            let Some(change) = file.begin_change() else { continue };
-            send().await?;
-            if !self.keeps {
-                return Ok(file.acknowledge(&change)?);
+            let guard = image.kept.begin_change(rq).await?;
+            if let Some(mark) = image.begin() {
+                let sent = send().await;
+                let ended = self.end(mark, change, None, sent.as_ref().map_err(ToErrno::errno).copied());
+                sent?;
+                if let Some(ledger) = ended?
+                    && (!ledger.keeps() || image.commit(rq, ledger.mark()).await? == Effect::Certain)
+                {
+                    return Ok(());
+                }
             }
-            if unflushed.commit(rq, &change).await? {
-                return Ok(());
-            }
+            drop(guard);
+            self.ready(rq, Actor::Change).await?;
         }
     }
 
-    /// Forgets the copies beyond the new end of the file.
-    pub(super) fn truncate(&self, length: i64) {
-        self.unflushed.kept.truncate(length);
-    }
-
-    /// Copies the data of a change, and begins the change. Waits if the memory for copies is full.
-    async fn room(
+    /// Runs `resize`, which returns the file's new length: `length`, or more.
+    pub(super) async fn resize(
         &self,
         rq: &Request,
-        range: ByteRange,
-        source: Option<(&GuestIov<'_>, usize)>,
-    ) -> Result<(Room<'_>, Change), Errno> {
-        let unflushed @ Unflushed { file, kept, .. } = &*self.unflushed;
-        loop {
-            if let Some(room) = kept.take_room(rq, range, source).await? {
-                if let Some(change) = file.begin_change() {
-                    return Ok((room, change));
-                }
-            } else {
-                // Only the room of the writes that have ended can be freed.
-                drop(kept.exclude_changes(rq).await?);
-                Box::pin(unflushed.free(rq, || !kept.has_room())).await?;
-            }
-            unflushed.recover(rq).await?;
-        }
+        length: i64,
+        resize: impl AsyncFn() -> Result<i64, Error>,
+    ) -> Result<(), Error> {
+        self.ready(rq, Actor::Change).await?;
+        let send = async || {
+            self.image.apply(Event::Truncates(length));
+            self.image.kept.truncate(resize().await?);
+            Ok(())
+        };
+        // For the ledger it is a change of no bytes.
+        self.change_without_copy(rq, (Kind::Discard, ByteRange::between(length, length)), send).await
     }
 
     /// Makes everything that was acknowledged durable.
     pub(super) async fn flush(&self, rq: &Request) -> Result<(), Errno> {
-        let unflushed = &*self.unflushed;
+        let (image, mut failure) = (&self.image, None);
         loop {
-            let before = unflushed.recover(rq).await?;
-            match unflushed.cover(unflushed.file.fsync(rq)).await {
-                Ok(true) => {
-                    self.keeper.add_flush(unflushed);
+            let mark = ready(rq, image, Actor::Flush).await.map_err(|errno| failure.unwrap_or(errno))?.mark();
+            match image.sync(rq, mark).await {
+                Ok(Effect::Certain) => {
+                    self.keeper.add_flush(image);
                     return Ok(());
                 }
-                Ok(false) => {}
+                Ok(Effect::InDoubt) => {}
                 // After a failure of the fsync itself, the copies are sent again at most once.
-                Err(errno) if unflushed.file.standing(rq).await.is_ok_and(|now| !now.continues(before)) => {
-                    unflushed.recover(rq).await.map_err(|_| errno)?;
-                    let is_durable = unflushed.cover(unflushed.file.fsync(rq)).await?;
-                    return if is_durable { Ok(()) } else { Err(errno) };
-                }
+                Err(errno) if failure.is_none() && image.ledger().is_at_risk() => failure = Some(errno),
                 Err(errno) => return Err(errno),
             }
         }
     }
 
-    /// Runs `read` so that its result has all acknowledged changes. After a doubt `read` is called again.
+    /// Runs `read` so that its result has all acknowledged changes, and none of a successor. After a fault
+    /// `read` is called again.
     pub(super) async fn read<T>(
         &self,
         rq: &Request,
         read: impl AsyncFn() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let unflushed = &*self.unflushed;
-        if !unflushed.file.is_at_risk() {
+        if self.ledger().held() == Writing::None {
             return read().await;
         }
         loop {
-            let (before, value) = (unflushed.recover(rq).await?, read().await?);
-            if unflushed.file.standing(rq).await?.continues(before) {
+            let (mark, value) = (self.ready(rq, Actor::Read).await?.mark(), read().await?);
+            if self.image.look(rq).await?.is_current(mark) {
                 return Ok(value);
             }
         }
+    }
+
+    #[inline]
+    async fn ready(&self, rq: &Request, actor: Actor) -> Result<Ledger, Error> {
+        let ledger = ready(rq, &self.image, actor).await?;
+        if actor == Actor::Change {
+            self.keeper.start();
+        }
+        Ok(ledger)
     }
 }
 

@@ -9,13 +9,11 @@
 
 use std::collections::BTreeMap;
 
+use super::copies::ZEROES;
 use crate::backend::gfapi::{File, Source};
 use crate::errno::Errno;
 use crate::host::{Mutex, Request};
 use crate::range::ByteRange;
-
-/// The largest sector of a brick.
-static SECTOR: [u8; 4096] = [0; 4096];
 
 /// How many zerofills of a file are in flight, by the number of their shard.
 #[derive(Debug, Default)]
@@ -34,8 +32,8 @@ impl Zerofills {
         parts.retain(|(shard, _)| self.end(*shard));
         zeroed?;
         let write = async |rq: &Request, (_, part): (i64, ByteRange)| {
-            let sector = part.truncate(SECTOR.len().try_into().unwrap_or(0));
-            file.pwritev(rq, Source::Copy(&SECTOR), 0, sector).await.map(drop)
+            let sector = part.truncate(ZEROES.len().try_into().unwrap_or(0));
+            file.pwritev(rq, Source::Copy(&ZEROES), 0, sector).await.map(drop)
         };
         rq.join_all(parts.into_iter(), write).await.into_iter().collect()
     }
@@ -44,7 +42,9 @@ impl Zerofills {
     fn end(&self, shard: i64) -> bool {
         let mut counts = self.0.lock();
         let others = counts.remove(&shard).unwrap_or(0).saturating_sub(1);
-        counts.extend((others > 0).then_some((shard, others)));
+        if others > 0 {
+            counts.insert(shard, others);
+        }
         others == 0
     }
 }

@@ -18,10 +18,18 @@ static void write_a_sector(BlockDriverState *bs)
     qiov_free(qiov);
 }
 
+/* The bricks lose the first sector, which a node that shares its image can't send again. */
+static void lose_the_sector(void)
+{
+    clock_pass(1);
+    fake_image_overwrite(IMAGE, 0, 512, 'x');
+}
+
 /* A flush fails, and loses a write. */
 static void fail_flush(BlockDriverState *bs, int error)
 {
     write_a_sector(bs);
+    lose_the_sector();
     fake_next_error(FAKE_FSYNC, error);
     CHECK_INT(do_flush(bs), -error);
 }
@@ -50,7 +58,8 @@ TEST(after_a_failed_flush_each_later_one_fails_with_the_same_error)
     CHECK_INT(do_flush(&bs), -ENOSPC);
     fake_next_error(FAKE_FSYNC, EIO);
     CHECK_INT(do_flush(&bs), -ENOSPC);
-    CHECK_INT(fake_count(FAKE_FSYNC), 1);
+    /* The second one belongs to the search for the write. */
+    CHECK_INT(fake_count(FAKE_FSYNC), 2);
     gluster.close(&bs);
 }
 
@@ -61,7 +70,8 @@ TEST(a_failed_flush_is_reported_once_and_names_the_node)
     node_with_image(&bs, 4096);
     fail_flush(&bs, EIO);
     CHECK_INT(do_flush(&bs), -EIO);
-    CHECK_INT(errors_reported(), 1);
+    /* The reason, and the loss. */
+    CHECK_INT(errors_reported(), 2);
     CHECK_CONTAINS(last_error_reported(), "disk0");
     gluster.close(&bs);
 }
@@ -72,6 +82,7 @@ TEST(a_flush_that_cannot_be_submitted_is_a_failed_one)
 
     node_with_image(&bs, 4096);
     write_a_sector(&bs);
+    lose_the_sector();
     fake_fail_some(FAKE_FSYNC, 0, 1, ENOMEM);
     CHECK_INT(do_flush(&bs), -ENOMEM);
     CHECK_INT(do_flush(&bs), -ENOMEM);
@@ -99,7 +110,8 @@ TEST(after_a_failed_flush_all_other_requests_are_enomedium)
               -ENOMEDIUM);
     CHECK(error);
     error_free(error);
-    CHECK_INT(fake_count(FAKE_PREADV), 0);
+    /* The search for the write. */
+    CHECK_INT(fake_count(FAKE_PREADV), 1);
     CHECK_INT(fake_count(FAKE_PWRITEV), 1);
     gluster.close(&bs);
     qiov_free(qiov);
@@ -174,7 +186,7 @@ TEST(a_flush_that_fails_during_a_reopen_is_remembered)
     fail_flush(&bs, EIO);
     gluster.reopen_commit(&state);
     CHECK_INT(do_flush(&bs), -EIO);
-    CHECK_INT(errors_reported(), 1);
+    CHECK_INT(errors_reported(), 2);
     gluster.close(&bs);
 }
 
@@ -196,7 +208,7 @@ TEST(writes_that_are_lost_when_a_node_is_closed_are_reported)
     qiov_free(qiov);
 }
 
-TEST(requests_in_flight_at_a_failed_flush_are_settled_before_the_file_is_closed)
+TEST(writes_in_flight_at_a_failed_flush_are_repeated)
 {
     enum { COUNT = 8 };
     BlockDriverState bs = { 0 };
@@ -217,14 +229,15 @@ TEST(requests_in_flight_at_a_failed_flush_are_settled_before_the_file_is_closed)
     fake_wait_for_held(COUNT + 1);
     fake_next_error(FAKE_FSYNC, EIO);
     CHECK(fake_release(COUNT));
-    CHECK_INT(request_finish(flush), -EIO);
-    CHECK_INT(fake_open_files(), 1);
+    clock_pass(0);
+    fake_mode(FAKE_ON_THREAD);
     fake_release_all();
+    CHECK_INT(request_finish(flush), 0);
     for (i = 0; i < COUNT; i++) {
         CHECK_INT(request_finish(writes[i]), 0);
         qiov_free(qiovs[i]);
     }
-    CHECK_INT(do_flush(&bs), -EIO);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 2 * (1 + COUNT));
     gluster.close(&bs);
 }
 
@@ -238,6 +251,7 @@ TEST(flush_without_memory_for_another_operation_loses_nothing)
     unsigned i;
 
     node_with_image(&bs, 4096);
+    CHECK_INT(node_writes(&bs, false), 0);
     fake_mode(FAKE_WHEN_RELEASED);
     for (i = 0; i < COUNT; i++) {
         writes[i] = request_start(loop_default(),
@@ -265,16 +279,18 @@ TEST(a_flush_in_flight_while_another_fails_does_not_claim_success)
 
     node_with_image(&bs, 4096);
     write_a_sector(&bs);
+    lose_the_sector();
     fake_mode(FAKE_WHEN_RELEASED);
     first = request_start(loop_default(), (struct request) { .op = OP_FLUSH, .bs = &bs });
     fake_wait_for_held(1);
     second = request_start(loop_default(), (struct request) { .op = OP_FLUSH, .bs = &bs });
     fake_wait_for_held(2);
     fake_next_error(FAKE_FSYNC, EIO);
+    fake_mode(FAKE_ON_THREAD);
     CHECK(fake_release(0));
-    CHECK_INT(request_finish(first), -EIO);
     /* The server tells of a lost write once; the second fsync knows nothing of it. */
     CHECK(fake_release(0));
+    CHECK_INT(request_finish(first), -EIO);
     CHECK_INT(request_finish(second), -EIO);
     gluster.close(&bs);
 }
@@ -292,7 +308,7 @@ TEST(close_after_a_failed_flush_closes_and_a_new_open_works)
     gluster.close(&bs);
 }
 
-/* Two nodes of one image, and a write to the first that the client still holds back. */
+/* Two nodes of one image, and a write to the first that the bricks lack. */
 static void open_twice(BlockDriverState *writer, BlockDriverState *reader)
 {
     QEMUIOVector *qiov = qiov_flat(512);
@@ -300,6 +316,7 @@ static void open_twice(BlockDriverState *writer, BlockDriverState *reader)
     node_with_image(writer, 4096);
     node_open_ok(reader, IMAGE_URI, 0);
     CHECK_INT(do_write(writer, 0, qiov), 0);
+    lose_the_sector();
     qiov_free(qiov);
 }
 
@@ -313,7 +330,7 @@ TEST(a_flush_fails_if_another_node_of_the_image_has_heard_of_lost_writes)
     gluster.close(&reader);
     CHECK_INT(errors_reported(), 0);
     CHECK_INT(do_flush(&writer), -ENOSPC);
-    CHECK_INT(errors_reported(), 1);
+    CHECK_INT(errors_reported(), 2);
     CHECK_CONTAINS(last_error_reported(), "disk0");
     gluster.close(&writer);
 }
@@ -439,6 +456,7 @@ TEST(a_flush_fails_if_a_failed_open_of_the_image_has_heard_of_lost_writes)
 
     node_with_image(&writer, 4096);
     CHECK_INT(do_write(&writer, 0, qiov), 0);
+    lose_the_sector();
     fake_fail_some(FAKE_FSTAT, 0, 1, ENOMEM);
     fake_fail_some(FAKE_CLOSE, 0, 1, ENOSPC);
     CHECK_INT(node_open(&other, IMAGE_URI, 0, NULL), -ENOMEM);
@@ -466,12 +484,14 @@ static void flush_both(BlockDriverState bs[2], struct loop *first_loop, struct r
     for (i = 0; i < 2; i++) {
         CHECK_INT(do_write(&bs[i], 0, qiov), 0);
     }
+    lose_the_sector();
     fake_mode(FAKE_WHEN_RELEASED);
     for (i = 0; i < 2; i++) {
         flushes[i] =
             request_start(i ? loop_default() : first_loop, (struct request){ .op = OP_FLUSH, .bs = &bs[i] });
         fake_wait_for_held(i + 1);
     }
+    fake_mode(FAKE_ON_THREAD);
     qiov_free(qiov);
 }
 
@@ -521,7 +541,6 @@ TEST(a_flush_that_overlaps_an_earlier_one_syncs_again_after_it)
     struct request *flushes[2];
 
     flush_both(bs, loop_default(), flushes);
-    fake_mode(FAKE_ON_THREAD);
     fake_release_all();
     CHECK_INT(request_finish(flushes[0]), 0);
     CHECK_INT(request_finish(flushes[1]), 0);

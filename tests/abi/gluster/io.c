@@ -304,10 +304,11 @@ TEST(full_preallocation_waits_for_a_zerofill)
 }
 
 /* The fake library takes a zerofill on the descriptor of a search for a violation. */
-TEST(write_zeroes_does_not_wait_for_a_search)
+/* A search moves the position at which a brick may write the zeroes. */
+TEST(write_zeroes_waits_for_a_search)
 {
     BlockDriverState bs = { 0 };
-    struct request *status;
+    struct request *status, *zeroes;
     int64_t pnum = -1;
     unsigned asked;
 
@@ -317,8 +318,12 @@ TEST(write_zeroes_does_not_wait_for_a_search)
     status = request_start(loop_default(), (struct request) {
         .op = OP_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = 4096, .pnum = &pnum });
     fake_wait_for(FAKE_LSEEK_ANSWER, asked + 1);
-    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = MANY_ZEROES }), 0);
+    zeroes =
+        request_start(loop_default(), (struct request){ .op = OP_ZERO, .bs = &bs, .bytes = MANY_ZEROES });
+    clock_pass(0);
+    CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), 0);
     fake_open_gate(FAKE_LSEEK_ANSWER);
+    CHECK_INT(request_finish(zeroes), 0);
     CHECK_INT(request_finish(status), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
     gluster.close(&bs);
 }

@@ -31,16 +31,11 @@ static int run(BlockDriverState *bs, enum op op, int64_t offset, int64_t bytes)
     return ret;
 }
 
-static void share(BlockDriverState *bs, bool is_shared)
-{
-    qbr_gluster_set_perm(bs, QBR_PERM_WRITE, is_shared ? QBR_PERM_WRITE : 0);
-}
-
 /* Opens a node, and leaves changes that overlap unflushed. */
 static void open_as(BlockDriverState *bs, bool is_shared)
 {
     node_with_image(bs, LENGTH);
-    share(bs, is_shared);
+    CHECK_INT(node_writes(bs, is_shared), 0);
     write_byte(bs, 0, 4 * ZEROES, 'a', 0);
     CHECK_INT(run(bs, OP_ZERO, ZEROES, ZEROES), 0);
     CHECK_INT(run(bs, OP_DISCARD, 3 * ZEROES, ZEROES), 0);
@@ -50,7 +45,6 @@ static void open_as(BlockDriverState *bs, bool is_shared)
 /* The same for a node that may send its changes again. */
 static void open_changed(BlockDriverState *bs)
 {
-    fake_date_writes();
     open_as(bs, false);
 }
 
@@ -182,7 +176,7 @@ TEST(copies_do_not_overwrite_a_later_write_with_fua_or_undo_a_resize)
     gluster.close(&bs);
 }
 
-TEST(write_with_fua_fails_if_the_power_is_cut_before_its_fsync)
+TEST(write_with_fua_is_repeated_if_the_power_is_cut_before_its_fsync)
 {
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_flat(512);
@@ -199,137 +193,162 @@ TEST(write_with_fua_fails_if_the_power_is_cut_before_its_fsync)
     fake_mode(FAKE_ON_THREAD);
     cut_power();
     fake_release_all();
-    CHECK_INT(request_finish(write), -ENOTCONN);
-    CHECK_INT(fake_count(FAKE_PWRITEV), 1);
-    CHECK_INT(do_flush(&bs), 0);
+    CHECK_INT(request_finish(write), 0);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 0xff);
     gluster.close(&bs);
     qiov_free(qiov);
 }
 
-TEST(nothing_is_sent_again_after_another_host_has_written)
+/* Checks that the node has all its changes, and closes it. */
+static void check_goes_on(BlockDriverState *bs)
 {
-    BlockDriverState bs = { 0 };
-
-    open_changed(&bs);
-    cut_power();
-    fake_image_touch(IMAGE);
-    check_sends_nothing(&bs);
+    CHECK_INT(do_flush(bs), 0);
+    check_changed();
+    gluster.close(bs);
+    CHECK(!exit_status_is_failed);
 }
 
-TEST(nothing_is_sent_again_after_another_node_has_written)
-{
-    BlockDriverState bs = { 0 }, other = { 0 };
-
-    open_changed(&bs);
-    node_open_ok(&other, IMAGE_URI, QBR_O_RDWR);
-    write_byte(&other, 0, 512, 'o', QBR_REQ_FUA);
-    gluster.close(&other);
-    reconnect();
-    check_sends_nothing(&bs);
-}
-
-/* The mtime shows no other writer, as after a later write of this node. */
-TEST(nothing_is_sent_again_to_an_image_that_is_shared)
-{
-    BlockDriverState bs = { 0 };
-
-    fake_date_writes();
-    open_as(&bs, true);
-    cut_power();
-    check_sends_nothing(&bs);
-}
-
-TEST(nothing_is_sent_again_to_an_image_that_was_shared_meanwhile)
-{
-    BlockDriverState bs = { 0 };
-
-    open_changed(&bs);
-    share(&bs, true);
-    share(&bs, false);
-    cut_power();
-    check_sends_nothing(&bs);
-}
-
-TEST(nothing_is_sent_again_if_mtimes_do_not_show_each_write)
-{
-    BlockDriverState bs = { 0 };
-
-    open_as(&bs, false);
-    cut_power();
-    check_sends_nothing(&bs);
-}
-
-/* Another host's write to a later shard leaves no trace in the file. */
-TEST(nothing_is_sent_again_to_shards_even_if_the_bricks_have_kept_the_changes)
+TEST(changes_are_sent_again_to_shards)
 {
     BlockDriverState bs = { 0 };
 
     fake_shards();
     open_changed(&bs);
+    cut_power();
+    check_goes_on(&bs);
+}
+
+TEST(nothing_is_sent_again_after_another_writer_has_taken_the_image)
+{
+    BlockDriverState bs = { 0 };
+
+    open_changed(&bs);
+    fake_outage(false, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_other_ends();
     reconnect();
     check_sends_nothing(&bs);
 }
 
-/* The node sees the first write of the other host. Its own write hides the second one. */
-TEST(copies_do_not_overwrite_a_host_that_has_written_a_moment_ago)
+TEST(missing_changes_wait_until_no_other_client_has_the_image_open)
 {
     BlockDriverState bs = { 0 };
 
     open_changed(&bs);
-    clock_pass(1);
-    fake_image_touch(IMAGE);
-    clock_pass(1);
-    write_byte(&bs, 0, 512, 'c', 0);
-    fake_image_fill(IMAGE, 0, 512);
-    write_byte(&bs, 512, 512, 'd', 0);
-    fake_image_touch(IMAGE);
+    CHECK(fake_other_starts(IMAGE, FAKE_C_DRIVER));
+    cut_power();
+    CHECK_INT(do_flush(&bs), -EBUSY);
+    CHECK_INT(run(&bs, OP_READ, 0, 512), -EBUSY);
+    CHECK_CONTAINS(warning_take(), "Another client has it open");
+    fake_other_ends();
+    /* The other client may have been a writer, so only the guest decides. */
+    clock_pass(60);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], fake_byte(0));
+    check_goes_on(&bs);
+}
+
+TEST(missing_changes_are_sent_again_without_the_hooks)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_without_hooks();
+    open_changed(&bs);
+    cut_power();
+    check_goes_on(&bs);
+}
+
+/* The read may have come from the only replica that has them. */
+TEST(changes_that_the_bricks_have_are_written_again_also_beside_another_client)
+{
+    BlockDriverState bs = { 0 };
+    unsigned writes;
+
+    open_changed(&bs);
+    writes = fake_count(FAKE_PWRITEV);
+    CHECK(fake_other_starts(IMAGE, FAKE_C_DRIVER));
     reconnect();
-    check_sends_nothing(&bs);
+    CHECK(fake_count(FAKE_PWRITEV) > writes);
+    check_goes_on(&bs);
 }
 
-/* The client acknowledges the writes of a host that is cut off. */
-TEST(own_write_without_an_answer_does_not_hide_that_of_another_host)
+TEST(shared_node_continues_if_the_bricks_have_its_changes)
 {
     BlockDriverState bs = { 0 };
 
-    open_changed(&bs);
-    fake_fail(FAKE_FSTAT, ENOTCONN);
-    clock_pass(5);
-    write_byte(&bs, 0, 512, 'c', 0);
-    fake_image_touch(IMAGE);
-    cut_power();
-    fake_pass(FAKE_FSTAT);
-    check_sends_nothing(&bs);
+    open_as(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    clock_pass(1);
+    reconnect();
+    check_goes_on(&bs);
 }
 
-TEST(own_write_after_a_pause_is_sent_again)
+/* A writer with QEMU's driver may have replaced them, and left. */
+TEST(shared_node_ends_if_changes_that_had_reached_the_bricks_are_gone)
 {
     BlockDriverState bs = { 0 };
 
-    open_changed(&bs);
-    clock_pass(5);
-    write_byte(&bs, 0, 512, 'a', 0);
-    fake_image_touch(IMAGE);
+    open_as(&bs, true);
     clock_pass(1);
     cut_power();
-    CHECK_INT(do_flush(&bs), 0);
-    check_changed();
-    gluster.close(&bs);
+    check_sends_nothing(&bs);
 }
 
-TEST(allocation_for_a_missing_replica_does_not_pass_for_another_writer)
+static void hold_a_write_back(BlockDriverState *bs)
+{
+    clock_pass(1);
+    fake_outage(true, true);
+    write_byte(bs, LENGTH - 512, 512, 'h', 0);
+    clock_pass(3);
+    reconnect();
+}
+
+TEST(shared_node_without_company_sends_what_its_client_has_held_back)
 {
     BlockDriverState bs = { 0 };
 
-    fake_missing_replica();
-    open_changed(&bs);
-    clock_pass(5);
-    fake_next_error(FAKE_FSYNC, ENOTCONN);
+    open_as(&bs, true);
+    hold_a_write_back(&bs);
+    check_goes_on(&bs);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[LENGTH - 1], 'h');
+}
+
+TEST(shared_node_with_company_replaces_nothing)
+{
+    BlockDriverState bs = { 0 };
+
+    open_as(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_other_ends();
+    hold_a_write_back(&bs);
+    check_sends_nothing(&bs);
+}
+
+TEST(changes_from_the_time_when_the_image_was_shared_replace_nothing)
+{
+    BlockDriverState bs = { 0 };
+
+    open_as(&bs, true);
+    CHECK_INT(node_writes(&bs, false), 0);
+    cut_power();
+    check_sends_nothing(&bs);
+}
+
+TEST(write_that_has_failed_and_reached_the_bricks_does_not_pass_for_a_loss)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(1024);
+
+    open_as(&bs, true);
+    clock_pass(1);
+    memset(qiov->iov[0].iov_base, 'f', 1024);
+    fake_most(512);
+    fake_fail_some(FAKE_PWRITEV, 1, 1, ENOTCONN);
+    CHECK_INT(do_write(&bs, 0, qiov), -ENOTCONN);
+    fake_most(SIZE_MAX);
+    reconnect();
     CHECK_INT(do_flush(&bs), 0);
-    CHECK(fake_count(FAKE_FALLOCATE) > 0);
-    CHECK(strstr(warning_take(), "only partly protected"));
     gluster.close(&bs);
-    CHECK(!exit_status_is_failed);
+    qiov_free(qiov);
 }
 
 TEST(outage_without_unflushed_changes_leaves_any_node_usable)
@@ -340,26 +359,39 @@ TEST(outage_without_unflushed_changes_leaves_any_node_usable)
     CHECK_INT(do_flush(&bs), 0);
     reconnect();
     write_byte(&bs, 0, 512, 'a', 0);
-    CHECK_INT(do_flush(&bs), 0);
-    gluster.close(&bs);
-    CHECK(!exit_status_is_failed);
+    check_goes_on(&bs);
 }
 
-/* The image is on other bricks, as on a distributed volume. */
-TEST(fsync_that_succeeds_while_a_brick_is_down_counts)
+TEST(set_without_the_image_costs_one_fsync_when_it_goes_and_when_it_returns)
 {
     BlockDriverState bs = { 0 };
 
+    fake_second_set();
     open_as(&bs, true);
     fake_disconnect();
     clock_pass(3);
+    for (int i = 0; i < 200; i++) {
+        write_byte(&bs, 0, 512, 'a', 0);
+    }
     CHECK_INT(fake_count(FAKE_FSYNC), 1);
+    reconnect();
+    CHECK_INT(fake_count(FAKE_FSYNC), 2);
+    CHECK_INT(fake_count(FAKE_PREADV), 0);
+    check_goes_on(&bs);
+}
+
+TEST(changes_are_durable_at_once_while_a_set_that_may_have_shards_is_down)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_second_set();
+    fake_shards();
+    open_changed(&bs);
+    fake_disconnect();
+    clock_pass(3);
     write_byte(&bs, 0, 512, 'a', 0);
     CHECK_INT(fake_count(FAKE_FSYNC), 2);
-    reconnect();
-    CHECK_INT(do_flush(&bs), 0);
-    gluster.close(&bs);
-    CHECK(!exit_status_is_failed);
+    check_goes_on(&bs);
 }
 
 /* The driver can't tell this from an fsync that has reached the brick after its return. */
@@ -367,31 +399,60 @@ TEST(fsync_that_outlasts_the_absence_of_a_brick_does_not_count)
 {
     BlockDriverState bs = { 0 };
 
-    open_as(&bs, true);
+    open_changed(&bs);
     fake_close_gate(FAKE_FSYNC);
     fake_disconnect();
     clock_pass(3);
     CHECK_INT(fake_count(FAKE_FSYNC), 1);
-    reconnect();
+    cut_power();
     fake_open_gate(FAKE_FSYNC);
-    clock_pass(0);
-    check_sends_nothing(&bs);
+    check_goes_on(&bs);
 }
 
-TEST(fsync_that_succeeds_just_after_the_brick_has_returned_does_not_count)
+TEST(node_without_threads_recovers_at_its_next_request)
 {
     BlockDriverState bs = { 0 };
 
-    /* Without a thread, no fsync falls into the outage. */
     loop_default();
     threads_run_out(true);
     fake_mode(FAKE_IN_SUBMIT);
-    open_as(&bs, true);
-    fake_disconnect();
-    clock_pass(3);
+    open_changed(&bs);
+    CHECK_TEXT(fake_locks(IMAGE), "101r 201r");
+    cut_power();
+    check_goes_on(&bs);
+}
+
+TEST(failed_update_of_the_size_is_repeated)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    int64_t length;
+
+    fake_shards();
+    open_changed(&bs);
+    fake_lose_next_length();
+    CHECK_INT(do_write(&bs, LENGTH, qiov), -EIO);
+    CHECK_INT(do_write(&bs, LENGTH, qiov), 0);
+    check_goes_on(&bs);
+    fake_image_bytes(IMAGE, &length);
+    CHECK_INT(length, LENGTH + 512);
+    qiov_free(qiov);
+}
+
+TEST(writes_go_on_without_memory_for_their_copies)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, LENGTH);
+    fake_image_has_cache(IMAGE);
+    CHECK_INT(node_writes(&bs, false), 0);
     CHECK_INT(run(&bs, OP_READ, 0, 512), 0);
-    fake_reconnect();
-    check_sends_nothing(&bs);
+    memory_runs_out(true);
+    write_byte(&bs, 0, 512, 'a', 0);
+    memory_runs_out(false);
+    fake_image_lose_cache(IMAGE, UINT32_MAX);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 'a');
+    gluster.close(&bs);
 }
 
 static void switch_graph(void)
@@ -400,35 +461,22 @@ static void switch_graph(void)
     fake_connect_graph();
 }
 
-TEST(change_of_the_volume_sends_nothing_again)
-{
-    BlockDriverState bs = { 0 };
-    unsigned writes;
-
-    open_changed(&bs);
-    writes = fake_count(FAKE_PWRITEV);
-    switch_graph();
-    CHECK_INT(do_flush(&bs), 0);
-    CHECK_INT(fake_count(FAKE_PWRITEV), writes);
-    gluster.close(&bs);
-    CHECK(!exit_status_is_failed);
-}
-
-TEST(no_flush_succeeds_after_a_change_of_the_volume_has_dropped_a_write)
+TEST(write_that_a_change_of_the_volume_has_dropped_is_sent_again)
 {
     BlockDriverState bs = { 0 };
 
     open_changed(&bs);
     fake_image_fill(IMAGE, 0, 512);
     switch_graph();
-    check_sends_nothing(&bs);
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK_TEXT(fake_locks(IMAGE), "101r 201r");
+    check_goes_on(&bs);
 }
 
 TEST(write_of_another_host_to_a_shared_image_survives_a_change_of_the_volume)
 {
     BlockDriverState bs = { 0 };
 
-    fake_date_writes();
     open_as(&bs, true);
     clock_pass(1);
     fake_image_fill(IMAGE, 0, 512);
@@ -454,21 +502,25 @@ static struct request *fill_the_copies(BlockDriverState *bs, QEMUIOVector *qiov,
     return write;
 }
 
-TEST(guest_that_never_flushes_waits_at_the_bound_of_the_copies)
+TEST(guest_that_never_flushes_does_not_wait_for_a_slow_fsync)
 {
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_flat(LENGTH);
-    struct request *write;
+    size_t before;
 
-    fake_date_writes();
     node_with_image(&bs, LENGTH);
-    share(&bs, false);
+    CHECK_INT(node_writes(&bs, false), 0);
+    before = memory_mapped();
     fake_close_gate(FAKE_FSYNC);
-    write = fill_the_copies(&bs, qiov, 64);
-    /* The write waits for the fsync in the background, and adds none. */
+    for (unsigned i = 0; i < 80; i++) {
+        CHECK_INT(do_write(&bs, 0, qiov), 0);
+    }
+    clock_pass(0);
     CHECK_INT(fake_count(FAKE_FSYNC), 1);
+    CHECK(memory_mapped() - before <= 64 << 20);
     fake_open_gate(FAKE_FSYNC);
-    CHECK_INT(request_finish(write), 0);
+    reconnect();
+    CHECK_INT(do_flush(&bs), 0);
     gluster.close(&bs);
     qiov_free(qiov);
 }
@@ -481,7 +533,7 @@ TEST(shared_node_has_room_for_twice_as_many_copies)
     struct request *write;
 
     node_with_image(&bs, LENGTH);
-    share(&bs, true);
+    CHECK_INT(node_writes(&bs, true), 0);
     fake_close_gate(FAKE_FSTAT);
     write = fill_the_copies(&bs, qiov, 128);
     fake_open_gate(FAKE_FSTAT);
@@ -528,7 +580,7 @@ TEST(memory_of_a_burst_is_freed_while_the_guest_writes_a_little)
     gluster.close(&bs);
 }
 
-TEST(node_that_sends_nothing_again_frees_its_copies_without_an_fsync)
+TEST(shared_node_frees_its_copies_without_an_fsync)
 {
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_flat(LENGTH);
@@ -565,48 +617,16 @@ TEST(write_with_fua_over_an_unflushed_change_does_not_pass_for_a_loss)
 }
 
 /* An idle guest need not flush after its last write. */
-TEST(write_of_an_hour_ago_does_not_end_a_node_that_sends_nothing_again)
+TEST(changes_are_synced_after_half_a_minute)
 {
     BlockDriverState bs = { 0 };
 
-    open_as(&bs, false);
-    clock_pass(3600);
-    reconnect();
-    CHECK_INT(run(&bs, OP_READ, 0, 512), 0);
-    CHECK_INT(do_flush(&bs), 0);
-    gluster.close(&bs);
-}
-
-/* QEMU doesn't lock an image on Gluster, so two VMs can share it without share-rw. */
-static void open_and_let_another_host_write(BlockDriverState *bs)
-{
-    open_changed(bs);
+    open_as(&bs, true);
+    clock_pass(29);
+    CHECK_INT(fake_count(FAKE_FSYNC), 0);
     clock_pass(60);
-    fake_image_fill(IMAGE, 0, 512);
-    fake_image_touch(IMAGE);
-    clock_pass(60);
-}
-
-TEST(own_later_write_does_not_hide_that_of_another_host)
-{
-    BlockDriverState bs = { 0 };
-
-    open_and_let_another_host_write(&bs);
-    write_byte(&bs, LENGTH - 512, 512, 'c', 0);
-    fake_image_touch(IMAGE);
-    clock_pass(1);
-    reconnect();
-    do_flush(&bs);
-    CHECK_INT(fake_image_bytes(IMAGE, NULL)[1], fake_byte(1));
-    gluster.close(&bs);
-}
-
-TEST(write_of_another_host_a_minute_ago_does_not_pass_for_a_loss)
-{
-    BlockDriverState bs = { 0 };
-
-    open_and_let_another_host_write(&bs);
-    switch_graph();
+    CHECK_INT(fake_count(FAKE_FSYNC), 1);
+    cut_power();
     CHECK_INT(do_flush(&bs), 0);
     gluster.close(&bs);
 }
@@ -623,7 +643,6 @@ TEST(copies_that_fail_on_a_full_volume_are_followed_by_an_fsync)
     fsyncs = fake_count(FAKE_FSYNC);
     fake_fail_some(FAKE_PWRITEV, 1, 1, ENOSPC);
     CHECK_INT(do_flush(&bs), -ENOSPC);
-    clock_pass(10);
     /* One before the copies, and one after them. */
     CHECK_INT(fake_count(FAKE_FSYNC) - fsyncs, 2);
     gluster.close(&bs);

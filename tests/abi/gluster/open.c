@@ -120,6 +120,8 @@ TEST(a_uri_connects_before_it_opens)
                                    "xlator *-io-cache pass-through true\n"
                                    "xlator *-read-ahead pass-through true\n"
                                    "xlator *-quick-read max-file-size 0\n"
+                                   "xlator *-dht lookup-optimize off\n"
+                                   "xlator *-client-* strict-locks off\n"
                                    "init\n");
     gluster.close(&bs);
 }

@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Which failed flushes a node survives that sends nothing again: those that can't have lost a change. */
+/* Which changes a failed flush puts in doubt, in a node that shares its image and so sends none again. */
 
 #include "../request.h"
 
@@ -29,8 +29,16 @@ static struct request with_fua(BlockDriverState *bs, enum op op)
 
 static void fail_flush(BlockDriverState *bs)
 {
-    fake_next_error(FAKE_FSYNC, ENOTCONN);
+    fake_fail(FAKE_FSYNC, ENOTCONN);
     CHECK_INT(do_flush(bs), -ENOTCONN);
+    fake_pass(FAKE_FSYNC);
+}
+
+/* The bricks lose the first sector, after its change has left the client. */
+static void lose_the_sector(void)
+{
+    clock_pass(1);
+    fake_image_overwrite(IMAGE, 0, 512, 'x');
 }
 
 /* Checks that the node takes requests and has reported no loss, and closes it. */
@@ -49,8 +57,8 @@ static void check_goes_on(BlockDriverState *bs)
 static void check_has_ended(BlockDriverState *bs)
 {
     fake_mode(FAKE_ON_THREAD);
-    CHECK_INT(request_run(change(bs, OP_READ)), -ENOMEDIUM);
     CHECK_INT(do_flush(bs), -ENOTCONN);
+    CHECK_INT(request_run(change(bs, OP_READ)), -ENOMEDIUM);
     gluster.close(bs);
 }
 
@@ -93,9 +101,9 @@ TEST(a_node_whose_changes_have_all_failed_survives_a_failed_flush)
 }
 
 /* Also past the page caches: a brick that loses power forgets the blocks that it has just allocated. */
-TEST(a_failed_flush_ends_a_node_after_any_kind_of_unflushed_change)
+TEST(a_failed_flush_ends_a_node_whose_data_or_zeroes_are_gone)
 {
-    static const enum op ops[] = { OP_WRITE, OP_ZERO, OP_DISCARD };
+    static const enum op ops[] = { OP_WRITE, OP_ZERO };
     unsigned i;
 
     fake_image(IMAGE, 4096);
@@ -104,41 +112,40 @@ TEST(a_failed_flush_ends_a_node_after_any_kind_of_unflushed_change)
 
         node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR | QBR_O_NOCACHE);
         CHECK_INT(request_run(change(&bs, ops[i])), 0);
+        lose_the_sector();
         fail_flush(&bs);
         check_has_ended(&bs);
     }
 }
 
-/* The bricks may have lost power, and a node with cache.no-flush keeps no copies. */
-TEST(a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed_writes)
+TEST(a_discard_that_is_gone_ends_no_node)
 {
-    static const struct {
-        enum op op;
-        enum fake_call call;
-    } requests[] = { { OP_READ, FAKE_PREADV },         { OP_WRITE, FAKE_PWRITEV },
-                     { OP_ZERO, FAKE_ZEROFILL_ASYNC }, { OP_DISCARD, FAKE_DISCARD },
-                     { OP_LENGTH, FAKE_FSTAT },        { OP_TRUNCATE, FAKE_FTRUNCATE } };
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK_INT(request_run(change(&bs, OP_DISCARD)), 0);
+    lose_the_sector();
+    fail_flush(&bs);
+    check_goes_on(&bs);
+}
+
+/* The bricks may have lost power, and a node with cache.no-flush keeps no copies. */
+TEST(outage_warns_of_the_writes_of_a_node_that_never_flushes)
+{
+    BlockDriverState bs = { 0 };
 
     fake_image(IMAGE, 4096);
-    for (unsigned i = 0; i < sizeof(requests) / sizeof(requests[0]); i++) {
-        BlockDriverState writer = { 0 }, other = { 0 };
-
-        node_open_ok(&writer, IMAGE_URI, QBR_O_RDWR | QBR_O_NO_FLUSH);
-        node_open_ok(&other, IMAGE_URI, QBR_O_RDWR);
-        CHECK_INT(request_run(change(&writer, OP_WRITE)), 0);
-        if (requests[i].call >= FAKE_PREADV) {
-            fake_next_error(requests[i].call, ENOTCONN);
-        } else {
-            fake_fail_some(requests[i].call, 0, 1, ENOTCONN);
-        }
-        CHECK_INT(request_run(change(&other, requests[i].op)), -ENOTCONN);
-        fake_next_error(FAKE_PREADV, ENOTCONN);
-        CHECK_INT(request_run(change(&writer, OP_READ)), -ENOTCONN);
-        CHECK_CONTAINS(warning_take(), "may be lost");
-        check_goes_on(&other);
-        check_goes_on(&writer);
-        CHECK(!exit_status_is_failed);
-    }
+    node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR | QBR_O_NO_FLUSH);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    fake_outage(false, true);
+    clock_pass(3);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), -ENOTCONN);
+    fake_reconnect();
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    CHECK_CONTAINS(warning_take(), "may be lost");
+    CHECK_INT(fake_count(FAKE_FSYNC), 0);
+    check_goes_on(&bs);
+    CHECK(!exit_status_is_failed);
 }
 
 TEST(a_query_that_finds_the_connection_lost_changes_nothing)
@@ -174,15 +181,17 @@ TEST(a_request_that_a_brick_refuses_loses_no_earlier_write)
 }
 
 /* The client may have dropped the change, and would not tell the next flush. */
-TEST(a_change_in_flight_at_a_failed_flush_fails_and_the_node_survives)
+TEST(a_change_in_flight_at_a_failed_flush_is_repeated)
 {
     static const enum op ops[] = { OP_WRITE, OP_ZERO, OP_DISCARD };
     unsigned i;
 
     fake_image(IMAGE, 4096);
     for (i = 0; i < sizeof(ops) / sizeof(ops[0]); i++) {
+        static const enum fake_call calls[] = { FAKE_PWRITEV, FAKE_ZEROFILL_ASYNC, FAKE_DISCARD };
         BlockDriverState bs = { 0 };
         struct request *rq;
+        unsigned sent;
 
         node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
         fake_mode(FAKE_WHEN_RELEASED);
@@ -190,8 +199,10 @@ TEST(a_change_in_flight_at_a_failed_flush_fails_and_the_node_survives)
         fake_wait_for_held(1);
         fake_mode(FAKE_ON_THREAD);
         fail_flush(&bs);
+        sent = fake_count(calls[i]);
         fake_release_all();
-        CHECK_INT(request_finish(rq), -ENOTCONN);
+        CHECK_INT(request_finish(rq), 0);
+        CHECK_INT(fake_count(calls[i]), sent + 1);
         check_goes_on(&bs);
     }
 }
@@ -207,6 +218,7 @@ TEST(a_write_that_is_acknowledged_during_a_flush_that_fails_ends_the_node)
     fake_wait_for_held(1);
     fake_mode(FAKE_ON_THREAD);
     CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    lose_the_sector();
     fake_next_error(FAKE_FSYNC, ENOTCONN);
     fake_release_all();
     CHECK_INT(request_finish(flush), -ENOTCONN);
@@ -226,6 +238,7 @@ TEST(a_write_that_is_acknowledged_during_a_successful_flush_is_still_at_risk)
     CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
     fake_release_all();
     CHECK_INT(request_finish(flush), 0);
+    lose_the_sector();
     fail_flush(&bs);
     check_has_ended(&bs);
 }
@@ -237,12 +250,14 @@ TEST(a_failed_flush_ends_only_those_nodes_of_an_image_that_have_unflushed_change
     node_with_image(&flusher, 4096);
     node_open_ok(&zeroer, IMAGE_URI, QBR_O_RDWR);
     CHECK_INT(request_run(change(&zeroer, OP_ZERO)), 0);
+    lose_the_sector();
     fail_flush(&flusher);
-    check_goes_on(&flusher);
+    CHECK_INT(do_flush(&flusher), 0);
+    gluster.close(&flusher);
     check_has_ended(&zeroer);
 }
 
-TEST(a_write_in_flight_fails_if_a_close_of_another_node_hears_of_an_error)
+TEST(a_write_in_flight_is_repeated_if_a_close_of_another_node_hears_of_an_error)
 {
     BlockDriverState writer = { 0 }, reader = { 0 };
     struct request *write;
@@ -254,8 +269,10 @@ TEST(a_write_in_flight_fails_if_a_close_of_another_node_hears_of_an_error)
     fake_wait_for_held(1);
     fake_fail_some(FAKE_CLOSE, 0, 1, ENOSPC);
     gluster.close(&reader);
+    fake_mode(FAKE_ON_THREAD);
     fake_release_all();
-    CHECK_INT(request_finish(write), -ENOSPC);
+    CHECK_INT(request_finish(write), 0);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 2);
     check_goes_on(&writer);
 }
 
@@ -312,13 +329,15 @@ TEST(a_node_that_writes_with_fua_survives_a_failed_fsync)
 TEST(a_failed_fsync_for_fua_ends_a_node_with_other_unflushed_writes)
 {
     BlockDriverState bs = { 0 };
+    struct request write = with_fua(&bs, OP_WRITE);
 
     node_with_image(&bs, 4096);
     CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    lose_the_sector();
     fake_next_error(FAKE_FSYNC, ENOTCONN);
-    CHECK_INT(request_run(with_fua(&bs, OP_WRITE)), -ENOTCONN);
+    write.offset = 512;
+    CHECK_INT(request_run(write), -ENOTCONN);
     check_has_ended(&bs);
-    CHECK_INT(errors_reported(), 1);
 }
 
 TEST(a_discard_or_resize_after_a_write_with_fua_is_durable_too)
@@ -357,6 +376,7 @@ static void write_during_an_fsync(BlockDriverState *bs, struct request *writes[W
 {
     unsigned i;
 
+    CHECK_INT(node_writes(bs, true), 0);
     fake_mode(FAKE_WHEN_RELEASED);
     for (i = 0; i < WRITERS; i++) {
         writes[i] = request_start(loop_default(), with_fua(bs, OP_WRITE));
@@ -386,7 +406,7 @@ TEST(writes_with_fua_that_complete_during_an_fsync_share_the_next_one)
 }
 
 /* The next fsync would succeed, though the client has dropped them. */
-TEST(writes_with_fua_that_complete_during_a_failed_fsync_all_fail)
+TEST(writes_with_fua_that_complete_during_a_failed_fsync_are_repeated)
 {
     BlockDriverState bs = { 0 };
     struct request *writes[WRITERS];
@@ -397,7 +417,8 @@ TEST(writes_with_fua_that_complete_during_a_failed_fsync_all_fail)
     fake_next_error(FAKE_FSYNC, ENOTCONN);
     fake_release_all();
     for (i = 0; i < WRITERS; i++) {
-        CHECK_INT(request_finish(writes[i]), -ENOTCONN);
+        CHECK_INT(request_finish(writes[i]), i ? 0 : -ENOTCONN);
     }
+    CHECK_INT(fake_count(FAKE_PWRITEV), 2 * WRITERS - 1);
     check_goes_on(&bs);
 }

@@ -112,6 +112,17 @@ static int64_t call_set_perm(struct scene *scene)
     return 0;
 }
 
+static int64_t call_check_perm(struct scene *scene)
+{
+    return qbr_gluster_check_perm(&scene->bs, 0, 0, &scene->error);
+}
+
+static int64_t call_abort_perm_update(struct scene *scene)
+{
+    qbr_gluster_abort_perm_update(&scene->bs);
+    return 0;
+}
+
 static const struct export known[] = {
     { "qbr_gluster_open", call_open, -EIO, true, UNTOUCHED },
     { "qbr_gluster_close", call_close, 0, false, POISONED },
@@ -133,7 +144,9 @@ static const struct export known[] = {
     { "qbr_gluster_co_block_status", call_co_block_status, -EIO, false, POISONED },
     { "qbr_gluster_co_invalidate_cache", call_co_invalidate_cache, 0, true, POISONED },
     { "qbr_gluster_refresh_limits", call_refresh_limits, 0, false, POISONED },
+    { "qbr_gluster_check_perm", call_check_perm, -EIO, true, POISONED },
     { "qbr_gluster_set_perm", call_set_perm, 0, false, POISONED },
+    { "qbr_gluster_abort_perm_update", call_abort_perm_update, 0, false, POISONED },
 };
 
 static void set_up(struct scene *scene)

@@ -11,7 +11,7 @@ static struct request zeroes(BlockDriverState *bs, unsigned piece)
     return (struct request){ .op = OP_ZERO, .bs = bs, .offset = piece * MANY_ZEROES, .bytes = MANY_ZEROES };
 }
 
-/* Zeroes all pieces, with all zerofills in flight at once. */
+/* Asks for zeroes in all pieces at once. */
 static void zero_concurrently(BlockDriverState *bs)
 {
     struct request *requests[PIECES];
@@ -20,7 +20,7 @@ static void zero_concurrently(BlockDriverState *bs)
     for (unsigned i = 0; i < PIECES; i++) {
         requests[i] = request_start(loop_default(), zeroes(bs, i));
     }
-    fake_wait_for_held(PIECES);
+    clock_pass(0);
     fake_mode(FAKE_ON_THREAD);
     fake_release_all();
     for (unsigned i = 0; i < PIECES; i++) {
@@ -29,63 +29,16 @@ static void zero_concurrently(BlockDriverState *bs)
     CHECK_INT(do_flush(bs), 0);
 }
 
-TEST(concurrent_zerofills_have_a_descriptor_each)
+TEST(zerofills_take_turns_without_the_hooks)
 {
     BlockDriverState bs = { 0 };
 
     node_with_image(&bs, PIECES * MANY_ZEROES);
     zero_concurrently(&bs);
-    zero_concurrently(&bs);
-    CHECK_INT(fake_count(FAKE_OPEN), PIECES);
+    CHECK_INT(fake_count(FAKE_OPEN), 1);
     for (int at = 0; at < PIECES * MANY_ZEROES; at++) {
         CHECK_INT(fake_image_bytes(IMAGE, NULL)[at], 0);
     }
-    gluster.close(&bs);
-    CHECK_INT(fake_open_files(), 0);
-}
-
-TEST(descriptors_for_zerofills_are_closed_when_they_are_idle)
-{
-    BlockDriverState bs = { 0 };
-
-    node_with_image(&bs, PIECES * MANY_ZEROES);
-    zero_concurrently(&bs);
-    clock_pass(7);
-    CHECK_INT(fake_open_files(), 1);
-    gluster.close(&bs);
-}
-
-TEST(descriptors_for_zerofills_are_not_used_after_a_reconnection)
-{
-    BlockDriverState bs = { 0 };
-
-    node_with_image(&bs, PIECES * MANY_ZEROES);
-    zero_concurrently(&bs);
-    fake_reconnect();
-    clock_pass(3);
-    zero_concurrently(&bs);
-    CHECK_INT(fake_count(FAKE_OPEN), 2 * PIECES - 1);
-    gluster.close(&bs);
-}
-
-TEST(zerofills_take_turns_if_the_path_leads_to_another_file)
-{
-    BlockDriverState bs = { 0 };
-    struct request *first, *second;
-
-    node_with_image(&bs, PIECES * MANY_ZEROES);
-    fake_image(IMAGE, MANY_ZEROES);
-    fake_image_fill(IMAGE, 0, MANY_ZEROES);
-    fake_mode(FAKE_WHEN_RELEASED);
-    first = request_start(loop_default(), zeroes(&bs, 1));
-    fake_wait_for_held(1);
-    fake_mode(FAKE_ON_THREAD);
-    second = request_start(loop_default(), zeroes(&bs, 0));
-    fake_wait_for(FAKE_CLOSE, 1);
-    CHECK(fake_release(0));
-    CHECK_INT(request_finish(first), 0);
-    CHECK_INT(request_finish(second), 0);
-    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], fake_byte(0));
     gluster.close(&bs);
 }
 

@@ -72,8 +72,17 @@ static ssize_t perform(struct op *op)
     size_t most = next.limited ? next.most : most_bytes;
 
     nexts[op->call] = (struct next) { .fail = false };
+    if (fake_is_down() && op->call == FAKE_PWRITEV) {
+        return fake_hold_back(op->fd, op->iov, op->count, op->offset);
+    }
+    if (fake_is_down()) {
+        next = (struct next){ .fail = true, .error = ENOTCONN };
+    } else {
+        fake_end_held_back(true);
+    }
     if (next.fail) {
         if (op->call == FAKE_FSYNC) {
+            fake_end_held_back(false);
             fake_write_back(op->fd->image, op->fd->fs, true);
         }
         return next.error ? -next.error : -4096;
@@ -91,7 +100,7 @@ static ssize_t perform(struct op *op)
     case FAKE_ZEROFILL_ASYNC:
         return fake_zero(op->fd, op->offset, op->bytes);
     case FAKE_FSYNC:
-        fake_write_back(op->fd->image, op->fd->fs, false);
+        fake_sync(op->fd->image, op->fd->fs);
         return 0;
     default:
         return 0;

@@ -37,6 +37,9 @@ enum fake_call {
     FAKE_FTRUNCATE,
     FAKE_FALLOCATE,
     FAKE_ZEROFILL,
+    FAKE_LOCK,
+    FAKE_GET_ATTRIBUTE,
+    FAKE_SET_ATTRIBUTE,
     /* Reading which calls are under way. */
     FAKE_FRAMES,
     /* The synchronous forms of preadv, pwritev, fsync and discard. */
@@ -125,8 +128,15 @@ void fake_image_move(const char *path, unsigned calls);
 /* An image's bytes; NULL if there is no such image. */
 const unsigned char *fake_image_bytes(const char *path, int64_t *length);
 bool fake_image_exists(const char *path);
-/* Another host has written to an image just now. Of the clients' calls only fallocate sets the mtime. */
-void fake_image_touch(const char *path);
+/* Another host fills a range with one byte, and flushes. */
+void fake_image_overwrite(const char *path, int64_t offset, int64_t bytes, int byte);
+/* From now on the fake remembers an image as it was at its last fsync. */
+void fake_image_has_cache(const char *path);
+/* The bricks lose their cache: each piece @i is as at the last fsync if bit @i % 31 of @lost is set. Bit 31
+ * stands for the token. Returns whether a byte has changed. */
+bool fake_image_lose_cache(const char *path, uint32_t lost);
+/* The next write that grows an image with shards fails after its data, and before its length is stored. */
+void fake_lose_next_length(void);
 /*
  * From now on the fake knows what of an image, which is all hole and gets no longer than @size, is on disk.
  * Writes get there when their client syncs or closes the file. If that fails, all that it holds back of the
@@ -161,6 +171,29 @@ enum fake_seek {
 };
 void fake_seek(enum fake_seek behaviour);
 
+/* --- Claims --------------------------------------------------------------------------------------------- */
+
+/* The writers that another host can have. */
+enum fake_writer {
+    /* Our driver, which allows no other writer. */
+    FAKE_SUCCESSOR,
+    /* Our driver with share-rw=on. */
+    FAKE_SHARER,
+    /* QEMU on a mount: it has locks, and no token. */
+    FAKE_MOUNT,
+    /* QEMU's gluster driver only has the file open. */
+    FAKE_C_DRIVER,
+};
+/* Returns false if a lock refuses the writer. */
+bool fake_other_starts(const char *path, enum fake_writer writer);
+void fake_other_ends(void);
+/* The locks of the clients' present connections, such as "101r 201w". */
+const char *fake_locks(const char *path);
+/* The clients' locks are gone without a sign, as after a rebalance. */
+void fake_forget_locks(void);
+/* Nothing says whether another client has a file open. */
+void fake_without_hooks(void);
+
 /* --- Clients -------------------------------------------------------------------------------------------- */
 
 /* How many calls each client has under way on its own behalf, as after writes. */
@@ -181,15 +214,21 @@ void fake_break_volumes(void);
 void fake_change_volume(bool has_new_graph);
 /* The newest graph is connected: the next call of each client switches to it. */
 void fake_connect_graph(void);
-/* The volume's mtimes show each write. Call it before the first client starts. */
-void fake_date_writes(void);
+/* The volume has a second brick without copies. Call it before the first client starts. */
+void fake_second_set(void);
 /* The volume has shards of 4 MiB. Call it before the first client starts. */
 void fake_shards(void);
 /* Gluster's own replicate translator misses a replica. Call it before the first client starts. */
 void fake_missing_replica(void);
-/* All clients say that they have lost their brick. Their calls still succeed. */
+/* All clients say that they have lost their last brick. Their calls still succeed, and their locks stay. */
 void fake_disconnect(void);
-/* All clients have lost their brick, and have it back. */
+/*
+ * All clients have lost their brick, and their calls fail. With @holds_back they acknowledge writes, and send
+ * them at their first call after the outage, unless an fsync has failed before. Without @bricks_notice the
+ * locks of the old connections stay until fake_forget_locks().
+ */
+void fake_outage(bool holds_back, bool bricks_notice);
+/* All clients have a new connection to their last brick. If that is the only one, it has no locks. */
 void fake_reconnect(void);
 /* What nobody may do; NULL if nobody did. */
 const char *fake_violation(void);

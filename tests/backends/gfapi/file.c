@@ -88,7 +88,7 @@ static struct glfs_fd *try_open(struct glfs *fs, const char *path, int flags, in
     if (fs->ended) {
         fake_violate("a client was used after glfs_fini");
         *error = EFAULT;
-    } else if (fs->broken) {
+    } else if (fs->broken || fake_is_down()) {
         *error = ENOTCONN;
     } else if ((flags & O_ACCMODE) != O_RDONLY && read_only_error) {
         *error = read_only_error;
@@ -177,7 +177,9 @@ int glfs_close(struct glfs_fd *fd)
         if (fd->in_flight) {
             fake_violate("glfs_close was called while operations are in flight");
         }
+        fake_end_held_back(!fake_is_down());
         fake_write_back(fd->image, fd->fs, !fine);
+        fake_unlock_owner(fd);
         fd->closed = true;
         fd->first->descriptors--;
         if (!fd->first->descriptors) {
@@ -222,8 +224,7 @@ int glfs_stat(struct glfs *fs, const char *path, struct stat *buf)
     return 0;
 }
 
-/* Begins a call on a file; with the lock if it answers true. */
-static bool begin(enum fake_call call, struct glfs_fd *fd)
+bool fake_begin_on(enum fake_call call, struct glfs_fd *fd)
 {
     if (!fake_begin(call)) {
         return false;
@@ -235,11 +236,16 @@ static bool begin(enum fake_call call, struct glfs_fd *fd)
         return false;
     }
     fake_enter(fd->fs);
+    if (fake_is_down()) {
+        fake_release_lock();
+        errno = ENOTCONN;
+        return false;
+    }
+    fake_end_held_back(true);
     return true;
 }
 
-/* Ends it with a result or -errno. */
-static ssize_t end(ssize_t result)
+ssize_t fake_end(ssize_t result)
 {
     fake_release_lock();
     if (result < 0) {
@@ -253,7 +259,7 @@ off_t glfs_lseek(struct glfs_fd *fd, off_t offset, int whence)
 {
     off_t found;
 
-    if (!begin(FAKE_LSEEK, fd)) {
+    if (!fake_begin_on(FAKE_LSEEK, fd)) {
         return -1;
     }
     if (whence != SEEK_END && offset >= fake_seek_in(fd->image, 0, SEEK_END)) {
@@ -270,22 +276,21 @@ off_t glfs_lseek(struct glfs_fd *fd, off_t offset, int whence)
     fake_acquire();
     fd->first->searches--;
     /* The library answers with the position, whoever has moved it meanwhile. */
-    return end(found < 0 ? found : fd->offset);
+    return fake_end(found < 0 ? found : fd->offset);
 }
 
 int glfs_fstat(struct glfs_fd *fd, struct stat *buf)
 {
-    if (!begin(FAKE_FSTAT, fd)) {
+    if (!fake_begin_on(FAKE_FSTAT, fd)) {
         return -1;
     }
     fake_follow(fd->image);
     fake_show(fd->image);
     memset(buf, 0, sizeof(*buf));
     buf->st_ino = (uintptr_t)fd->image;
-    buf->st_size = fake_seek_in(fd->image, 0, SEEK_END);
-    buf->st_mtim = fake_mtime(fd->image);
+    buf->st_size = fake_refresh_length(fd->image);
     buf->st_blocks = fake_allocated(fd->image) / 512;
-    return end(0);
+    return fake_end(0);
 }
 
 /* The read itself is under way, too; and a file was opened that nothing was read from. */
@@ -319,57 +324,60 @@ ssize_t glfs_pread(struct glfs_fd *fd, void *buf, size_t count, off_t offset, in
     if (fd->text) {
         return offset ? 0 : snprintf(buf, count, "%s", fd->text);
     }
-    return begin(FAKE_PREAD, fd) ? end(fake_read(fd, &iov, 1, offset, SIZE_MAX)) : -1;
+    return fake_begin_on(FAKE_PREAD, fd) ? fake_end(fake_read(fd, &iov, 1, offset, SIZE_MAX)) : -1;
 }
 
 ssize_t glfs_preadv(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, int flags)
 {
     (void)flags;
-    return begin(FAKE_IN_TURN, fd) ? end(fake_read(fd, iov, count, offset, SIZE_MAX)) : -1;
+    return fake_begin_on(FAKE_IN_TURN, fd) ? fake_end(fake_read(fd, iov, count, offset, SIZE_MAX)) : -1;
 }
 
 ssize_t glfs_pwritev(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, int flags)
 {
     (void)flags;
-    return begin(FAKE_IN_TURN, fd) ? end(fake_write(fd, iov, count, offset, SIZE_MAX)) : -1;
+    return fake_begin_on(FAKE_IN_TURN, fd) ? fake_end(fake_write(fd, iov, count, offset, SIZE_MAX)) : -1;
 }
 
 int glfs_discard(struct glfs_fd *fd, off_t offset, size_t len)
 {
-    return begin(FAKE_IN_TURN, fd) ? (int)end(fake_punch(fd, offset, len)) : -1;
+    return fake_begin_on(FAKE_IN_TURN, fd) ? (int)fake_end(fake_punch(fd, offset, len)) : -1;
 }
 
 int glfs_fsync(struct glfs_fd *fd, struct glfs_stat *prestat, struct glfs_stat *poststat)
 {
     (void)prestat;
     (void)poststat;
-    if (!begin(FAKE_IN_TURN, fd)) {
-        return -1;
+    if (!fake_begin_on(FAKE_IN_TURN, fd)) {
+        int error = errno;
+
+        fake_acquire();
+        fake_end_held_back(false);
+        return fake_end(-error);
     }
-    fake_write_back(fd->image, fd->fs, false);
-    return end(0);
+    fake_sync(fd->image, fd->fs);
+    return fake_end(0);
 }
 
 int glfs_ftruncate(struct glfs_fd *fd, off_t length, struct glfs_stat *prestat, struct glfs_stat *poststat)
 {
     (void)prestat;
     (void)poststat;
-    return begin(FAKE_FTRUNCATE, fd) ? (int)end(fake_set_length(fd->image, length)) : -1;
+    return fake_begin_on(FAKE_FTRUNCATE, fd) ? (int)fake_end(fake_set_length(fd->image, length)) : -1;
 }
 
 int glfs_fallocate(struct glfs_fd *fd, int keep_size, off_t offset, size_t len)
 {
     (void)keep_size;
-    if (!begin(FAKE_FALLOCATE, fd)) {
+    if (!fake_begin_on(FAKE_FALLOCATE, fd)) {
         return -1;
     }
-    fake_touch(fd->image);
-    return end(fake_zero(fd, offset, len));
+    return fake_end(fake_zero(fd, offset, len));
 }
 
 int glfs_zerofill(struct glfs_fd *fd, off_t offset, off_t len)
 {
-    return begin(FAKE_ZEROFILL, fd) ? (int)end(fake_zero(fd, offset, len)) : -1;
+    return fake_begin_on(FAKE_ZEROFILL, fd) ? (int)fake_end(fake_zero(fd, offset, len)) : -1;
 }
 
 /* --- For tests ------------------------------------------------------------------------------------------ */

@@ -7,7 +7,6 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/uio.h>
-#include <time.h>
 
 #include "internal.h"
 
@@ -20,7 +19,15 @@ struct fake_image {
     char *path;
     bool unlinked;
     off_t length;
-    struct timespec mtime;
+    /* With shards: by how much the client takes the file for longer. It adds only later growth to @length. */
+    off_t unrecorded;
+    char token[TOKEN_SIZE];
+    /* The image at its last fsync, after fake_image_has_cache(). */
+    struct {
+        unsigned char *bytes;
+        off_t length;
+        char token[TOKEN_SIZE];
+    } synced;
     unsigned char *bytes;
     /* How many of the bytes can be accessed: leak checkers look at all that can. */
     off_t open;
@@ -40,6 +47,7 @@ static unsigned sector = 512;
 static enum fake_seek seek_behaviour;
 static bool write_behind;
 static bool holes_take_any_read;
+static bool loses_length;
 
 /* --- With the lock -------------------------------------------------------------------------------------- */
 
@@ -113,6 +121,41 @@ void fake_write_back(struct fake_image *image, const struct glfs *fs, bool is_lo
     fake_disk_settle(image->disk, fs, image->bytes, is_lost);
 }
 
+void fake_sync_token(struct fake_image *image)
+{
+    strcpy(image->synced.token, image->token);
+}
+
+static void remember(struct fake_image *image)
+{
+    image->synced.bytes = realloc(image->synced.bytes, image->open + 1);
+    image->synced.length = image->open;
+    memcpy(image->synced.bytes, image->bytes, image->open);
+    fake_sync_token(image);
+}
+
+void fake_sync(struct fake_image *image, const struct glfs *fs)
+{
+    fake_write_back(image, fs, false);
+    if (image->synced.bytes) {
+        remember(image);
+    }
+}
+
+/* Grows the file for a change that ends at @end; -errno if the length is not stored. */
+static int grow(struct fake_image *image, off_t end)
+{
+    off_t growth = end - image->length - image->unrecorded;
+
+    if (growth > 0 && fake_has_shards() && loses_length) {
+        loses_length = false;
+        image->unrecorded += growth;
+        return -EIO;
+    }
+    image->length += growth > 0 ? growth : 0;
+    return 0;
+}
+
 /* Zeroes bytes; of a hole they are zero already, and are left untouched to save memory. */
 static void clear(struct fake_image *image, off_t offset, off_t bytes)
 {
@@ -150,6 +193,7 @@ int fake_set_length(struct fake_image *image, off_t length)
         fake_disk_put(image->disk, image->bytes, length, image->length - length);
     }
     image->length = length;
+    image->unrecorded = 0;
     make_room(image, length);
     return 0;
 }
@@ -181,7 +225,7 @@ ssize_t fake_read(struct glfs_fd *fd, const struct iovec *iov, int count, off_t 
         !(holes_take_any_read && offset < ROOM && !image->data[offset / FAKE_PIECE])) {
         return -EINVAL;
     }
-    rest = offset < image->length ? (size_t)(image->length - offset) : 0;
+    rest = offset < image->length + image->unrecorded ? image->length + image->unrecorded - offset : 0;
     if (rest > most) {
         rest = most;
     }
@@ -227,10 +271,7 @@ ssize_t fake_write(struct glfs_fd *fd, const struct iovec *iov, int count, off_t
         done += part;
         rest -= part;
     }
-    if (offset + (off_t)done > image->length) {
-        image->length = offset + done;
-    }
-    return done;
+    return grow(image, offset + done) ?: (ssize_t)done;
 }
 
 int fake_zero(struct glfs_fd *fd, off_t offset, off_t bytes)
@@ -247,10 +288,7 @@ int fake_zero(struct glfs_fd *fd, off_t offset, off_t bytes)
         mark(image, offset, bytes, true);
         fake_disk_put(image->disk, image->bytes, offset, bytes);
     }
-    if (offset + bytes > image->length) {
-        image->length = offset + bytes;
-    }
-    return 0;
+    return grow(image, offset + bytes);
 }
 
 int fake_punch(struct glfs_fd *fd, off_t offset, off_t bytes)
@@ -318,14 +356,15 @@ off_t fake_allocated(struct fake_image *image)
     return bytes;
 }
 
-struct timespec fake_mtime(struct fake_image *image)
+char *fake_token(struct fake_image *image)
 {
-    return image->mtime;
+    return image->token;
 }
 
-void fake_touch(struct fake_image *image)
+off_t fake_refresh_length(struct fake_image *image)
 {
-    clock_gettime(CLOCK_REALTIME, &image->mtime);
+    image->unrecorded = 0;
+    return image->length;
 }
 
 void fake_follow(struct fake_image *image)
@@ -394,10 +433,56 @@ bool fake_image_exists(const char *path)
     return fake_image_bytes(path, NULL);
 }
 
-void fake_image_touch(const char *path)
+void fake_image_overwrite(const char *path, int64_t offset, int64_t bytes, int byte)
+{
+    struct fake_image *image;
+
+    fake_acquire();
+    image = fake_find(path);
+    make_room(image, offset + bytes);
+    mark(image, offset, bytes, true);
+    memset(image->bytes + offset, byte, bytes);
+    if (offset + bytes <= image->synced.length) {
+        memset(image->synced.bytes + offset, byte, bytes);
+    }
+    fake_release_lock();
+}
+
+void fake_image_has_cache(const char *path)
 {
     fake_acquire();
-    fake_touch(fake_find(path));
+    remember(fake_find(path));
+    fake_release_lock();
+}
+
+bool fake_image_lose_cache(const char *path, uint32_t lost)
+{
+    static const unsigned char zeroes[FAKE_PIECE];
+    struct fake_image *image;
+    bool has_changed = false;
+
+    fake_acquire();
+    image = fake_find(path);
+    for (off_t at = 0; at < image->open; at += FAKE_PIECE) {
+        const unsigned char *old = at < image->synced.length ? image->synced.bytes + at : zeroes;
+
+        if (lost >> at / FAKE_PIECE % 31 & 1 && memcmp(image->bytes + at, old, FAKE_PIECE)) {
+            memcpy(image->bytes + at, old, FAKE_PIECE);
+            image->data[at / FAKE_PIECE] = has_changed = true;
+        }
+    }
+    if (lost >> 31) {
+        strcpy(image->token, image->synced.token);
+    }
+    remember(image);
+    fake_release_lock();
+    return has_changed;
+}
+
+void fake_lose_next_length(void)
+{
+    fake_acquire();
+    loses_length = true;
     fake_release_lock();
 }
 

@@ -13,6 +13,7 @@
 #include "fake.h"
 
 #define LOG_SIZE 2048
+#define TOKEN_SIZE 80
 
 struct fake_image;
 struct fake_disk;
@@ -37,6 +38,8 @@ struct glfs_fd {
     /* The content, if it is a virtual file that never changes. */
     const char *text;
     int flags;
+    /* Of its locks. */
+    uint64_t owner;
     /* The position, which a search moves, and the end of every read and write. */
     off_t offset;
     /* The descriptor that the file was opened with, which counts all that it has. */
@@ -65,6 +68,23 @@ void fake_violate(const char *what);
 /* Whether a file may be used; with the lock. */
 bool fake_usable(struct glfs_fd *fd);
 
+/* Begins a call on a file; with the lock if it answers true. */
+bool fake_begin_on(enum fake_call call, struct glfs_fd *fd);
+/* Ends it with a result or -errno. */
+ssize_t fake_end(ssize_t result);
+
+/* Locks; with the lock. */
+void fake_unlock_owner(struct glfs_fd *fd);
+void fake_end_sessions(bool bricks_notice);
+
+/* Outages; with the lock. */
+bool fake_is_down(void);
+bool fake_has_shards(void);
+/* The result of a write in an outage. */
+ssize_t fake_hold_back(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset);
+/* Sends the writes that were held back in an outage, or drops them. */
+void fake_end_held_back(bool sends);
+
 /* Whether an asynchronous call of a client is in flight; with the lock. */
 bool fake_has_operations(const struct glfs *fs);
 
@@ -86,12 +106,17 @@ void fake_unlink(struct fake_image *image);
 void fake_show(struct fake_image *image);
 void fake_follow(struct fake_image *image);
 off_t fake_allocated(struct fake_image *image);
-struct timespec fake_mtime(struct fake_image *image);
-void fake_touch(struct fake_image *image);
+/* The value of the attribute, in a buffer of TOKEN_SIZE bytes. */
+char *fake_token(struct fake_image *image);
+void fake_sync_token(struct fake_image *image);
+/* The length on the bricks, which replaces the one that the client has cached. */
+off_t fake_refresh_length(struct fake_image *image);
 
 /* Work on images; with the lock, -errno on failure. */
 /* A client writes back what it holds back of an image, or has lost it and says so. */
 void fake_write_back(struct fake_image *image, const struct glfs *fs, bool is_lost);
+/* The same, by an fsync that succeeds. */
+void fake_sync(struct fake_image *image, const struct glfs *fs);
 int fake_set_length(struct fake_image *image, off_t length);
 off_t fake_seek_in(struct fake_image *image, off_t offset, int whence);
 ssize_t fake_read(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, size_t most);

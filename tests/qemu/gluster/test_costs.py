@@ -65,7 +65,7 @@ def backup_of_an_empty_disk_takes_about_the_operations_of_the_c_driver(t):
     with Volume(t, "replica3") as volume:
         t.gluster.cli("volume", "profile", volume.name, "start")
         theirs = operations_of_backup(t, t.stock, volume.name)
-        # Without the hooks the driver opens further descriptors.
+        # Without the hooks the zerofills take turns, and each is followed by a write.
         fallback = [] if t.cell.suite is None else [(without_translator(t), 1.3)]
         for cell, limit in [(t.cell, 1.03), *fallback]:
             ours = operations_of_backup(t, cell, volume.name)

@@ -3,10 +3,9 @@
 
 import contextlib
 import os
-import time
 from pathlib import Path
 
-from lib.harness import check, check_equal, test, wait_for
+from lib.harness import check, check_equal, test
 from lib.model import compare
 from lib.nbd import Client
 from lib.qmp import Daemon
@@ -34,8 +33,6 @@ def failed_flush(t, cell):
             check_equal(call(disk, Request(WRITE, offset, data=b"a" * length))[0], 0)
         check_equal(call(disk, Request(WRITE, 32 * PIECE, data=b"a" * PIECE))[0], 0)
         check(call(disk, Request(FLUSH, 0, 512))[0] != 0, "the volume is not full")
-        failed = time.monotonic()
-        wait_for(lambda: time.monotonic() > failed + 3, 10, "the least time for a takeover")
         os.unlink(filler)
         try:
             yield small, guest, disk

@@ -4,8 +4,6 @@
 import functools
 import os
 import signal
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
@@ -58,12 +56,15 @@ class Image:
         self._disk = Disk(vm.guest, len(vm.disks), name, 1, 8, (), device)
         vm.disks.append(self)
         self.write(0, 3 * MIB)
+        self.write(5 * MIB, MIB)
         check(self.flush(), "the first flush fails")
         self._flushed = {path: path.read_bytes() for path in self.files()}
 
     def files(self):
         volume = self._vm.volume
-        return [Path(self._vm.t.brick(self.name, volume.name, brick)) for brick in volume.data_bricks]
+        firsts = [Path(self._vm.t.brick(self.name, volume.name, brick)) for brick in volume.data_bricks]
+        gfid = os.getxattr(firsts[0], "trusted.gfid").hex()[:8]
+        return firsts + [shard for first in firsts for shard in first.parent.glob(f".shard/{gfid}-*")]
 
     def succeeds(self, *request, **more):
         return call(self._disk, Request(*request, **more))[0] == 0
@@ -87,11 +88,12 @@ class Image:
             self.data[offset : offset + length] = bytes(length)
         self.write(MIB + 4096, 4096)
         self.write(3 * MIB, 65536)
+        self.write(5 * MIB, 65536)
         # The reads wait for the client's write-behind.
         self.check()
 
     def check(self):
-        for at in range(0, 4 * MIB, BUFFER):
+        for at in range(0, 6 * MIB, BUFFER):
             status, data = call(self._disk, Request(READ, at, BUFFER))
             check_equal(status, 0)
             compare(bytes(self.data[at : at + BUFFER]), data, f"{self.name} at {at}")
@@ -120,7 +122,7 @@ def guest_reads_all_that_was_acknowledged_before_a_power_cut(t, kind):
             wait_for(functools.partial(image.succeeds, READ, 0, 512), 30, f"a read of {image.name}")
             image.check()
             check(image.flush(), vm.guest.output())
-            if kind != "disperse":
+            if kind not in ("disperse", "shard"):
                 volume.check_bricks(image.data, image.name, image.format)
         check("may be lost" not in vm.guest.output(), vm.guest.output())
 
@@ -133,16 +135,21 @@ cases(
             guest_reads_all_that_was_acknowledged_before_a_power_cut,
             kind,
         )
-        for kind in ("plain", "replica3", "arbiter", "disperse")
+        for kind in ("plain", "replica3", "arbiter", "disperse", "shard")
     ],
     alone=True,
 )
 
 
-def no_flush_succeeds(t, kind, device):
-    with Volume(t, kind) as volume, Vm(t, volume) as vm:
-        lost, flushed = (Image(vm, name, **device) for name in ("lost", "flushed"))
+@test(alone=True)
+def no_flush_of_a_shared_disk_succeeds_after_a_power_cut(t):
+    with Volume(t, "plain") as volume, Vm(t, volume) as vm:
+        t.gluster.cli("volume", "profile", volume.name, "start")
+        lost, flushed = (Image(vm, name, **{"share-rw": True}) for name in ("lost", "flushed"))
         lost.change()
+        before = t.gluster.operations(volume.name)["fstat"]
+        lost.write(0, 4096)
+        wait_for(lambda: t.gluster.operations(volume.name)["fstat"] > before, 30, "an fstat", LONG_PAUSE)
         vm.kill_bricks()
         lost.lose_changes()
         old = [path.read_bytes() for path in lost.files()]
@@ -154,50 +161,8 @@ def no_flush_succeeds(t, kind, device):
         check(flushed.flush(), vm.guest.output())
 
 
-cases(
-    "gluster/kept",
-    [
-        ("no flush succeeds after a power cut with shards", no_flush_succeeds, "shard", {}),
-        ("no flush succeeds after a power cut with sharing", no_flush_succeeds, "plain", {"share-rw": True}),
-    ],
-    alone=True,
-)
-
-
-def hidden_writer(t, kind):
-    """Another host has the image open, and the VM's next write hides the time of that host's write."""
-    with Volume(t, kind) as volume, Vm(t, volume) as vm, Daemon(t.stock, t.work) as other:
-        image = Image(vm, "disk")
-        other.add(volume.node("disk"))
-        with Client(t.work, other.export()) as client, ThreadPoolExecutor(1) as pool:
-            image.write(0, 4096)
-            check(image.succeeds(READ, 0, 4096), "the read fails")
-            written = pool.submit(lambda: (client.write(0, b"o" * 4096), client.flush()))
-            while not written.done():
-                image.write(MIB, 4096)
-            written.result()
-        image.write(MIB, 4096)
-        check(image.succeeds(READ, MIB, 4096), "the read fails")
-        old = [path.read_bytes() for path in image.files()]
-        vm.kill_bricks()
-        t.gluster.restart_bricks(volume.name)
-        vm.wait_for_bricks()
-        wait_for(lambda: image.flush() or "are not sent again" in vm.guest.output(), 30, "the recovery")
-        check(old == [path.read_bytes() for path in image.files()], "the other host's write is gone")
-
-
-cases(
-    "gluster/kept",
-    [
-        (f"busy VM does not overwrite another host on a {kind} volume", hidden_writer, kind)
-        for kind in ("plain", "replica3", "disperse")
-    ],
-    alone=True,
-)
-
-
 def cut_off(t, kind):
-    """The VM is frozen while another host writes with QEMU's driver."""
+    """The VM is frozen while another host starts to write with QEMU's driver, which takes no lock."""
     with Volume(t, kind) as volume, Vm(t, volume) as vm:
         quiet, flushing, holding = (Image(vm, name) for name in ("quiet", "flushing", "holding"))
         for image in vm.disks:
@@ -207,9 +172,8 @@ def cut_off(t, kind):
         # The client acknowledges this write, and holds it back.
         holding.write(0, 4096)
         vm.kill_bricks()
-        changed = time.monotonic()
         check(not flushing.flush(), "a flush succeeds without bricks")
-        wait_for(lambda: time.monotonic() > changed + 3, 10, "the least time for a takeover")
+        check(not holding.flush(), "a flush succeeds without bricks")
         os.kill(vm.guest.pid, signal.SIGSTOP)
         t.gluster.restart_bricks(volume.name)
         with Daemon(t.stock, t.work) as other:
@@ -218,19 +182,23 @@ def cut_off(t, kind):
                 with Client(t.work, other.export(image.name), image.name) as client:
                     client.write(0, b"o" * 65536)
                     client.flush()
-        os.kill(vm.guest.pid, signal.SIGCONT)
-        vm.wait_for_bricks()
-        for image in quiet, flushing, holding:
-            check(not image.flush(), f"the flush of {image.name} succeeds")
-            for path in image.files():
-                compare(b"o" * 65536, path.read_bytes()[:65536], image.name)
+            os.kill(vm.guest.pid, signal.SIGCONT)
+            vm.wait_for_bricks()
+            for image in quiet, flushing, holding:
+                warning = f"{t.image(image.name)}' lacks unflushed changes"
+                wait_for(
+                    lambda i=image, text=warning: i.flush() or text in vm.guest.output(), 30, "the refusal"
+                )
+                check(not image.flush(), f"the flush of {image.name} succeeds")
+                url = t.url(image.name, volume.name)
+                t.io(url, f"read -P {ord('o')} 0 64k", options=("-r", "-f", "raw"))
 
 
 cases(
     "gluster/kept",
     [
-        (f"host that was cut off from a {kind} volume sends nothing again", cut_off, kind)
-        for kind in ("replica3", "shard")
+        (f"host that was cut off from a {kind} volume spares a writer without a lock", cut_off, kind)
+        for kind in ("replica3", "shard", "disperse")
     ],
     alone=True,
 )

@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A machine that was paused for an outage of its volume goes on afterwards, unless acknowledged data may be
-lost."""
+"""A machine that was paused for an outage of its volume goes on afterwards."""
 
 import os
 import signal
@@ -108,11 +107,8 @@ def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
         guest.resume_until(lambda: work() and not busy.in_flight(), "the end of the requests")
         check_equal(finish(flushed)[0], 0)
         compare(b"a" * 4096 + b"b" * 4096, call(flushed, Request(READ, SHARD, 8192))[1], "the flushed disk")
-        check(
-            call(unflushed, Request(READ, SHARD, 4096))[0], "a disk goes on whose unflushed write may be lost"
-        )
-        losses = [line for line in guest.output().splitlines() if "may be lost" in line]
-        check(len(losses) == 1 and "unflushed" in losses[0], losses)
+        check_equal(call(unflushed, Request(READ, SHARD, 4096)), (0, b"a" * 4096))
+        check("may be lost" not in guest.output(), guest.output())
         guest.unmap()
     with Daemon(t.stock, t.work) as daemon:
         daemon.add(t.node("busy", "virt", **{"read-only": True}))

@@ -132,7 +132,12 @@ def configure(t, volume, settings):
     if "group" in settings:
         t.gluster.volume_set(volume.name, "group", settings["group"])
     others = [word for setting in settings.items() if setting[0] != "group" for word in setting]
+    needs_stop = "storage.linux-aio" in settings
+    if needs_stop:
+        t.gluster.cli("volume", "stop", volume.name)
     t.gluster.cli("volume", "set", volume.name, *others)
+    if needs_stop:
+        t.gluster.restart_bricks(volume.name)
 
 
 def counter(path, name):

@@ -1,14 +1,24 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Requests that meet the creation of their shard."""
+"""Requests that meet the creation of their shard, and a file's size that its shards contradict."""
 
 import glob
+import os
+import struct
+import subprocess
+from pathlib import Path
 
 from lib.gluster import slow_calls
-from lib.harness import check_equal, test, wait_for
-from lib.nbd import Client
+from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
+from lib.model import compare
+from lib.nbd import WRITE, Client
 from lib.qmp import Daemon
 
 from .test_conversions import marks
+from .test_reboots import Volume
+from .test_returns import DIRECT, VIRT, configure
+from .test_second_failures import delays
+from .test_survival import succeeds
+from .test_threads import on_tmpfs
 
 SHARD = 4 << 20
 # The client holds smaller writes back, to merge them.
@@ -38,3 +48,125 @@ def write_during_the_creation_of_its_shard_reaches_all_bricks(t):
             check_equal(client.read(SHARD, BLOCK) + client.read(SHARD + (1 << 20), BLOCK), first + second)
         check_equal(daemon.quit(), 0)
     check_equal(marks(t, volume, t.image()), [])
+
+
+def content(t, volume):
+    """The image as a new client reads it."""
+    t.img("convert", "-f", "raw", t.url(volume=volume), t.path("copy"))
+    return Path(t.path("copy")).read_bytes()
+
+
+@test(alone=True)
+def write_whose_update_of_the_size_has_failed_is_whole_after_its_repetition(t):
+    """The brick dies while the update waits. The first cluster of qcow2 lies at the end of the file."""
+    with Volume(t, "shard") as volume, Daemon(t.cell, t.work) as daemon:
+        configure(t, volume, DIRECT | delays("fxattrop", 1))
+        t.gluster.cli("volume", "stop", volume.name)
+        t.gluster.restart_bricks(volume.name)
+        volume.create("a.img", "qcow2")
+        daemon.add({"driver": "qcow2", "node-name": "g", "file": volume.node(node="file")})
+        with Client(t.work, daemon.export()) as client:
+            client.write(0, b"1" * 65536)
+            client.flush()
+            client.submit(WRITE, 65536, data=b"2" * 65536)
+            wait_for(lambda: b"2" * 65536 in t.gluster_bytes(volume=volume.name), 30, "the data")
+            os.kill(t.gluster.brick_pids(volume.name)[0], 9)
+            check(client.receive()[1], "the write has succeeded")
+            wait_for(lambda: not t.gluster.brick_pids(volume.name), 30, "the end of the brick")
+            t.gluster.restart_bricks(volume.name)
+            wait_for(lambda: succeeds(client.write, 65536, b"2" * 65536), 60, "the write", LONG_PAUSE)
+            client.flush()
+        check_equal(daemon.quit(), 0)
+        t.io(t.url(volume=volume.name), "read -P 0x32 64k 64k", options=("-r", "-f", "qcow2"))
+
+
+@test()
+def data_behind_the_recorded_size_never_shows(t):
+    """A writer was killed between its data and the update of the size."""
+    url = t.url(volume="shard")
+    for commands in (["create 16M"], ["create 1M", "resize 16M"], ["resize 16M"]):
+        t.img("create", "-q", "-f", "raw", url, "16M")
+        t.io(url, "write -P 1 3M 7M")
+        size = "trusted.glusterfs.shard.file-size"
+        os.setxattr(t.brick(volume="shard"), size, struct.pack(">4q", 1 << 20, 0, 0, 0))
+        for command, length in map(str.split, commands):
+            t.img(command, "-q", "-f", "raw", url, length)
+        compare(bytes(16 << 20), content(t, "shard"), commands)
+
+
+def write_new_shards(client, shards, depth):
+    """Writes `depth` blocks at once to each shard. Returns what the image has there."""
+    expected = {}
+    for shard in shards:
+        for offset in range(shard * SHARD, shard * SHARD + depth * BLOCK, BLOCK):
+            expected[offset] = os.urandom(4096)
+            client.submit(WRITE, offset, data=expected[offset])
+        check_equal([client.receive()[1] for _ in range(depth)], [0] * depth)
+    client.flush()
+    return expected
+
+
+def check_blocks(t, volume, expected):
+    """Reads with QEMU's driver, and so with the volume's own settings."""
+    with Daemon(t.stock, t.work) as daemon:
+        daemon.add(t.node(volume=volume, **{"read-only": True}))
+        with Client(t.work, daemon.export(writable=False)) as client:
+            wrong = {at // SHARD for at, data in expected.items() if client.read(at, len(data)) != data}
+    check_equal(wrong, set())
+
+
+@test(alone=True)
+def new_shards_work_beside_a_set_that_is_nearly_full(context):
+    with on_tmpfs(context) as (t, bricks):
+        # Each set gets a file system, which the servers have to see from their start.
+        t.gluster.stop()
+        small = Path(bricks, "small")
+        small.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755,size=64m", "small", small], check=True)
+        try:
+            Path(small, "filler").write_bytes(b"f" * (59 << 20))
+            t.gluster.start(is_prepared=True)
+            paths = [f"private-brick:{top}/full{number}" for top in (bricks, small) for number in range(3)]
+            t.gluster.cli("volume", "create", "full", "replica", "3", *paths, "force")
+            t.gluster.volume_set("full", "group", VIRT["group"])
+            t.gluster.volume_set("full", "features.shard-block-size", "4MB")
+            # Otherwise hardly any name would belong to the small set.
+            t.gluster.volume_set("full", "cluster.weighted-rebalance", "off")
+            t.gluster.cli("volume", "start", "full")
+            wait_for(
+                lambda: not t.cell.run("qemu-img", "create", t.url(volume="full"), "1G").status, 60, "a file"
+            )
+            with Daemon(t.cell, t.work) as daemon:
+                daemon.add(t.node(volume="full", cache={"direct": True}))
+                with Client(t.work, daemon.export()) as client:
+                    expected = write_new_shards(client, range(1, 61), 16)
+            check(any(os.stat(path).st_mode & 0o1000 for path in small.glob("full0/.shard/*.*")), "no link")
+            check_blocks(t, "full", expected)
+        finally:
+            t.gluster.stop()
+            subprocess.run(["umount", small], check=True)
+
+
+@test(alone=True)
+def new_shards_are_found_after_a_rebalance(t):
+    with Volume(t, "shard") as volume, Daemon(t.cell, t.work) as daemon:
+        t.img("create", "-q", "-f", "raw", t.url(volume=volume.name), "256M")
+        log = Path(t.path("client.log"))
+        daemon.add(volume.node() | {"debug": 7, "logfile": str(log)})
+        with Client(t.work, daemon.export()) as client:
+            expected = write_new_shards(client, range(4), 1)
+            new = Path(t.gluster.bricks(volume.name)[0]).with_name("1")
+            t.gluster.cli("volume", "add-brick", volume.name, f"private-brick:{new}", "force")
+            wait_for(
+                lambda: client.read(0, 512) and log.read_text().count("switched to graph") > 1, 60, "a graph"
+            )
+            expected |= write_new_shards(client, [4], 1)
+            t.gluster.cli("volume", "rebalance", volume.name, "start")
+            status = "volume", "rebalance", volume.name, "status"
+            wait_for(lambda: "completed" in t.gluster.cli(*status), 90, "the rebalance", LONG_PAUSE)
+            expected |= write_new_shards(client, range(5, 29), 1)
+        check_equal(daemon.quit(), 0)
+        found = content(t, volume.name)
+        check_equal(
+            {at // SHARD for at, data in expected.items() if found[at : at + len(data)] != data}, set()
+        )

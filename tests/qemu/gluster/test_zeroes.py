@@ -4,10 +4,12 @@
 import copy
 import os
 import signal
+import subprocess
 import uuid
 from pathlib import Path
 
-from lib.harness import cases, check, check_equal
+from lib.harness import cases, check, check_equal, test
+from lib.model import compare
 from lib.nbd import NO_HOLE, ZEROES, Client
 from lib.qmp import Daemon
 
@@ -95,3 +97,21 @@ cases(
     alone=True,
     only_in="debian13",
 )
+
+
+@test(alone=True)
+def hole_of_one_fragment_is_data(t):
+    """The first fragment of these bytes is all zero, and a brick's file system may store that as a hole."""
+    with Volume(t, "disperse") as volume:
+        names = [f"{number}.img" for number in range(8)]
+        for name in names:
+            volume.create(name)
+            t.io(t.url(name, volume.name), "write -P 0xff 1M 2M")
+            for brick in volume.bricks:
+                subprocess.run(["fallocate", "--dig-holes", t.brick(name, volume.name, brick)], check=True)
+        check(os.stat(t.brick(names[0], volume.name)).st_blocks < 64, "no fragment has a hole")
+        expected = (bytes(1 << 20) + b"\xff" * (2 << 20)).ljust(8 << 20, b"\0")
+        for name in names:
+            t.img("convert", "-f", "raw", t.url(name, volume.name), t.path("copy"))
+            compare(expected, Path(t.path("copy")).read_bytes(), name)
+        check('"zero": true' in t.img("map", "--output=json", t.url(name, volume.name)).out, "no hole shows")

@@ -2,11 +2,14 @@
 """libgfapi without QEMU: runs inside a tree, `python3 gfapi.py HOST PORT VOLUME COMMAND PATH [ARGUMENT]`.
 
 mkdir PATH; truncate PATH SIZE (makes the file); write PATH TEXT; read PATH (to standard output);
-rename PATH PATH; unlink PATH[,PATH...]; upload PATH FILE (zeroes become holes).
+rename PATH PATH; unlink PATH[,PATH...]; upload PATH FILE (zeroes become holes);
+locks PATH (prints which of the bytes 101 and 201 are locked).
 """
 
 import ctypes
+import fcntl
 import os
+import struct
 import sys
 
 O_RDONLY, O_RDWR, O_CREAT = os.O_RDONLY, os.O_RDWR, os.O_CREAT
@@ -43,7 +46,14 @@ def main(host, port, volume, command, path, argument=""):
             if api.glfs_unlink(fs, one):
                 checked(-1)
         return
-    if command == "read":
+    if command == "locks":
+        file = checked(api.glfs_open(fs, name, O_RDONLY))
+        for byte in 101, 201:
+            lock = ctypes.create_string_buffer(struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, byte, 1, 0))
+            # The bricks of a dispersed set fail the call if they name different holders.
+            if api.glfs_posix_lock(file, fcntl.F_GETLK, lock) or lock.raw[0] != fcntl.F_UNLCK:
+                print(byte, flush=True)
+    elif command == "read":
         file = checked(api.glfs_open(fs, name, O_RDONLY))
         buffer = ctypes.create_string_buffer(1 << 20)
         while (got := api.glfs_read(file, buffer, len(buffer), 0)) > 0:

@@ -1,11 +1,14 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Keeps the lookups of a shard apart from its creation on a dispersed volume. make-hooks builds this file.
+/* Keeps the lookups of a shard apart from its creation. make-hooks builds this file.
  *
- * Each request for a new shard looks the shard up, and offers a random GFID. A brick that has created the
- * shard, but not yet set its GFID, takes the offer: posix_gfid_heal() tells a fresh file by an attribute that
- * is set even later. That brick then misses all writes to the shard. The replicate translator withholds the
- * offer, and the disperse translator doesn't. */
+ * Each request for a new shard looks the shard up, offers a random GFID, and then tries to create it.
+ *
+ * - A brick that has created the shard, but not yet set its GFID, takes the offer: posix_gfid_heal() tells a
+ *   fresh file by an attribute that is set even later. That brick then misses all writes to the shard. The
+ *   replicate translator withholds the offer, and the disperse translator doesn't.
+ * - If the shard's own set is nearly full, the distribute translator creates a link there, and then the shard
+ *   on another set. A lookup in between removes the link, and two creations give them different GFIDs. */
 
 #include <dlfcn.h>
 #include <pthread.h>
@@ -28,12 +31,12 @@ struct call {
     gf_boolean_t creates;
     ret_fn_t callback;
     void *cookie;
+    uuid_t directory;
     char name[];
 };
 
-/* The calls of Gluster's translator cluster/disperse. */
-static fop_lookup_t send_lookup;
-static fop_mknod_t send_mknod;
+/* The calls of Gluster's translators cluster/disperse and cluster/distribute. */
+static struct xlator_fops disperse, distribute;
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 /* By the hash of the name, each in the order of arrival. */
@@ -44,11 +47,16 @@ static struct call **queue_of(const char *name)
     return &queues[SuperFastHash(name, strlen(name)) % QUEUES];
 }
 
+static gf_boolean_t is_same_name(const struct call *one, const struct call *other)
+{
+    return one->set == other->set && gf_uuid_compare(one->directory, other->directory) == 0 &&
+           strcmp(one->name, other->name) == 0;
+}
+
 static gf_boolean_t must_wait(const struct call *earlier, const struct call *call)
 {
     for (; earlier != call; earlier = earlier->next) {
-        if ((earlier->creates || call->creates) && earlier->set == call->set &&
-            strcmp(earlier->name, call->name) == 0) {
+        if ((earlier->creates || call->creates) && is_same_name(earlier, call)) {
             return _gf_true;
         }
     }
@@ -71,6 +79,19 @@ static call_stub_t *take_ready(struct call **queue)
     return stub;
 }
 
+static struct xlator_fops *calls_of(xlator_t *set)
+{
+    return strcmp(set->type, "cluster/disperse") == 0 ? &disperse : &distribute;
+}
+
+/* Takes the place of a mknod that has waited for another one of its name. */
+static int32_t refuse_mknod(call_frame_t *frame, xlator_t *this, loc_t *loc, mode_t mode, dev_t device,
+                            mode_t umask, dict_t *xdata)
+{
+    STACK_UNWIND_STRICT(mknod, frame, -1, EEXIST, NULL, NULL, NULL, NULL, NULL);
+    return 0;
+}
+
 /* In an outage each call ends inside call_resume(). The outermost loop then sends the next call, as a long
  * queue would overflow the stack. */
 static void send_ready(struct call **queue)
@@ -90,8 +111,9 @@ static void send_ready(struct call **queue)
 }
 
 /* Takes over `stub`, and makes its frame unwind to `ended`. Returns false if memory is short. */
-static gf_boolean_t begin(call_stub_t *stub, xlator_t *set, const char *name, ret_fn_t ended)
+static gf_boolean_t begin(call_stub_t *stub, xlator_t *set, const loc_t *loc, ret_fn_t ended)
 {
+    const char *name = loc->name;
     struct call *call = stub ? malloc(sizeof(*call) + strlen(name) + 1) : NULL;
     struct call **queue = queue_of(name), **last = queue;
 
@@ -106,6 +128,7 @@ static gf_boolean_t begin(call_stub_t *stub, xlator_t *set, const char *name, re
                            .creates = stub->fop == GF_FOP_MKNOD,
                            .callback = stub->frame->ret,
                            .cookie = stub->frame->cookie };
+    gf_uuid_copy(call->directory, loc->parent ? loc->parent->gfid : loc->pargfid);
     strcpy(call->name, name);
     stub->frame->ret = ended;
     stub->frame->cookie = call;
@@ -121,7 +144,7 @@ static gf_boolean_t begin(call_stub_t *stub, xlator_t *set, const char *name, re
 
 /* Frees the call in `*cookie`, and sends those that have waited for it. Returns the frame's own callback, and
  * its cookie in `*cookie`. */
-static ret_fn_t end(void **cookie)
+static ret_fn_t end(void **cookie, gf_boolean_t has_created)
 {
     struct call *call = *cookie, **queue = queue_of(call->name), **link = queue;
     ret_fn_t callback = call->callback;
@@ -132,6 +155,11 @@ static ret_fn_t end(void **cookie)
         link = &(*link)->next;
     }
     *link = call->next;
+    for (struct call *later = call->next; has_created && later; later = later->next) {
+        if (later->creates && is_same_name(call, later)) {
+            later->stub->fn.mknod = refuse_mknod;
+        }
+    }
     pthread_mutex_unlock(&lock);
     free(call);
     send_ready(queue);
@@ -141,18 +169,20 @@ static ret_fn_t end(void **cookie)
 static int32_t looked_up(call_frame_t *parent, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
                          inode_t *inode, struct iatt *stat, dict_t *xdata, struct iatt *directory)
 {
-    fop_lookup_cbk_t callback = (fop_lookup_cbk_t)end(&cookie);
+    fop_lookup_cbk_t callback = (fop_lookup_cbk_t)end(&cookie, _gf_false);
 
     return callback(parent, cookie, this, op_ret, op_errno, inode, stat, xdata, directory);
 }
 
 static int32_t lookup(call_frame_t *frame, xlator_t *this, loc_t *loc, dict_t *xdata)
 {
+    fop_lookup_t send_lookup = calls_of(this)->lookup;
+
     /* A lookup by GFID offers none. */
     if (!loc->name) {
         return send_lookup(frame, this, loc, xdata);
     }
-    if (!begin(fop_lookup_stub(frame, send_lookup, loc, xdata), this, loc->name, (ret_fn_t)looked_up)) {
+    if (!begin(fop_lookup_stub(frame, send_lookup, loc, xdata), this, loc, (ret_fn_t)looked_up)) {
         STACK_UNWIND_STRICT(lookup, frame, -1, ENOMEM, NULL, NULL, NULL, NULL);
     }
     return 0;
@@ -162,7 +192,7 @@ static int32_t created(call_frame_t *parent, void *cookie, xlator_t *this, int32
                        inode_t *inode, struct iatt *stat, struct iatt *before, struct iatt *after,
                        dict_t *xdata)
 {
-    fop_mknod_cbk_t callback = (fop_mknod_cbk_t)end(&cookie);
+    fop_mknod_cbk_t callback = (fop_mknod_cbk_t)end(&cookie, op_ret == 0);
 
     return callback(parent, cookie, this, op_ret, op_errno, inode, stat, before, after, xdata);
 }
@@ -170,29 +200,38 @@ static int32_t created(call_frame_t *parent, void *cookie, xlator_t *this, int32
 static int32_t create(call_frame_t *frame, xlator_t *this, loc_t *loc, mode_t mode, dev_t device,
                       mode_t umask, dict_t *xdata)
 {
+    fop_mknod_t send_mknod = calls_of(this)->mknod;
+
     if (!loc->name) {
         return send_mknod(frame, this, loc, mode, device, umask, xdata);
     }
-    if (!begin(fop_mknod_stub(frame, send_mknod, loc, mode, device, umask, xdata), this, loc->name,
+    if (!begin(fop_mknod_stub(frame, send_mknod, loc, mode, device, umask, xdata), this, loc,
                (ret_fn_t)created)) {
         STACK_UNWIND_STRICT(mknod, frame, -1, ENOMEM, NULL, NULL, NULL, NULL, NULL);
     }
     return 0;
 }
 
-/* DIVERGES: concurrent first requests for a shard reach all bricks. With the C driver a brick may miss them,
- * and the shard has no redundancy until a heal.
- * Test: `write_during_the_creation_of_its_shard_reaches_all_bricks`. */
-void qbr_hook_dispersed_sets(void)
+static void hook(const char *path, struct xlator_fops *calls)
 {
-    /* The handle stays open, so libglusterfs gets the same object. Without it no dispersed volume opens. */
-    void *disperse = dlopen(TRANSLATORS "/cluster/disperse.so", RTLD_NOW);
-    xlator_api_t *api = disperse ? dlsym(disperse, "xlator_api") : NULL;
+    /* The handle stays open, so libglusterfs gets the same object. Without it no such volume opens. */
+    void *translator = dlopen(path, RTLD_NOW);
+    xlator_api_t *api = translator ? dlsym(translator, "xlator_api") : NULL;
 
     if (api) {
-        send_lookup = api->fops->lookup;
-        send_mknod = api->fops->mknod;
+        *calls = *api->fops;
         __atomic_store_n(&api->fops->lookup, lookup, __ATOMIC_RELEASE);
         __atomic_store_n(&api->fops->mknod, create, __ATOMIC_RELEASE);
     }
+}
+
+void qbr_hook_shards(void)
+{
+    /* DIVERGES: concurrent first requests for a shard reach all bricks. With the C driver a brick may miss
+     * them, and the shard has no redundancy until a heal.
+     * Test: `write_during_the_creation_of_its_shard_reaches_all_bricks`. */
+    hook(TRANSLATORS "/cluster/disperse.so", &disperse);
+    /* DIVERGES: a new shard works also if its set is nearly full. With the C driver its requests may fail for
+     * good. Test: `new_shards_work_beside_a_set_that_is_nearly_full`. */
+    hook(TRANSLATORS "/cluster/distribute.so", &distribute);
 }

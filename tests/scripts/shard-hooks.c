@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
-/* The order in which the hooks send calls, with a fake disperse translator. test-disperse.py builds it. */
+/* The order in which the hooks send calls, with a fake disperse translator. test-shard-hooks.py builds it. */
 
-#include "../../packaging/gluster/disperse-hooks.c"
+#include "../../packaging/gluster/shard-hooks.c"
 
 #include <stdio.h>
 
@@ -9,7 +9,7 @@
 #define CALLS 20000
 #define STACK_LIMIT 4096
 
-static xlator_t set;
+static xlator_t set = { .type = "cluster/disperse" };
 static call_frame_t frames[CALLS];
 static size_t begun, sent, ended;
 /* The calls then fail at once, as in an outage. */
@@ -124,8 +124,8 @@ static void fail_a_long_queue(void)
 
 int main(void)
 {
-    send_lookup = fake_lookup;
-    send_mknod = fake_mknod;
+    disperse.lookup = fake_lookup;
+    disperse.mknod = fake_mknod;
     take_turns();
     fail_a_long_queue();
     return failures > 0;

@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Builds and runs disperse-hooks.c, which shows what real bricks can't on demand."""
+"""Builds and runs shard-hooks.c, which shows what real bricks can't on demand."""
 
 import os
 import subprocess
 import sys
 import tempfile
 
-SOURCE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "disperse-hooks.c")
+SOURCE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "shard-hooks.c")
 LIBRARIES = ("glusterfs-api", "libtirpc", "liburcu", "uuid")
 # Without these Gluster's headers don't compile.
 DEFINES = (

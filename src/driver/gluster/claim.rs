@@ -1,0 +1,215 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! A writer's claim on its image: two locks and a token. All calls block on the network.
+//!
+//! The locks are the bytes of QEMU's file driver, so they also hold against QEMU on a mount. They end with
+//! their connection. The token stays on the bricks, and shows whether another writer has been there since.
+
+use std::ffi::CStr;
+use std::time::{Duration, Instant};
+
+use super::ledger::Writing;
+use crate::backend::gfapi::{Error, File, Holder, Lock};
+use crate::errno::Errno;
+use crate::host::{random, run_both};
+
+/// Each writer has a read lock on this byte.
+const WRITES: i64 = 101;
+/// And on this one, if it allows no other writer.
+const EXCLUDES: i64 = 201;
+
+/// Its value is `alone:` or `shared:`, a number for the claim, and one for this time that it was stored.
+const TOKEN: &CStr = c"user.qbr.owner";
+const ALONE: &str = "alone:";
+
+/// How long a conflict has to last. A writer that is closing, or that is being refused, has locks for a
+/// moment.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+const THREAD: &str = "qbr-gluster-lock";
+
+/// Who has had the image since the claim was taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Others {
+    None,
+    /// Writers that the claim allows.
+    Sharers,
+    /// A writer that the claim doesn't allow, or that doesn't allow this one.
+    Rival,
+}
+
+/// What identifies a node's claim on the bricks.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Claim {
+    number: u128,
+    /// How often the token was stored.
+    signatures: u64,
+    /// The token that the claim has found. A power cut can bring it back.
+    previous: Option<Vec<u8>>,
+}
+
+impl Claim {
+    /// Widens the claim from `held` to `wanted`, in one call's time if the image is free. Returns whether
+    /// other writers share the image. [`Claim::hold`] has to follow.
+    ///
+    /// The locks begin as write locks. Those fail if any brick has another lock, while a search for locks
+    /// asks only one replica, which may just have restarted.
+    ///
+    /// # Errors
+    /// `EAGAIN` if another writer is in the way; the server's.
+    // DIVERGES: a second writer is refused unless both share. The C driver lets it destroy the image.
+    // Test: `second_writer_is_refused_unless_both_share`.
+    pub(super) fn take(&mut self, file: &File, held: Writing, wanted: Writing) -> Result<Others, Error> {
+        if held == Writing::None {
+            let number = random().map_err(|errno| Error { op: "getentropy", errno })?;
+            *self = Self { number, ..Self::default() };
+        }
+        let attempt = || {
+            let lock = |byte, lock| file.lock(byte, lock, self.holder());
+            let both = || run_both(THREAD, || lock(WRITES, Lock::Write), || lock(EXCLUDES, Lock::Write));
+            let ((writes, excludes), token) = run_both(THREAD, both, || file.optional_attribute(TOKEN));
+            let others = excludes.and_then(|()| match writes {
+                Err(error) if error.errno == Errno::EAGAIN && wanted == Writing::Shared => {
+                    lock(WRITES, Lock::Read).map(|()| Others::Sharers)
+                }
+                writes => writes.map(|()| Others::None),
+            });
+            others.and_then(|others| Ok((others, token?))).inspect_err(|_| drop(self.hold(file, held)))
+        };
+        let (others, token) = self.patiently(attempt)?;
+        self.previous = token;
+        Ok(others)
+    }
+
+    /// Gives the locks the form that QEMU's file driver has for `writing`.
+    pub(super) fn hold(&self, file: &File, writing: Writing) -> Result<(), Error> {
+        let lock = |byte, least| {
+            file.lock(byte, if writing >= least { Lock::Read } else { Lock::None }, self.holder())
+        };
+        let (writes, excludes) =
+            run_both(THREAD, || lock(WRITES, Writing::Shared), || lock(EXCLUDES, Writing::Alone));
+        writes.and(excludes)?;
+        if writing == Writing::None { Ok(()) } else { file.hide_locks() }
+    }
+
+    /// Stores a token that the file has never had.
+    pub(super) fn sign(&mut self, file: &File, writing: Writing) -> Result<(), Error> {
+        self.signatures = self.signatures.saturating_add(1);
+        let kind = if writing == Writing::Alone { ALONE } else { "shared:" };
+        file.set_attribute(TOKEN, format!("{kind}{:032x}:{}", self.number, self.signatures).as_bytes())
+    }
+
+    /// Takes the locks again, unless a rival has been there. The flag says that the bricks lack the token.
+    // DIVERGES: a node whose image another writer has taken during an outage never writes again. With the C
+    // driver it overwrites its successor. Test: `host_that_returns_leaves_its_successor_alone`.
+    pub(super) fn renew(&self, file: &File, writing: Writing) -> Result<(Others, bool), Error> {
+        let attempt = || {
+            // The token and the search come first, as a rival that renews its own claim would end at our
+            // locks.
+            if self.judge(file.attribute(TOKEN)?.as_deref(), writing) == Others::Rival {
+                return Ok((Others::Rival, false));
+            }
+            let by_locks = self.search(file, writing)?;
+            if by_locks == Others::Sharers {
+                // Behind another holder's read lock, a brick would add ours to its list once more.
+                file.lock(WRITES, Lock::None, self.holder())?;
+            }
+            self.hold(file, writing)?;
+            self.check_rival(file, writing)?;
+            let token = file.attribute(TOKEN)?;
+            Ok((self.judge(token.as_deref(), writing).max(by_locks), token == self.previous))
+        };
+        match self.patiently(attempt) {
+            Err(error) if error.errno == Errno::EAGAIN => Ok((Others::Rival, false)),
+            result => result,
+        }
+    }
+
+    /// Who the token stands for.
+    fn judge(&self, token: Option<&[u8]>, writing: Writing) -> Others {
+        let text = String::from_utf8_lossy(token.unwrap_or_default());
+        if token == self.previous.as_deref() || text.contains(&format!(":{:032x}:", self.number)) {
+            Others::None
+        } else if writing == Writing::Alone || text.starts_with(ALONE) {
+            Others::Rival
+        } else {
+            Others::Sharers
+        }
+    }
+
+    /// Searches for the locks of other writers. Fails with `EAGAIN` for those of a rival.
+    fn search(&self, file: &File, writing: Writing) -> Result<Others, Error> {
+        let is_shared = writing == Writing::Shared
+            && match self.is_locked_by_other(file, WRITES) {
+                // The bricks of a dispersed set list several holders in different orders.
+                Err(error) if error.errno == Errno::EIO => true,
+                found => found?,
+            };
+        if writing == Writing::Alone || is_shared {
+            self.check_rival(file, writing)?;
+        }
+        Ok(if is_shared { Others::Sharers } else { Others::None })
+    }
+
+    /// Fails with `EAGAIN` if a rival has a lock.
+    fn check_rival(&self, file: &File, writing: Writing) -> Result<(), Error> {
+        let is_there = if writing == Writing::Alone {
+            self.is_locked_by_other(file, WRITES)?
+        } else {
+            // A reader on a mount has only that lock, and is no reason to stop a writer that runs.
+            self.is_locked_by_other(file, EXCLUDES)? && self.is_locked_by_other(file, WRITES)?
+        };
+        if is_there { Err(Error { op: "glfs_posix_lock", errno: Errno::EAGAIN }) } else { Ok(()) }
+    }
+
+    /// A brick keeps the node's own lock from an earlier connection until it notices the connection's end.
+    fn is_locked_by_other(&self, file: &File, byte: i64) -> Result<bool, Error> {
+        Ok(file.holder(byte)?.is_some_and(|holder| holder != self.holder()))
+    }
+
+    /// A number beyond the IDs of processes.
+    fn holder(&self) -> Holder {
+        const BEYOND: i32 = 1 << 30;
+        Holder(i32::try_from(self.number >> 98).unwrap_or(0) | BEYOND)
+    }
+
+    /// Repeats `attempt` while it fails with `EAGAIN`, for up to [`PATIENCE`].
+    fn patiently<T>(&self, attempt: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+        const MAX_PAUSE: Duration = Duration::from_millis(250);
+        // Two writers that start together would otherwise refuse each other in each attempt.
+        let jitter = Duration::from_micros(u64::try_from(self.number % 2000).unwrap_or(0));
+        let (began, mut pause) = (Instant::now(), jitter.saturating_add(Duration::from_millis(1)));
+        loop {
+            match attempt() {
+                Err(error) if error.errno == Errno::EAGAIN && began.elapsed() < PATIENCE => {}
+                result => return result,
+            }
+            #[expect(clippy::disallowed_methods, reason = "a lock that waits could not be cancelled")]
+            std::thread::sleep(pause);
+            pause = pause.saturating_mul(2).min(MAX_PAUSE.saturating_add(jitter.saturating_mul(16)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_of_another_claim_is_a_rival_unless_both_share() {
+        let claim = Claim { number: 7, signatures: 2, previous: Some(b"alone:old".to_vec()) };
+        let own = format!("alone:{:032x}:1", 7);
+        for (token, if_alone, if_shared) in [
+            (Some(own.as_str()), Others::None, Others::None),
+            (Some("alone:old"), Others::None, Others::None),
+            (Some("alone:new"), Others::Rival, Others::Rival),
+            (Some("shared:new"), Others::Rival, Others::Sharers),
+            (None, Others::Rival, Others::Sharers),
+        ] {
+            let found =
+                [Writing::Alone, Writing::Shared].map(|own| claim.judge(token.map(str::as_bytes), own));
+            assert_eq!(found, [if_alone, if_shared], "{token:?}");
+        }
+    }
+}

@@ -1,0 +1,329 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Performs the steps that the [`Ledger`] asks for: those of the claim, and those of a recovery.
+
+use std::sync::Arc;
+
+use super::claim::{Claim, Others};
+use super::copies::{Copy, Kind, agrees};
+use super::image::{Effect, Image};
+use super::ledger::{Actor, Event, Fault, Ledger, Mark, Outcome, Phase, Step, Treatment, Writing};
+use crate::backend::gfapi::{self, Source, is_disconnected};
+use crate::errno::Errno;
+use crate::host::{Request, spawn_blocking};
+use crate::range::ByteRange;
+
+/// How many pieces of copies are compared or sent at a time, and the bytes of a piece.
+const BATCH: usize = 16;
+const PIECE: i64 = 1 << 20;
+
+/// Returns once `actor` may go on, with the ledger of that moment. After an error the next call tries again.
+#[inline]
+pub(super) async fn ready(rq: &Request, image: &Arc<Image>, actor: Actor) -> Result<Ledger, Errno> {
+    loop {
+        let ledger = image.look(rq).await?;
+        match ledger.step(actor) {
+            Step::Go => return Ok(ledger),
+            Step::Fail(errno) => return Err(errno),
+            // Boxed, as the futures of all requests would otherwise have its size.
+            step => Box::pin(perform(rq, image, actor, step)).await?,
+        }
+    }
+}
+
+/// Performs `step`, unless another actor is first, and the steps after it that keep the changes out too.
+pub(super) async fn perform(rq: &Request, image: &Arc<Image>, actor: Actor, step: Step) -> Result<(), Errno> {
+    if let Step::Hold | Step::Renew = step {
+        return beside_requests(rq, image, step).await;
+    }
+    if step == Step::Recover(Phase::Drop) && actor == Actor::Keeper && image.kept.is_changing() {
+        // A change may wait behind writes that the client can't send.
+        drop_held_back(rq, image).await;
+    }
+    let _alone = image.kept.exclude_changes(rq).await?;
+    loop {
+        let ledger = image.look(rq).await?;
+        match ledger.step(actor) {
+            Step::Recover(phase) => {
+                let outcome = recover(rq, image, &ledger, phase).await?;
+                image.look(rq).await?;
+                report(image, phase, &image.apply(Event::Stepped(ledger.mark(), outcome)));
+            }
+            Step::Claim(writing) => {
+                image.apply(Event::Sets(writing));
+                blocking(rq, image, move |image| take_claim(image, writing)).await?;
+            }
+            Step::Sign => blocking(rq, image, |image| sign(image, &mut image.claim.lock())).await?,
+            Step::Go | Step::Fail(_) | Step::Hold | Step::Renew => return Ok(()),
+        }
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    rq: &Request,
+    image: &Arc<Image>,
+    call: impl FnOnce(&Image) -> Result<T, gfapi::Error> + Send + 'static,
+) -> Result<T, Errno> {
+    let image = Arc::clone(image);
+    spawn_blocking(rq, move || call(&image)).await?.map_err(|error| error.errno)
+}
+
+// The claim. These functions block.
+
+/// Widens the claim.
+///
+/// # Errors
+/// Those of [`Claim::take`].
+pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::Error> {
+    let mut claim = image.claim.lock();
+    // A fault from here on may end the locks.
+    let ledger = image.wait_and_look().map_err(|errno| gfapi::Error { op: "glfs_init", errno })?;
+    if ledger.held() < writing {
+        let others = claim.take(&image.file, ledger.held(), writing)?;
+        image.apply(Event::Claimed(ledger.mark(), writing));
+        record(image, others);
+    }
+    Ok(())
+}
+
+/// Gives the locks the form that the ledger asks for, if it asks for one.
+pub(super) fn hold(image: &Image) -> Result<(), gfapi::Error> {
+    let claim = image.claim.lock();
+    let Some((before, writing)) = image.begin_hold() else { return Ok(()) };
+    if writing == Writing::None && before.is_at_risk() && !before.keeps() {
+        // The next writer has to come after the writes that the client holds back.
+        drop(image.file.length());
+    }
+    let held = claim.hold(&image.file, writing);
+    drop(claim);
+    if held.is_err() {
+        image.apply(Event::LocksUnsure);
+    }
+    held
+}
+
+/// Stores the token. A volume that is full, or has no attributes, keeps the node from nothing.
+fn sign(image: &Image, claim: &mut Claim) -> Result<(), gfapi::Error> {
+    let held = image.ledger().held();
+    if held != Writing::None
+        && let Err(error) = claim.sign(&image.file, held)
+    {
+        if is_disconnected(error.errno) {
+            return Err(error);
+        }
+        image.stats.event(format_args!("the token can't be stored: {}", error.errno));
+    }
+    image.apply(Event::Signed);
+    Ok(())
+}
+
+/// Takes the locks again. After a fault the token is stored anew, so that a writer which has taken the image
+/// meanwhile, and has lost its own token in a power cut, sees that this node has continued.
+fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
+    let mut claim = image.claim.lock();
+    let held = image.ledger().held();
+    if held == Writing::None {
+        return Ok(());
+    }
+    let (others, lacks_token) = claim.renew(&image.file, held)?;
+    record(image, others);
+    if others != Others::Rival && (is_after_fault || lacks_token) {
+        sign(image, &mut claim)?;
+    }
+    drop(claim);
+    Ok(())
+}
+
+fn record(image: &Image, others: Others) {
+    match others {
+        Others::None => {}
+        Others::Sharers => {
+            image.apply(Event::Company);
+        }
+        Others::Rival => {
+            image.stats.set_state("taken over");
+            image.stats.error(&format!(
+                "gluster: another writer has taken '{}' while its bricks were out of reach; the node takes \
+                 no more requests",
+                image.path
+            ));
+            image.apply(Event::Ends(Errno::EIO));
+        }
+    }
+}
+
+/// The keeper's steps for which requests don't wait.
+async fn beside_requests(rq: &Request, image: &Arc<Image>, step: Step) -> Result<(), Errno> {
+    if step != Step::Renew {
+        return blocking(rq, image, hold).await;
+    }
+    let (sessions, ledger) = (image.sessions().filter(|now| image.is_beyond_basis(now)), image.ledger());
+    if ledger.step(Actor::Keeper) != Step::Renew {
+        return Ok(());
+    }
+    // With the next brick that restarts, the changes would have lost their quorum.
+    if sessions.is_some() && ledger.needs_sync() && image.sync(rq, ledger.mark()).await? == Effect::InDoubt {
+        return Ok(());
+    }
+    blocking(rq, image, |image| renew(image, false)).await?;
+    image.apply(Event::Renewed);
+    sessions.into_iter().for_each(|sessions| image.rest_on(sessions));
+    Ok(())
+}
+
+// The recovery. No change is in flight.
+
+// DIVERGES: no flush succeeds after an outage has lost acknowledged changes; they are sent again where that
+// is safe. With the C driver the flush succeeds, and reads return old data.
+// Test: `guest_reads_all_that_was_acknowledged_before_a_power_cut`.
+async fn recover(rq: &Request, image: &Arc<Image>, ledger: &Ledger, phase: Phase) -> Result<Outcome, Errno> {
+    match phase {
+        // A failure is what makes the client drop them.
+        Phase::Drop if ledger.needs_sync() => {
+            image.sync(rq, ledger.mark()).await.map(drop).unwrap_or_default()
+        }
+        Phase::Lock => blocking(rq, image, |image| renew(image, true)).await?,
+        Phase::Measure => restore_length(rq, image, ledger).await?,
+        Phase::Compare => return compare(rq, image, ledger).await,
+        Phase::Count => {
+            if blocking(rq, image, |image| image.file.has_other_clients()).await? == Some(true) {
+                image.warn_once(
+                    ledger.mark(),
+                    "lacks unflushed changes. Another client has it open, and may have overwritten them, so \
+                     requests fail until that client has closed it",
+                );
+                return Err(Errno::EBUSY);
+            }
+        }
+        Phase::Resend => {
+            if let Err(errno) = resend(rq, image, ledger).await {
+                // The client would keep the copies that it has acknowledged, and send them at any time.
+                drop_held_back(rq, image).await;
+                image.apply(Event::Fault(Fault::Sync, errno));
+                return Err(errno);
+            }
+        }
+        Phase::Drop | Phase::Ready | Phase::Ended => {}
+    }
+    Ok(Outcome::Done)
+}
+
+/// Logs where the step of `phase` has led, if the operator has to know.
+fn report(image: &Image, phase: Phase, after: &Ledger) {
+    let path = &image.path;
+    match (phase, after.step(Actor::Flush)) {
+        (Phase::Measure | Phase::Compare, Step::Fail(_)) => image.stats.error(&format!(
+            "gluster: the unflushed changes of '{path}' are not on the bricks, and can't be sent again"
+        )),
+        (Phase::Resend, Step::Go) => image.stats.event("the unflushed changes were sent again"),
+        _ => {}
+    }
+}
+
+/// The client drops the writes that it can't send only at an fsync. Otherwise it would send them whenever the
+/// bricks return, before anybody has read the token.
+async fn drop_held_back(rq: &Request, image: &Image) {
+    if image.ledger().keeps() {
+        // A failure reaches the ledger as a fault.
+        image.file.fsync(rq).await.unwrap_or_default();
+    }
+}
+
+/// The length of a file with shards is the sum of all growths. If one is lost, it cuts off later writes.
+async fn restore_length(rq: &Request, image: &Arc<Image>, ledger: &Ledger) -> Result<(), Errno> {
+    let length = ledger.length();
+    if image.length(rq).await? < length {
+        blocking(rq, image, move |image| image.file.truncate(length)).await?;
+        if ledger.keeps() {
+            // In doubt, the recovery begins again.
+            image.sync(rq, ledger.mark()).await.map(drop)?;
+        }
+    }
+    Ok(())
+}
+
+/// The copies that a recovery looks at, each with whether it may replace what the bricks have.
+fn copies(image: &Image, ledger: &Ledger) -> Vec<(Copy, bool)> {
+    let treat = |copy: Copy| match ledger.treatment(copy.kind.position) {
+        Treatment::Skip => None,
+        Treatment::Restore if copy.kind.is_complete() => Some((copy, true)),
+        // A discard promises nothing about the range's bytes.
+        _ if copy.kind.kind == Kind::Discard => None,
+        _ => Some((copy, false)),
+    };
+    image.kept.newest().into_iter().filter_map(treat).collect()
+}
+
+/// Runs `work` for pieces of the copies, several at a time, until the next fault. Returns the results that
+/// differ from the default.
+async fn for_pieces<'a, T: Default + PartialEq>(
+    rq: &Request,
+    (image, mark): (&Image, Mark),
+    mut pieces: impl Iterator<Item = (&'a (Copy, bool), ByteRange)>,
+    work: impl AsyncFn(&Request, (&'a (Copy, bool), ByteRange)) -> Result<T, Errno>,
+) -> Result<Vec<T>, Errno> {
+    let mut results = Vec::new();
+    loop {
+        let batch: Vec<_> = pieces.by_ref().take(BATCH).collect();
+        if batch.is_empty() || !image.look(rq).await?.is_current(mark) {
+            return Ok(results);
+        }
+        for result in rq.join_all(batch.into_iter(), &work).await {
+            results.extend(Some(result?).filter(|result| *result != T::default()));
+        }
+    }
+}
+
+/// The bytes of a range on the bricks.
+async fn read(rq: &Request, image: &Image, range: ByteRange) -> Result<Vec<u8>, Errno> {
+    let (mut found, mut rest) = (vec![0; range.len()], range);
+    while !rest.is_empty() && rest.offset() < image.file.known_length() {
+        let buffer = found.get_mut(range.len().saturating_sub(rest.len())..).unwrap_or_default();
+        match image.file.pread(rq, buffer, rest.offset()).await? {
+            0 => break,
+            done => rest = rest.advance(done),
+        }
+    }
+    Ok(found)
+}
+
+async fn compare(rq: &Request, image: &Image, ledger: &Ledger) -> Result<Outcome, Errno> {
+    let (copies, attempts) = (copies(image, ledger), image.attempts());
+    let pieces = copies.iter().flat_map(|copy| copy.0.range.chunks(PIECE).map(move |piece| (copy, piece)));
+    let judge = async |rq: &Request, ((copy, may_restore), piece): (&(Copy, bool), ByteRange)| {
+        let is_there = agrees(copy, piece, &read(rq, image, piece).await?, &attempts);
+        Ok((!is_there).then_some(*may_restore))
+    };
+    let missing = for_pieces(rq, (image, ledger.mark()), pieces, judge).await?;
+    Ok(if missing.contains(&Some(false)) {
+        Outcome::Lost
+    } else if missing.is_empty() {
+        Outcome::Done
+    } else {
+        Outcome::Missing
+    })
+}
+
+/// Writes all ranges again, also those that were equal: the read has come from one replica, or from its
+/// cache.
+async fn resend(rq: &Request, image: &Image, ledger: &Ledger) -> Result<(), Errno> {
+    let (copies, attempts) = (copies(image, ledger), image.attempts());
+    let pieces = copies.iter().flat_map(|copy| {
+        let bytes = if copy.0.kind.is_complete() { i64::MAX } else { PIECE };
+        copy.0.range.chunks(bytes).map(move |piece| (copy, piece))
+    });
+    let send = async |rq: &Request, ((copy, _), piece): (&(Copy, bool), ByteRange)| {
+        if copy.kind.is_complete() {
+            return image.send(rq, copy.kind.kind, piece, Source::Copy(copy.data.as_slice())).await;
+        }
+        let found = read(rq, image, piece).await?;
+        if !agrees(copy, piece, &found, &attempts) {
+            return Err(Errno::EIO);
+        }
+        image.send(rq, Kind::Data, piece, Source::Copy(&found)).await
+    };
+    for_pieces(rq, (image, ledger.mark()), pieces, send).await?;
+    // After a fault this fsync drops the copies that the client holds back, and the recovery begins again.
+    image.sync(rq, ledger.mark()).await.map(drop)
+}

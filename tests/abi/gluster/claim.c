@@ -1,0 +1,297 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* A writer's claim on its image: who is refused, when the claim ends, and what outages do to it. */
+
+#include "../request.h"
+
+#define ALONE "101r 201r"
+#define SHARED "101r"
+
+static int write_sector(BlockDriverState *bs)
+{
+    QEMUIOVector *qiov = qiov_flat(512);
+    int ret = do_write(bs, 0, qiov);
+
+    qiov_free(qiov);
+    return ret;
+}
+
+static void open_writer(BlockDriverState *bs, bool is_shared)
+{
+    node_with_image(bs, 4096);
+    CHECK_INT(node_writes(bs, is_shared), 0);
+}
+
+static void reopen(BlockDriverState *bs, int flags)
+{
+    BDRVReopenState state = { .bs = bs, .flags = flags };
+
+    CHECK_INT(gluster.reopen_prepare(&state, NULL, NULL), 0);
+    gluster.reopen_commit(&state);
+}
+
+TEST(second_writer_is_refused_unless_both_share)
+{
+    fake_image(IMAGE, 4096);
+    for (int both = 0; both < 4; both++) {
+        BlockDriverState first = { 0 }, second = { 0 };
+
+        node_open_ok(&first, IMAGE_URI, QBR_O_RDWR);
+        node_open_ok(&second, IMAGE_URI, QBR_O_RDWR);
+        CHECK_INT(node_writes(&first, both & 1), 0);
+        CHECK_INT(node_writes(&second, both & 2), both == 3 ? 0 : -EAGAIN);
+        CHECK_TEXT(fake_locks(IMAGE), both == 3 ? "101r 101r" : both & 1 ? SHARED : ALONE);
+        gluster.close(&second);
+        CHECK_TEXT(fake_locks(IMAGE), both & 1 ? SHARED : ALONE);
+        gluster.close(&first);
+        CHECK_TEXT(fake_locks(IMAGE), "");
+    }
+}
+
+TEST(refusal_names_the_image_and_says_what_to_do)
+{
+    BlockDriverState bs = { 0 };
+    double began = test_now();
+    Error *error = NULL;
+
+    node_with_image(&bs, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_MOUNT));
+    CHECK_INT(qbr_gluster_check_perm(&bs, QBR_PERM_WRITE, 0, &error), -EAGAIN);
+    CHECK(test_now() - began < 3);
+    CHECK_CONTAINS(error->message, "image 'a.img' on gluster volume 'vol': another process is using");
+    CHECK_CONTAINS(error->hint, "share-rw=on");
+    CHECK_CONTAINS(error->hint, "42 seconds");
+    CHECK_INT(fake_count(FAKE_SET_ATTRIBUTE), 0);
+    error_free(error);
+    gluster.close(&bs);
+}
+
+TEST(reader_takes_no_claim)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    CHECK_INT(qbr_gluster_check_perm(&bs, QBR_PERM_CONSISTENT_READ, QBR_PERM_CONSISTENT_READ, NULL), 0);
+    qbr_gluster_set_perm(&bs, QBR_PERM_CONSISTENT_READ, QBR_PERM_CONSISTENT_READ);
+    clock_pass(1);
+    CHECK_INT(fake_count(FAKE_LOCK) + fake_count(FAKE_GET_ATTRIBUTE) + fake_count(FAKE_SET_ATTRIBUTE), 0);
+    gluster.close(&bs);
+}
+
+TEST(program_that_sets_no_permissions_claims_the_image_with_its_first_write)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    CHECK_INT(write_sector(&bs), -EAGAIN);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 0);
+    fake_other_ends();
+    CHECK_INT(write_sector(&bs), 0);
+    clock_pass(0);
+    CHECK_TEXT(fake_locks(IMAGE), SHARED);
+    gluster.close(&bs);
+}
+
+TEST(create_is_refused_beside_a_writer_and_leaves_its_image_alone)
+{
+    struct options *options = options_new("size=#512");
+    Error *error = NULL;
+    int64_t length;
+
+    fake_image(IMAGE, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    CHECK_INT(request_run((struct request){ .op = OP_CREATE_OPTS,
+                                            .filename = "gluster://host/vol/" IMAGE,
+                                            .options = options,
+                                            .errp = &error }),
+              -EAGAIN);
+    CHECK_CONTAINS(error->message, "another process is using");
+    CHECK(fake_image_bytes(IMAGE, &length) && length == 4096);
+    error_free(error);
+    options_free(options);
+}
+
+TEST(inactive_node_has_given_up_its_claim_when_its_permissions_are_set)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, false);
+    bs.inactive = true;
+    qbr_gluster_set_perm(&bs, 0, QBR_PERM_WRITE);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    /* The migration has failed, and its target is gone. */
+    fake_other_ends();
+    bs.inactive = false;
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_reconnect();
+    clock_pass(3);
+    CHECK_INT(write_sector(&bs), 0);
+    CHECK_TEXT(fake_locks(IMAGE), ALONE);
+    gluster.close(&bs);
+}
+
+TEST(claim_ends_with_the_permission_but_not_before_the_changes_are_durable)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, false);
+    CHECK_INT(write_sector(&bs), 0);
+    fake_close_gate(FAKE_FSYNC);
+    qbr_gluster_set_perm(&bs, 0, QBR_PERM_WRITE);
+    clock_pass(5);
+    CHECK(*fake_locks(IMAGE));
+    fake_open_gate(FAKE_FSYNC);
+    clock_pass(1);
+    CHECK_TEXT(fake_locks(IMAGE), "");
+    gluster.close(&bs);
+}
+
+TEST(claim_follows_the_permissions_and_their_aborted_checks)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, true);
+    CHECK_INT(qbr_gluster_check_perm(&bs, QBR_PERM_WRITE, 0, NULL), 0);
+    clock_pass(1);
+    CHECK_TEXT(fake_locks(IMAGE), ALONE);
+    qbr_gluster_abort_perm_update(&bs);
+    clock_pass(1);
+    CHECK_TEXT(fake_locks(IMAGE), SHARED);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    CHECK_INT(node_writes(&bs, false), -EAGAIN);
+    CHECK_TEXT(fake_locks(IMAGE), SHARED);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
+TEST(claim_moves_to_the_file_of_a_reopen_that_can_write)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, false);
+    reopen(&bs, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK_TEXT(fake_locks(IMAGE), ALONE);
+    reopen(&bs, 0);
+    qbr_gluster_set_perm(&bs, 0, 0);
+    CHECK_TEXT(fake_locks(IMAGE), "");
+    /* QEMU checks the permissions before it commits the reopen. */
+    CHECK_INT(qbr_gluster_check_perm(&bs, QBR_PERM_WRITE, 0, NULL), 0);
+    reopen(&bs, QBR_O_RDWR);
+    qbr_gluster_set_perm(&bs, QBR_PERM_WRITE, 0);
+    CHECK_INT(write_sector(&bs), 0);
+    CHECK_TEXT(fake_locks(IMAGE), ALONE);
+    gluster.close(&bs);
+}
+
+TEST(idle_node_takes_its_locks_again_after_an_outage_beside_those_of_its_old_connection)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, false);
+    fake_outage(false, false);
+    clock_pass(60);
+    fake_reconnect();
+    clock_pass(1);
+    CHECK_TEXT(fake_locks(IMAGE), ALONE);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
+TEST(locks_follow_a_file_that_a_rebalance_has_moved)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_second_set();
+    open_writer(&bs, false);
+    fake_forget_locks();
+    clock_pass(31);
+    CHECK_TEXT(fake_locks(IMAGE), ALONE);
+    gluster.close(&bs);
+}
+
+TEST(idle_node_makes_no_calls_on_a_volume_with_one_set)
+{
+    BlockDriverState bs = { 0 };
+    unsigned calls;
+
+    open_writer(&bs, false);
+    calls = fake_count(FAKE_LOCK) + fake_count(FAKE_GET_ATTRIBUTE) + fake_count(FAKE_FSTAT);
+    clock_pass(120);
+    CHECK_INT(fake_count(FAKE_LOCK) + fake_count(FAKE_GET_ATTRIBUTE) + fake_count(FAKE_FSTAT), calls);
+    gluster.close(&bs);
+}
+
+TEST(node_without_unflushed_changes_ends_after_a_takeover_and_stays_so)
+{
+    static const enum fake_writer writers[] = { FAKE_SUCCESSOR, FAKE_SHARER, FAKE_MOUNT };
+
+    fake_image(IMAGE, 4096);
+    for (unsigned i = 0; i < 3; i++) {
+        BlockDriverState bs = { 0 };
+
+        node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
+        CHECK_INT(node_writes(&bs, false), 0);
+        fake_outage(false, true);
+        clock_pass(3);
+        CHECK(fake_other_starts(IMAGE, writers[i]));
+        fake_reconnect();
+        CHECK(write_sector(&bs) < 0);
+        CHECK_CONTAINS(last_error_reported(), "another writer has taken 'a.img'");
+        fake_other_ends();
+        CHECK_INT(write_sector(&bs), -ENOMEDIUM);
+        /* So a save or a migration fails. */
+        CHECK_INT(request_run((struct request){ .op = OP_FLUSH_TO_OS, .bs = &bs }), -EIO);
+        qbr_gluster_set_perm(&bs, 0, 0);
+        CHECK_INT(node_writes(&bs, false), -ENOMEDIUM);
+        gluster.close(&bs);
+    }
+    CHECK_INT(fake_count(FAKE_PWRITEV), 0);
+    CHECK(!exit_status_is_failed);
+}
+
+TEST(takeover_during_a_reopen_ends_the_new_node)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, false);
+    fake_outage(false, true);
+    clock_pass(3);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_other_ends();
+    fake_reconnect();
+    reopen(&bs, QBR_O_RDWR);
+    CHECK(write_sector(&bs) < 0);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 0);
+    gluster.close(&bs);
+}
+
+TEST(token_that_a_power_cut_has_undone_is_no_takeover)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_other_ends();
+    fake_image_has_cache(IMAGE);
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_image_lose_cache(IMAGE, UINT32_MAX);
+    fake_reconnect();
+    clock_pass(3);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
+TEST(volume_without_room_for_the_token_can_be_written)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_fail(FAKE_SET_ATTRIBUTE, ENOSPC);
+    open_writer(&bs, false);
+    fake_reconnect();
+    clock_pass(3);
+    CHECK_INT(write_sector(&bs), 0);
+    CHECK_TEXT(fake_locks(IMAGE), ALONE);
+    gluster.close(&bs);
+}
