@@ -1,0 +1,306 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""An image has one writer unless all share it, and the operator's tasks hand that claim over."""
+
+import contextlib
+import os
+import subprocess
+import time
+
+from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.migration import Move, wait_status
+from lib.nbd import Client
+from lib.qmp import Daemon, QmpError, migrate
+from lib.virtio import Disk
+
+from .machines import VOLUMES, Vm, locks, usual_volume, wait_for_locks
+from .test_reboots import SIZE, Volume
+from .test_returns import far_away
+from .test_survival import bricks_restart, wait_for_bricks
+
+IN_USE = "another process is using the image"
+INCOMING = "-incoming", "defer"
+
+
+def refusal(action):
+    try:
+        action()
+    except QmpError as error:
+        return str(error)
+    return "no refusal"
+
+
+def second_writers_are_refused(t, kind):
+    with usual_volume(t, kind) as volume, contextlib.ExitStack() as stack:
+        volume.create("a.img", "qcow2")
+        first, second = (stack.enter_context(Vm(t, volume, "a.img", "qcow2")) for _ in range(2))
+        first.start().write(0, 300, flush=True)
+        check(IN_USE in refusal(second.start), second.guest.output())
+        url = t.url(volume=volume.name)
+        t.fails(
+            "qemu-img", "snapshot", "-c", "one", url, names=[IN_USE, t.image(), "share-rw=on", "dead host"]
+        )
+        t.fails("qemu-img", "create", "-f", "raw", url, "1M", names=[IN_USE])
+        t.img("info", "-U", url)
+        first.write(1, flush=True)
+        first.guest.kill()
+        second.versions = first.versions
+        second.start().check_reads()
+
+
+cases(
+    "gluster/claim",
+    [("second vm and tools are refused on virt", second_writers_are_refused, "virt")],
+    True,
+    True,
+)
+cases(
+    "gluster/claim",
+    [
+        (f"second vm and tools are refused on {kind}", second_writers_are_refused, kind)
+        for kind in list(VOLUMES)[1:]
+    ],
+    alone=True,
+)
+
+
+@contextlib.contextmanager
+def replicas(t, image_format="raw"):
+    """A volume with one image, and a function that makes a VM for that image."""
+    with Volume(t, "replica3") as volume, contextlib.ExitStack() as stack:
+        volume.create("a.img", image_format)
+        yield volume, lambda **more: stack.enter_context(Vm(t, volume, "a.img", image_format, **more))
+
+
+def target_of(source, vm, **more):
+    target = vm(arguments=INCOMING, **more)
+    target.guest.add(target.node)
+    source.disk.plug_into(target.guest)
+    target.disk, target.versions = source.disk, source.versions
+    return target
+
+
+def arrive(target):
+    wait_for(lambda: target.guest.command("query-status")["running"], 60, "the start of the target")
+    target.disk.move_to(target.guest)
+    target.write(1, flush=True)
+    target.check_reads()
+
+
+@test(alone=True)
+def disk_is_not_copied_onto_itself(t):
+    """That is the export of `virsh migrate --copy-storage-all`."""
+    with replicas(t) as (_, vm):
+        source = vm().start()
+        check(IN_USE in refusal(target_of(source, vm).guest.export), "the export is writable")
+        source.write(0, flush=True)
+
+
+def migration_hands_the_claim_over(t, image_format):
+    with replicas(t, image_format) as (volume, vm):
+        source = vm().start()
+        for cell in t.cell, t.stock, t.cell:
+            source.write(0, 300)
+            target = target_of(source, vm, cell=cell)
+            migrate(source.guest, target.guest)
+            arrive(target)
+            check_equal(locks(t, volume), [101, 201] if cell is t.cell else [])
+            source.quit()
+            source = target
+
+
+def source_continues(t, image_format):
+    with replicas(t, image_format) as (volume, vm):
+        source = vm().start()
+        target = target_of(source, vm)
+        Move(source.guest, target.guest)
+        source.guest.command("migrate_cancel")
+        wait_status(source.guest, "cancelled")
+        check(source.resume(), source.guest.output())
+        # This target has claimed the image, and dies before its guest has run.
+        target = target_of(source, vm)
+        migrate(source.guest, target.guest)
+        wait_for(lambda: target.guest.command("query-status")["running"], 60, "the start of the target")
+        check(IN_USE in refusal(source.resume), "both VMs have the image")
+        target.guest.kill()
+        check(source.resume(), source.guest.output())
+        wait_for_locks(t, volume)
+        source.check_reads()
+
+
+def saved_vm_is_restored(t, image_format):
+    with replicas(t, image_format) as (volume, vm):
+        source = vm().start()
+        source.write(0)
+        source.guest.raw("migrate", {"uri": "exec:cat > saved"})
+        wait_for(lambda: source.guest.command("query-status")["status"] == "postmigrate", 60, "the save")
+        check_equal(locks(t, volume), [])
+        target = target_of(source, vm)
+        source.quit()
+        target.guest.raw("migrate-incoming", {"uri": "exec:cat saved"})
+        arrive(target)
+        check_equal(locks(t, volume), [101, 201])
+
+
+cases(
+    "gluster/claim",
+    [
+        (f"{title} with {image_format}", function, image_format)
+        for title, function in (
+            ("migrations to and from both drivers hand the claim over", migration_hands_the_claim_over),
+            ("source continues after a cancelled and a failed migration", source_continues),
+            ("saved vm is restored", saved_vm_is_restored),
+        )
+        for image_format in ("raw", "qcow2")
+    ],
+    alone=True,
+)
+
+
+def back_up(t, daemon, node="g"):
+    t.img("create", "-q", "-f", "raw", t.path("backup"), str(SIZE))
+    daemon.add({"driver": "file", "node-name": "backup", "filename": t.path("backup")})
+    job = {"device": node, "target": "backup", "sync": "full", "auto-dismiss": False}
+    check_equal(daemon.job("blockdev-backup", job), None)
+
+
+def sharers_continue(t, kind):
+    with usual_volume(t, kind) as volume, contextlib.ExitStack() as stack:
+        volume.create()
+        vms = [stack.enter_context(Vm(t, volume, "a.img", **{"share-rw": True})).start() for _ in range(2)]
+        daemons = [stack.enter_context(Daemon(t.cell, t.work)) for _ in range(2)]
+        for number, daemon in enumerate(daemons):
+            daemon.add(volume.node())
+            stack.enter_context(Client(t.work, daemon.export())).write((7 << 20) + 4096 * number, b"d" * 4096)
+        check(IN_USE in refusal(stack.enter_context(Vm(t, volume, "a.img")).start), "a third VM has started")
+        back_up(t, vms[0].guest)
+        for number, vm in enumerate(vms):
+            vm.write(10 + number)
+            vm.check_reads()
+        bricks_restart(t, volume, vms, None)
+        wait_for_bricks(vms)
+        volume.heal()
+        for vm in vms:
+            vm.write(20 + vms.index(vm), flush=True)
+            vm.check_reads()
+        check_equal(locks(t, volume), [101])
+
+
+cases(
+    "gluster/claim",
+    [
+        (f"vms and daemons share a disk on {kind} through a backup and an outage", sharers_continue, kind)
+        for kind in ("virt", "a dispersed volume")
+    ],
+    alone=True,
+)
+
+
+@contextlib.contextmanager
+def mounted(t, volume):
+    """The directory of a FUSE mount, for the programs of the distribution."""
+    path = t.path("mount")
+    os.mkdir(path)
+    server = f"--volfile-server={t.gluster.host}", f"--volfile-server-port={t.gluster.port}"
+    options = "-N", "--log-file=/dev/null", f"--volfile-id={volume.name}"
+    with t.stock.start("glusterfs", *server, *options, path, stderr=subprocess.DEVNULL) as client:
+        try:
+            wait_for(
+                lambda: client.poll() is not None or not t.stock.run("mountpoint", path).status, 60, "FUSE"
+            )
+            if client.poll() is not None:
+                raise Skip("FUSE can't be mounted here")
+            yield path
+        finally:
+            t.stock.run("umount", "-l", path)
+            client.terminate()
+
+
+@test(alone=True)
+def claim_holds_against_qemu_on_a_mount_and_the_reverse(t):
+    with replicas(t, "qcow2") as (volume, vm), mounted(t, volume) as mount, Daemon(t.stock, t.work) as other:
+        path, ours = os.path.join(mount, t.image()), vm()
+        node = {"driver": "qcow2", "node-name": "g", "file": {"driver": "file", "filename": path}}
+        other.add(node)
+        check(IN_USE in refusal(ours.start), "the VM has started")
+        other.remove()
+        ours.start().write(0, flush=True)
+        check('Failed to get "write" lock' in refusal(lambda: other.add(node)), "the mount has the image")
+
+
+@test(alone=True)
+def snapshot_and_merge_work_beside_a_mount_and_a_second_user_of_the_base(t):
+    """As in oVirt, a tool on the mount makes the overlay, and looks at the chain."""
+
+    def on_mount(*arguments):
+        done = t.stock.run("qemu-img", *arguments, cwd=mount)
+        check(done.status == 0, done)
+
+    with replicas(t, "qcow2") as (volume, vm), mounted(t, volume) as mount:
+        ours, base, top = vm().start(), t.image(), t.image("top")
+        ours.write(0)
+        on_mount("create", "-f", "qcow2", "-u", "-b", base, "-F", "qcow2", top, str(SIZE))
+        ours.guest.add(
+            {"driver": "qcow2", "node-name": "top", "file": volume.node("top", "f"), "backing": None}
+        )
+        ours.guest.command("blockdev-snapshot", node="g", overlay="top")
+        ours.write(1)
+        wait_for_locks(t, volume, expected=())
+        on_mount("info", "-U", "--backing-chain", top)
+        on_mount("check", base)
+        t.io(t.url(volume=volume.name), "read 0 4k", options=("-r", "-f", "qcow2"))
+        ours.guest.command("block-commit", job_id="j", device="top")
+        ours.guest.wait_event("BLOCK_JOB_READY")
+        on_mount("measure", "-U", "-O", "qcow2", top)
+        ours.guest.command("job-complete", id="j")
+        check("error" not in ours.guest.wait_event("BLOCK_JOB_COMPLETED"), ours.guest.output())
+        ours.guest.remove("top")
+        ours.write(2, flush=True)
+        check_equal([locks(t, volume, name) for name in ("a.img", "top")], [[101, 201], []])
+        ours.quit()
+        ours.check_image()
+
+
+def locks_return(t, kind):
+    """The guest is idle. After the rolling reboot, no brick has a lock from before."""
+    with usual_volume(t, kind, **{"client.strict-locks": "on"}) as volume:
+        volume.create()
+        with Vm(t, volume, "a.img").start() as vm:
+            vm.write(0, 300, flush=True)
+            for brick in volume.bricks:
+                bricks_restart(t, volume, [vm], None, [brick])
+                wait_for_bricks([vm])
+                volume.heal()
+            wait_for_locks(t, volume)
+            switches = vm.logged("switched to graph")
+            t.gluster.volume_set(volume.name, "performance.open-behind", "off")
+            wait_for(lambda: vm.logged("switched to graph") > switches, 60, "the switch")
+            wait_for(lambda: vm.logged("disconnected from client") >= 6, 60, "the end of the old graph")
+            wait_for_locks(t, volume)
+            vm.write(1, flush=True)
+            vm.check_reads()
+            vm.quit()
+
+
+cases(
+    "gluster/claim",
+    [
+        (f"locks are in place after a rolling reboot and a change of {kind}", locks_return, kind)
+        for kind in ("virt", "a dispersed volume")
+    ],
+    alone=True,
+)
+
+
+@test(alone=True)
+def claim_takes_at_most_four_round_trips(t):
+    round_trip, seconds = 0.2, []
+    with replicas(t) as (_, vm):
+        for cell in t.stock, t.cell:
+            far = vm(cell=far_away(int(round_trip * 1e6), t, cell))
+            far.guest.add(far.node)
+            began = time.monotonic()
+            Disk(far.guest, 0, "g", 1, 8, ())
+            seconds.append(time.monotonic() - began)
+    more = (seconds[1] - seconds[0]) / round_trip
+    t.note(f"{more:.1f} round trips more than with the C driver")
+    check(more <= 4, seconds)
