@@ -225,17 +225,18 @@ def extra(e, *kinds):
     return sum(more[kind] for kind in kinds)
 
 
-def zerofill_descriptors(e):
-    """Each descriptor has a lookup, an open, an fstat, a flush and a release."""
-    kinds = "lookup", "open", "fstat", "flush", "release"
-    return min(extra(e, *kinds), len(kinds) * e.ours.cost.operations["zerofill"])
+def claims(e):
+    """A claim has up to six calls for locks, and three for the token. So has each return of a brick."""
+    faults = sum(bool(one.step.fault) or one.step.kind == "gluster_maintenance" for one in e.past)
+    calls = extra(e, "lk", "fgetxattr", "fsetxattr")
+    return min(calls, 9 * e.c.cost.operations["open"] * (1 + 2 * faults))
 
 
 def kept_writes(e):
-    """A change may bring an fstat or an fsync. After a fault it may be sent once more."""
+    """A change may bring an fstat or an fsync. After a fault it may be read, and sent once more."""
     changes = e.c.cost.operations["write"] + e.c.cost.operations["zerofill"]
     has_outage = any(has_fault(one, *FAILURES) for one in e.past)
-    repeated = has_outage * min(extra(e, "write", "zerofill"), changes)
+    repeated = has_outage * min(extra(e, "read", "write", "zerofill"), 2 * changes)
     return repeated + min(extra(e, "fsync", "fstat"), changes + e.c.cost.operations["ftruncate"])
 
 
@@ -385,7 +386,7 @@ COSTS = {
     "uncached-zeroes": (RBD, uncached_zeroes),
     "snapshot-timeout": (RBD, snapshot_timeout),
     "exit-leaves-lock": (RBD, exit_leaves_lock),
-    "second-writer": (RBD, lambda e: e.rule == "failed" and e.now.is_second_writer),
+    "second-writer": (RBD + GLUSTER, lambda e: e.rule == "failed" and e.now.is_second_writer),
     "early-blocklist": (RBD, early_blocklist),
     "dead-owner-status": (RBD, dead_owner_status),
     "tool-growth": (RBD, tool_growth),
@@ -412,8 +413,8 @@ OPERATIONS = {
     # Each second: the lock's owner, the watchers, and the pool's space.
     "full-pool-checks": (RBD, lambda e: e.has_logged(FULL_POOL) * 3 * e.fault_seconds),
     "full-pool-discards": (RBD, full_pool_discards),
-    "hole-searches": (GLUSTER, lambda e: min(extra(e, "seek"), 2 * e.c.cost.operations["seek"])),
-    "zerofill-descriptors": (GLUSTER, zerofill_descriptors),
+    "hole-searches": (GLUSTER, lambda e: min(extra(e, "seek"), 5 * e.c.cost.operations["seek"])),
+    "claims": (GLUSTER, claims),
     "kept-writes": (GLUSTER, kept_writes),
     "backing-reads": (GLUSTER, lambda e: e.has_logged("takes no more requests") * extra(e, "read")),
     "stall-fstat": (GLUSTER, lambda e: min(extra(e, "fstat"), 3 * e.fault_seconds)),

@@ -107,7 +107,9 @@ def play_step(w, step):
         perform(w, step)
     except (Failed, QmpError, ConnectionError) as error:
         outcome.worsen(Status.FAILED, str(error))
-        outcome.is_second_writer = isinstance(error, Refused) and changes_image(step, w.top.format)
+        # On Gluster, as on a file, no VM works for a tool.
+        is_writer = w.driver == "gluster" or changes_image(step, w.top.format)
+        outcome.is_second_writer = isinstance(error, Refused) and is_writer
     except TimeoutError:
         outcome.worsen(Status.BLOCKED)
     finally:

@@ -31,7 +31,9 @@ HOLE = bytes(MIB)
 SECRET = "secret,id=key,data=passphrase"
 # The log of libgfapi, and QEMU's standard warnings.
 NOISE = re.compile(r"^\[20.*\n|^.*is deprecated\n|^WARNING: Image format.*\n.*\n.*\n", re.MULTILINE)
-SECOND_WRITER = "image '([^']*/)?{}' is in use by .*, and two writers would corrupt it"
+SECOND_WRITER = (
+    "image '([^']*/)?{}' (is in use by .*, and two writers would|on gluster .*: another process is using)"
+)
 
 # A local image is a file in the run's directory.
 Image = collections.namedtuple("Image", "name format is_local")
