@@ -199,6 +199,46 @@ static bool is_transparent(BdrvChild *edge)
                       !g_strcmp0(bdrv_get_format_name(parent), "luks"));
 }
 
+bool GRAPH_RDLOCK qbr_host_bs_is_thin_backup_target(BlockDriverState *bs)
+{
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        if (!(bs->open_flags & BDRV_O_UNMAP) || !edge->klass->parent_is_bds) {
+            continue;
+        }
+        if (is_transparent(edge) ? qbr_host_bs_is_thin_backup_target(edge->opaque)
+                                 : !g_strcmp0(bdrv_get_format_name(edge->opaque), "copy-before-write")) {
+            return true;
+        }
+    }
+    return false;
+}
+
+bool GRAPH_RDLOCK qbr_host_bs_is_backing(BlockDriverState *bs)
+{
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        if (edge->klass->parent_is_bds &&
+            (edge->role & BDRV_CHILD_COW || qbr_host_bs_is_backing(edge->opaque))) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Each module has a copy of this file. GLib answers each of them with the name of the first copy. */
+uint64_t *qbr_host_read_ahead_bytes(void)
+{
+    static struct shared {
+        char name[32];
+        uint64_t bytes;
+    } own = { "qbr-read-ahead-bytes" };
+
+    return &((struct shared *)g_intern_static_string(own.name))->bytes;
+}
+
 /* QEMU updates the permissions of all parents before those of a node. */
 uint64_t GRAPH_RDLOCK qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t shared)
 {

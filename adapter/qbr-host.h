@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 41u
+#define QBR_HOST_VERSION 42u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -134,6 +134,18 @@ QBR_HOST_API bool qbr_host_bs_is_draining(BlockDriverState *bs);
  * the backup's filter. Only in a request of the node.
  */
 QBR_HOST_API bool qbr_host_bs_is_in_backup(BlockDriverState *bs);
+
+/*
+ * Whether the node is the target of a backup, below filters and raw at most, and all these nodes have
+ * discard=unmap. A backup never says that its zeroes may unmap. Only in a request of the node.
+ */
+QBR_HOST_API bool qbr_host_bs_is_thin_backup_target(BlockDriverState *bs);
+
+/* Whether the node, or a node above it, is the backing file of an overlay. Only in `.bdrv_set_perm`. */
+QBR_HOST_API bool qbr_host_bs_is_backing(BlockDriverState *bs);
+
+/* The count of the bytes that are read ahead, which all modules of the process share. Any thread. */
+QBR_HOST_API uint64_t *qbr_host_read_ahead_bytes(void);
 
 /*
  * The permissions @shared, but with QBR_PERM_WRITE as the devices, exports and formats above the node share

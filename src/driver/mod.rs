@@ -4,6 +4,8 @@
 //! The drivers: all the logic, in safe code that never sees a C type.
 #![forbid(unsafe_code)]
 
+#[cfg(any(feature = "gluster", feature = "rbd"))]
+pub mod ahead;
 #[cfg(feature = "gluster")]
 pub mod gluster;
 #[cfg(feature = "quorum")]

@@ -29,6 +29,12 @@ extern "C" fn qbr_host_in_coroutine() -> bool {
     false
 }
 
+#[unsafe(no_mangle)]
+extern "C" fn qbr_host_read_ahead_bytes() -> *mut u64 {
+    static BYTES: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+    BYTES.as_ptr()
+}
+
 /// The parsers of options may warn.
 #[unsafe(no_mangle)]
 extern "C" fn qbr_host_warn_report(_message: *const c_char) {}
@@ -54,6 +60,8 @@ absent! {
     qbr_host_bs_alignment(bs: *mut BlockDriverState) -> u32;
     qbr_host_bs_is_inactive(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_is_draining(bs: *mut BlockDriverState) -> bool;
+    qbr_host_bs_is_backing(bs: *mut BlockDriverState) -> bool;
+    qbr_host_bs_is_thin_backup_target(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_is_in_backup(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_shared_by_users(bs: *mut BlockDriverState, shared: u64) -> u64;
     qbr_host_bs_devices(bs: *mut BlockDriverState) -> u32;

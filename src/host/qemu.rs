@@ -6,6 +6,7 @@
 
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::ptr::{self, NonNull};
+use std::sync::atomic::AtomicU64;
 
 use super::text::c_message;
 use crate::errno::Errno;
@@ -127,6 +128,20 @@ impl Bs {
     pub fn is_in_backup(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_is_in_backup(self.0.as_ptr()) }
+    }
+
+    /// Whether the node is the target of a backup that may stay thin. Only in a request of the node.
+    #[must_use]
+    pub fn is_thin_backup_target(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_bs_is_thin_backup_target(self.0.as_ptr()) }
+    }
+
+    /// Whether the node is part of an overlay's backing chain. Only while QEMU sets the node's permissions.
+    #[must_use]
+    pub fn is_backing(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_bs_is_backing(self.0.as_ptr()) }
     }
 
     /// The permissions `shared`, but with that to write as the node's users share it, without any filters.
@@ -286,6 +301,15 @@ pub fn process_name() -> String {
 pub fn is_vm_running() -> bool {
     // SAFETY: the service has no precondition.
     unsafe { raw::qbr_host_vm_is_running() }
+}
+
+/// The count of the bytes that all drivers of the process have read ahead.
+#[must_use]
+pub fn read_ahead_bytes() -> &'static AtomicU64 {
+    // SAFETY: the service has no preconditions.
+    let count = unsafe { raw::qbr_host_read_ahead_bytes() };
+    // SAFETY: the count is aligned, lives as long as the process, and is only accessed through this function.
+    unsafe { AtomicU64::from_ptr(count) }
 }
 
 /// Whether the program is `qemu-img`, whose exit status covers all its writes.

@@ -86,6 +86,8 @@ struct BlockDriverState {
     bool in_backup;
     /* QBR_DEVICE_*. */
     unsigned devices;
+    /* It is the backing file of an overlay. */
+    bool backing;
     /* Its length, if it isn't that of its first child. */
     int64_t length;
     /* What its requests are multiples of; 0 is 1. */

@@ -110,6 +110,24 @@ bool qbr_host_bs_is_in_backup(BlockDriverState *bs)
     return bs->in_backup;
 }
 
+bool qbr_host_bs_is_thin_backup_target(BlockDriverState *bs)
+{
+    (void)bs;
+    return false;
+}
+
+bool qbr_host_bs_is_backing(BlockDriverState *bs)
+{
+    return bs->backing;
+}
+
+uint64_t *qbr_host_read_ahead_bytes(void)
+{
+    static uint64_t bytes;
+
+    return &bytes;
+}
+
 /* Requests of other loops go on, unlike in QEMU: the driver has to keep them away itself, too. */
 void qbr_host_bs_drained_begin(BlockDriverState *bs)
 {

@@ -8,17 +8,13 @@
 //! a cached read as any other, so the removal of a snapshot is noticed in the same way. Both caches have the
 //! bytes as they are stored, which may be encrypted.
 
-mod block;
 mod daemon;
-mod depth;
 mod lease;
-mod memory;
 mod pace;
 mod parent_cache;
 mod read_ahead;
 mod scan;
 mod source;
-mod table;
 
 pub(crate) use read_ahead::ReadAhead;
 pub(super) use scan::Scan;

@@ -20,8 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::daemon;
-use super::source::{ObjectId, Source};
+use super::source::Source;
 use crate::backend::local::LocalFile;
+use crate::driver::ahead::ObjectId;
 use crate::driver::rbd::format::object_cache::Object;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;

@@ -1,101 +1,59 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Read-ahead: a small read fetches the whole block around it, and a stream fetches the next blocks.
-//! [`Table`] has the rules.
+//! The [read-ahead](crate::driver::ahead) of an rbd image. Its own data has two more rules:
 //!
-//! A fetch belongs to no request, so several requests can wait for it, and none has to.
-//!
-//! Blocks of the image's own data are right because of three rules:
-//!
-//! - They belong to one [tenure](crate::driver::rbd::image::state::ImageState::tenure), in which only this
-//!   client changes objects. As a client may miss the end of its tenure, they are only fetched and read under
-//!   a [`Lease`].
-//! - When a change has ended, and before anybody learns of that, [`ReadAhead::invalidate`] marks its bytes as
-//!   stale in all blocks, also in those that are being fetched. A block is in the table before its fetch is
-//!   sent. So a fetch that is not marked has begun after the change.
+//! - A client may miss the end of its [tenure](crate::driver::rbd::image::state::ImageState::tenure). So
+//!   blocks are only fetched and read under a [`Lease`].
 //! - An object is not fetched while an OSD may still execute a change of it that has timed out.
 
-use std::iter;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
-use super::block::Block;
-use super::depth::Depth;
 use super::lease::Lease;
 use super::pace::Pace;
-use super::source::{Object, Source};
-use super::table::{Found, Grid, Key, Table};
-use crate::backend::rados::PoolHandle;
+use super::scan;
+use super::source::Source;
+use crate::backend::rados::{Canceller, PoolHandle};
+use crate::driver::ahead::{self, Block, Blocks, Grid, Key, Object, Tenure};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::owner::Owner;
 use crate::errno::Errno;
 use crate::host::stats::Count;
-use crate::host::{Buffer, Mutex, Request, clock};
+use crate::host::{Buffer, Request, clock};
 use crate::iov::{ReadMemory, Span};
-use crate::range::{Exact, as_len};
+use crate::range::Exact;
 
 /// The read-ahead of a node.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
-    table: Mutex<Table>,
+    blocks: Blocks<Canceller>,
     lease: Lease,
-    /// Whether the table may have blocks of the image's own data, which spares other writes the mutex.
-    /// Changed under the mutex.
-    has_own_data: AtomicBool,
     pace: Pace,
-    depth: Depth,
-}
-
-/// The part of a read that lies in one block.
-struct Piece {
-    key: Key,
-    /// Within the block.
-    range: Range<u64>,
-    block: Arc<Block>,
-    /// Whether this read has started the fetch.
-    is_own_fetch: bool,
 }
 
 /// See [`ReadAhead::begin_read`].
-pub(crate) struct Reading<'a>(&'a ReadAhead, usize);
+pub(crate) struct Reading<'a> {
+    pace: &'a Pace,
+    _depth: ahead::Reading<'a>,
+}
 
 impl Drop for Reading<'_> {
     fn drop(&mut self) {
-        self.0.pace.end(clock::coarse());
-        self.0.depth.end(self.1);
+        self.pace.end(clock::coarse());
     }
 }
 
 impl ReadAhead {
-    /// The table, without the blocks of other tenures than that of the read.
-    fn table(&self, source: Source<'_>) -> MutexGuard<'_, Table> {
-        let mut table = self.table.lock();
-        if let Some(tenure) = source.tenure {
-            if !self.has_own_data.load(Ordering::Relaxed) {
-                self.has_own_data.store(true, Ordering::SeqCst);
-            }
-            table.enter(tenure, Grid { block_size: source.config.read_ahead_block, ..grid(source) });
-        }
-        table
-    }
-
-    /// Records that a change of the image's object has ended, with any result. `changed` gives its bytes. Any
-    /// thread; does not wait.
+    /// See [`Blocks::invalidate`].
     pub(crate) fn invalidate(&self, object: u64, changed: impl FnOnce() -> Range<u64>) {
-        if self.has_own_data.load(Ordering::SeqCst) {
-            let changed = changed();
-            self.table.lock().invalidate(object, &changed);
-        }
+        self.blocks.invalidate(object, changed);
     }
 
     /// Records a read of the guest of so many bytes, which lasts until the result is dropped.
     pub(crate) fn begin_read(&self, bytes: usize) -> Reading<'_> {
-        let now = clock::coarse();
-        self.pace.begin(now);
-        self.depth.begin(bytes, now);
-        Reading(self, bytes)
+        self.pace.begin(clock::coarse());
+        Reading { pace: &self.pace, _depth: self.blocks.begin_read(bytes) }
     }
 
     /// Whether the cluster has just confirmed the lock. Starts the next confirmation if it is due, and the
@@ -116,156 +74,93 @@ impl ReadAhead {
         if !source.is_short(range.length) {
             return None;
         }
-        let (pieces, ahead) = self.start(source, range)?;
-        let (mut at, mut end) = (0_usize, 0);
-        for piece in &pieces {
-            let bytes = match piece.block.bytes(rq).await {
-                Ok(bytes) => bytes.get(as_len(piece.range.start)..).unwrap_or_default(),
-                // After an older fetch a flatten may have created the object.
-                Err(errno) if errno == Errno::ENOENT && piece.is_own_fetch => {
-                    return Some(errno.to_ret().into());
-                }
-                // A second attempt would double the user's timeout.
-                Err(errno) if errno.code() == libc::ETIMEDOUT && piece.is_own_fetch => {
-                    return Some(errno.to_ret().into());
-                }
-                // The error may concern only bytes that the guest does not read.
-                Err(_) => return None,
-            };
-            let length = as_len(piece.range.end.minus(piece.range.start));
-            ReadMemory::Buffer(to).copy_in(at, bytes, length).ok()?;
-            if !bytes.is_empty() {
-                end = at.plus(bytes.len().min(length));
+        let place = (source.object(range.object)?, range.offset..range.offset.plus(range.length));
+        match self.blocks.read(rq, Objects(self, source), place, ReadMemory::Buffer(to)).await? {
+            Ok(served) => {
+                source.state.requests().refund_read(&source.config.qos, range.length);
+                source.state.stats().add(Count::ReadAheadHitBytes, range.length);
+                i64::try_from(served.end).ok()
             }
-            at = at.plus(length);
+            // A second attempt would double the user's timeout.
+            Err(errno) if errno == Errno::ENOENT || errno.code() == libc::ETIMEDOUT => {
+                Some(errno.to_ret().into())
+            }
+            Err(_) => None,
         }
-        source.state.requests().refund_read(&source.config.qos, range.length);
-        source.state.stats().add(Count::ReadAheadHitBytes, range.length);
-        let (last, mut table) = (pieces.last()?.key, self.table.lock());
-        for Piece { key, range, block, .. } in pieces {
-            // The table can only reuse memory that no request has.
-            drop(block);
-            table.consume(key, range.end.minus(range.start));
-        }
-        drop(table);
-        self.run_ahead(source, last, ahead);
-        i64::try_from(end).ok()
-    }
-
-    /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to
-    /// be fetched ahead of it. `None` if a block is stale, or is missing and not within the budget, or there
-    /// is no lease.
-    fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
-        let (object, end) = (source.object(range.object)?, range.offset.plus(range.length));
-        let parts = || grid(source).parts(object, range.offset..end);
-        let (mut table, mut cost, mut ahead) = (self.table(source), Some(0_u64), 0);
-        for (key, range) in parts() {
-            let advice = table.record(key, || previous(source, key), &range);
-            cost = cost.zip(advice).map(|(cost, advice)| cost.plus(advice.cost));
-            ahead = advice.map_or(0, |advice| advice.ahead);
-        }
-        let is_deep = self.depth.is_deep(clock::coarse());
-        let is_served = if is_deep { cost? == 0 } else { table.can_afford(cost?) };
-        drop(table);
-        // The lease comes last, so random reads cause no checks.
-        let is_leased = |tenure| self.is_leased(source.state.owner(), tenure);
-        if !is_served || !source.tenure.is_none_or(is_leased) {
-            return None;
-        }
-        let pieces = parts().map(|(key, range)| {
-            let (block, is_own_fetch) = self.get_or_fetch(source, key, &range)?;
-            Some(Piece { key, range, block, is_own_fetch })
-        });
-        Some((pieces.collect::<Option<_>>()?, if is_deep { 0 } else { ahead }))
-    }
-
-    /// Starts the fetches of the `count` blocks behind `key`, as far as they may be read ahead.
-    fn run_ahead(&self, source: Source<'_>, key: Key, count: u64) {
-        let keys = iter::successors(Some(key), |key| next(source, *key)).skip(1).take(as_len(count));
-        for key in keys {
-            self.get_or_fetch(source, key, &(0..0));
-        }
-    }
-
-    /// The block, and whether this call has started its fetch. `None` if `range` of the block is stale, or it
-    /// can't be fetched.
-    fn get_or_fetch(&self, source: Source<'_>, key: Key, range: &Range<u64>) -> Option<(Arc<Block>, bool)> {
-        let mut table = self.table(source);
-        match table.find(key, range) {
-            Found::Block(block) => return Some((block, false)),
-            Found::Stale => return None,
-            Found::Nothing => {}
-        }
-        // Under the mutex: a change that times out from here on finds the block.
-        let may_change = matches!(key.object, Object::Own(number) if source.state.timed_out().has(number));
-        if may_change
-            || !table.can_afford(key.size)
-            || !source.state.requests().admit_fetch(&source.config.qos, key.size)
-        {
-            return None;
-        }
-        let (block, buffer) = table.add(key)?;
-        drop(table);
-        fetch(source, key, &block, buffer);
-        Some((block, true))
     }
 
     /// Frees the blocks that nobody has read for some calls. The worker calls this each second.
     pub(crate) fn free_unused(&self) {
-        let mut table = self.table.lock();
-        let freed = table.age();
-        if table.is_empty() {
-            self.has_own_data.store(false, Ordering::SeqCst);
-        }
-        drop(table);
-        drop(freed);
+        self.blocks.free_unused();
     }
 
     /// Cancels all operations, and blocks until they have ended: the connection of `pool` must outlive its
     /// operations. No read may be in flight.
     pub(crate) fn cancel(&self, pool: &PoolHandle) {
         pool.cancel_all(|| {
-            let mut in_flight: Vec<_> =
-                self.table.lock().in_flight().map(|block| block.canceller.clone()).collect();
+            let mut in_flight = self.blocks.in_flight();
             in_flight.extend(self.lease.in_flight());
             in_flight
         });
     }
 }
 
-/// How objects are cut into blocks for a read.
-fn grid(source: Source<'_>) -> Grid {
-    Grid { block_size: source.block_size(), object_size: source.data.layout().object_size() }
-}
+/// The objects of an image in the chain that is read.
+#[derive(Clone, Copy)]
+struct Objects<'a>(&'a ReadAhead, Source<'a>);
 
-/// The block that a stream reads before `key`. With striping each object of a set has a stream of its own.
-fn previous(source: Source<'_>, key: Key) -> Option<Key> {
-    let (layout, mut object, mut end) = (source.data.layout(), key.object, key.offset);
-    if end == 0 {
-        object = source.object(object.number().checked_sub(layout.stripe_count())?)?;
-        end = layout.object_size();
+impl ahead::Source<Canceller> for Objects<'_> {
+    fn tenure(self) -> Option<Tenure> {
+        let (usual, object_size) = (self.1.config.read_ahead_block, self.1.data.layout().object_size());
+        let grids =
+            [usual, scan::block_size(usual, object_size)].map(|block_size| Grid { block_size, object_size });
+        Some(Tenure { number: self.1.tenure?, grids })
     }
-    Some(grid(source).block_at(object, end.checked_sub(1)?))
-}
 
-/// The block that a stream reads after `key`; `None` if the image is known to have no data there, or the
-/// object may not be read ahead.
-fn next(source: Source<'_>, key: Key) -> Option<Key> {
-    let (layout, mut object, mut offset) = (source.data.layout(), key.object, key.end());
-    if offset >= layout.object_size() {
-        object = source.object(object.number().checked_add(layout.stripe_count())?)?;
-        offset = 0;
+    fn grid(self) -> Grid {
+        Grid { block_size: self.1.block_size(), object_size: self.1.data.layout().object_size() }
     }
-    source.may_have_data(object.number(), offset).then(|| grid(source).block_at(object, offset))
-}
 
-/// Starts to read a block into `buffer`.
-fn fetch(source: Source<'_>, key: Key, block: &Arc<Block>, buffer: Buffer) {
-    let (range, fetched) = (ObjectRange::of(key.object.number(), key.offset, key.size), Arc::clone(block));
-    source.state.stats().add(Count::FetchedBytes, key.size);
-    let ended = move |result| fetched.complete(result);
-    let submitted = source.data.read_detached(source.mode(key.size), &range, buffer, &block.canceller, ended);
-    if let Err(errno) = submitted {
-        block.complete(Err(errno));
+    /// With striping each object of a set has a stream of its own.
+    fn previous(self, key: Key) -> Option<Key> {
+        let (layout, mut object, mut end) = (self.1.data.layout(), key.object, key.offset);
+        if end == 0 {
+            object = self.1.object(object.number().checked_sub(layout.stripe_count())?)?;
+            end = layout.object_size();
+        }
+        Some(self.grid().block_at(object, end.checked_sub(1)?))
+    }
+
+    fn next(self, key: Key) -> Option<Key> {
+        let (layout, mut object, mut offset) = (self.1.data.layout(), key.object, key.end());
+        if offset >= layout.object_size() {
+            object = self.1.object(object.number().checked_add(layout.stripe_count())?)?;
+            offset = 0;
+        }
+        self.1.may_have_data(object.number(), offset).then(|| self.grid().block_at(object, offset))
+    }
+
+    fn is_leased(self) -> bool {
+        self.1.tenure.is_none_or(|tenure| self.0.is_leased(self.1.state.owner(), tenure))
+    }
+
+    /// A change that times out from here on finds the block.
+    fn admits(self, key: Key) -> bool {
+        let Source { state, config, .. } = self.1;
+        let may_change = matches!(key.object, Object::Own(number) if state.timed_out().has(number));
+        !may_change && state.requests().admit_fetch(&config.qos, key.size)
+    }
+
+    fn fetch(self, key: Key, block: &Arc<Block<Canceller>>, buffer: Buffer) {
+        let Self(_, source) = self;
+        let (range, fetched) =
+            (ObjectRange::of(key.object.number(), key.offset, key.size), Arc::clone(block));
+        source.state.stats().add(Count::FetchedBytes, key.size);
+        let ended = move |result| fetched.complete(result);
+        if let Err(errno) =
+            source.data.read_detached(source.mode(key.size), &range, buffer, &block.handle, ended)
+        {
+            block.complete(Err(errno));
+        }
     }
 }

@@ -10,15 +10,14 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use crate::driver::ahead::BLOCK_SIZE;
 use crate::range::ByteRange;
 
-/// The default size of a block.
-const DEFAULT_BLOCK: u64 = 256 << 10;
 const MAX_BLOCK: u64 = 4 << 20;
 
 /// The size of a scan's blocks. Whoever has made the `usual` ones smaller wants no larger ones.
 pub(super) fn block_size(usual: u64, object_size: u64) -> u64 {
-    if usual < DEFAULT_BLOCK { usual } else { object_size.clamp(usual, MAX_BLOCK.max(usual)) }
+    if usual < BLOCK_SIZE { usual } else { object_size.clamp(usual, MAX_BLOCK.max(usual)) }
 }
 
 /// What is left to read of the last range of data. Only a hint, so the two values need not match.

@@ -5,6 +5,7 @@
 
 use super::scan;
 use crate::backend::rados::ReadMode;
+use crate::driver::ahead::{Grid, Object, ObjectId};
 use crate::driver::rbd::config::{Config, Origin};
 use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::image::chain::migration::MigrationTarget;
@@ -39,32 +40,6 @@ pub(crate) struct Source<'a> {
     target: Option<&'a MigrationTarget>,
 }
 
-/// The key of a snapshot's object in the caches, from [`Source::final_object`]. The ids of snapshots are
-/// unique in their data pool.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct ObjectId {
-    pub(super) pool: i64,
-    pub(super) snapshot: u64,
-    pub(super) number: u64,
-}
-
-/// An object that may be read ahead, from [`Source::object`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Object {
-    /// Its bytes never change.
-    Final(ObjectId),
-    /// The open image's object with this number. Only this client changes it during a tenure.
-    Own(u64),
-}
-
-impl Object {
-    pub(super) fn number(self) -> u64 {
-        match self {
-            Self::Final(ObjectId { number, .. }) | Self::Own(number) => number,
-        }
-    }
-}
-
 impl<'a> Source<'a> {
     /// The image at a depth of a walk.
     pub(crate) fn new(
@@ -94,7 +69,8 @@ impl<'a> Source<'a> {
 
     /// Whether the read-ahead may serve a read of `length` bytes. A whole block of a scan gains nothing.
     pub(super) fn is_short(&self, length: u64) -> bool {
-        length <= self.config.read_ahead_block || length < self.block_size()
+        let (block_size, object_size) = (self.config.read_ahead_block, self.data.layout().object_size());
+        Grid { block_size, object_size }.is_short(length) || length < self.block_size()
     }
 
     /// Whether a cache may serve a read of `length` bytes.

@@ -10,7 +10,7 @@
 //!
 //! A read fetches its own blocks. A *stream*, which reads block after block, also fetches the next ones.
 //!
-//! A write marks the pages that it touches as *stale*. Reads of stale pages go to the cluster, add nothing,
+//! A write marks the pages that it touches as *stale*. Reads of stale pages go to the server, add nothing,
 //! and end a stream. A block is only fetched again when all its pages are stale. So a guest that reads what
 //! it has just written causes few fetches.
 
@@ -22,11 +22,11 @@ use std::{iter, mem};
 
 use super::block::Block;
 use super::memory::{Memory, Reservation};
-use super::scan;
-use super::source::Object;
 use crate::host::Buffer;
-use crate::range::Exact;
+use crate::range::{Exact, as_u64};
 
+/// The usual size of a block.
+pub const BLOCK_SIZE: u64 = 256 << 10;
 /// The first and the largest budget, in bytes. A boot of Debian needs two thirds of it.
 const ALLOWANCE: u64 = 32 << 20;
 /// The most blocks that the table lists, with or without their bytes.
@@ -40,18 +40,60 @@ const MAX_AHEAD: (u64, u64) = (12, 8 << 20);
 /// The least bytes of a page: an encrypted sector lies within one.
 const MIN_PAGE: u64 = 4 << 10;
 
+/// An object of a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct ObjectId {
+    /// The data pool, in which the ids of snapshots are unique.
+    pub pool: i64,
+    /// The snapshot's id.
+    pub snapshot: u64,
+    /// The object's place in the image.
+    pub number: u64,
+}
+
+/// An object that may be read ahead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Object {
+    /// Its bytes never change.
+    Final(ObjectId),
+    /// The open image's object with this number. Only this node changes it during a tenure.
+    Own(u64),
+}
+
+impl Object {
+    /// The object's place in the image.
+    #[must_use]
+    pub fn number(self) -> u64 {
+        match self {
+            Self::Final(ObjectId { number, .. }) | Self::Own(number) => number,
+        }
+    }
+}
+
+/// A period in which only this node changes the image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tenure {
+    /// Differs from that of all earlier tenures.
+    pub number: u64,
+    /// The grids of the blocks in this tenure.
+    pub grids: [Grid; 2],
+}
+
 /// Where a block is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Key {
-    pub(super) object: Object,
+pub struct Key {
+    /// The object that has the block.
+    pub object: Object,
     /// The first byte in the object.
-    pub(super) offset: u64,
+    pub offset: u64,
     /// In bytes. The last block of an object may be shorter than the others.
-    pub(super) size: u64,
+    pub size: u64,
 }
 
 impl Key {
-    pub(super) fn end(self) -> u64 {
+    /// The first byte behind the block.
+    #[must_use]
+    pub fn end(self) -> u64 {
         self.offset.plus(self.size)
     }
 
@@ -78,16 +120,25 @@ impl Hash for Key {
     }
 }
 
-/// How the objects of an image are cut into blocks. Both sizes are in bytes.
+/// How the objects of an image are cut into blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Grid {
-    pub(super) block_size: u64,
-    pub(super) object_size: u64,
+pub struct Grid {
+    /// In bytes.
+    pub block_size: u64,
+    /// In bytes.
+    pub object_size: u64,
 }
 
 impl Grid {
+    /// Whether blocks may serve a read of `length` bytes. QEMU's stream job reads two usual blocks at a time.
+    #[must_use]
+    pub fn is_short(self, length: u64) -> bool {
+        length <= self.block_size.saturating_mul(2)
+    }
+
     /// The block with the byte `offset` of an object.
-    pub(super) fn block_at(self, object: Object, offset: u64) -> Key {
+    #[must_use]
+    pub fn block_at(self, object: Object, offset: u64) -> Key {
         let offset = offset.minus(offset.checked_rem(self.block_size).unwrap_or(0));
         Key { object, offset, size: self.block_size.min(self.object_size.minus(offset)) }
     }
@@ -113,9 +164,9 @@ pub(super) struct Advice {
 
 /// What the table has for a range of a block.
 #[derive(Debug)]
-pub(super) enum Found {
+pub(super) enum Found<H> {
     /// The block was fetched, or is being fetched.
-    Block(Arc<Block>),
+    Block(Arc<Block<H>>),
     /// Bytes of the range have been changed since.
     Stale,
     /// The block may be fetched.
@@ -123,9 +174,9 @@ pub(super) enum Found {
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct Entry<H> {
     /// `None` if the block was not fetched, or is used up.
-    block: Option<Arc<Block>>,
+    block: Option<Arc<Block<H>>>,
     /// How many bytes of the fetch no read has given back to the budget.
     unused: u64,
     /// Calls of [`Table::age`] since the last use.
@@ -137,7 +188,7 @@ struct Entry {
     stale: u128,
 }
 
-impl Entry {
+impl<H: Default> Entry<H> {
     fn is_in_flight(&self) -> bool {
         self.block.as_ref().is_some_and(|block| block.is_in_flight())
     }
@@ -150,27 +201,27 @@ impl Entry {
 
 /// The blocks of a node. The oldest entry goes first, but never one whose fetch is in flight.
 #[derive(Debug)]
-pub(super) struct Table {
-    entries: HashMap<Key, Entry>,
+pub(super) struct Table<H> {
+    entries: HashMap<Key, Entry<H>>,
     /// The keys of `entries`, the oldest first.
     order: VecDeque<Key>,
     /// How many bytes the read-ahead may still waste.
     budget: u64,
-    memory: &'static Memory,
+    memory: Memory,
     /// The memory of the block that was freed last. A new mapping costs a page fault for each page.
     spare: Option<(Buffer, Reservation)>,
-    /// The tenure and the usual grid of all blocks of the image's own data that are not wholly stale.
-    own: Option<(u64, Grid)>,
+    /// The tenure of all blocks of the image's own data that are not wholly stale.
+    own: Option<Tenure>,
 }
 
-impl Default for Table {
+impl<H: Default> Default for Table<H> {
     fn default() -> Self {
         Self::new(Memory::of_process())
     }
 }
 
-impl Table {
-    fn new(memory: &'static Memory) -> Self {
+impl<H: Default> Table<H> {
+    fn new(memory: Memory) -> Self {
         Self {
             entries: HashMap::new(),
             order: VecDeque::new(),
@@ -181,10 +232,9 @@ impl Table {
         }
     }
 
-    /// Has blocks of the image's own data belong to this tenure and this grid from now on, and drops all
-    /// others.
-    pub(super) fn enter(&mut self, tenure: u64, grid: Grid) {
-        if self.own.replace((tenure, grid)) == Some((tenure, grid)) {
+    /// Has blocks of the image's own data belong to this tenure from now on, and drops all others.
+    pub(super) fn enter(&mut self, tenure: Tenure) {
+        if self.own.replace(tenure) == Some(tenure) {
             return;
         }
         for (key, entry) in self.entries.iter_mut().filter(|(key, _)| matches!(key.object, Object::Own(_))) {
@@ -194,12 +244,22 @@ impl Table {
 
     /// Marks a range of the image's own object as stale.
     pub(super) fn invalidate(&mut self, object: u64, range: &Range<u64>) {
-        let Some((_, grid)) = self.own else { return };
-        let of_scans = Grid { block_size: scan::block_size(grid.block_size, grid.object_size), ..grid };
-        let parts = |grid: Grid| grid.parts(Object::Own(object), range.clone());
-        for (key, range) in parts(grid).chain(parts(of_scans)) {
-            if let Some(entry) = self.entries.get_mut(&key) {
-                entry.stale |= key.pages(&range);
+        let Some(Tenure { grids, .. }) = self.own else { return };
+        for grid in grids {
+            // A discard may have far more blocks than the table.
+            if range.end.saturating_sub(range.start) > grid.block_size.saturating_mul(as_u64(MAX_ENTRIES)) {
+                for (key, entry) in
+                    self.entries.iter_mut().filter(|(key, _)| key.object == Object::Own(object))
+                {
+                    let within = |offset: u64| offset.saturating_sub(key.offset).min(key.size);
+                    entry.stale |= key.pages(&(within(range.start)..within(range.end)));
+                }
+                return;
+            }
+            for (key, range) in grid.parts(Object::Own(object), range.clone()) {
+                if let Some(entry) = self.entries.get_mut(&key) {
+                    entry.stale |= key.pages(&range);
+                }
             }
         }
     }
@@ -255,7 +315,7 @@ impl Table {
     }
 
     /// Looks for a range of a block.
-    pub(super) fn find(&self, key: Key, range: &Range<u64>) -> Found {
+    pub(super) fn find(&self, key: Key, range: &Range<u64>) -> Found<H> {
         match self.entries.get(&key).filter(|entry| !entry.is_spent(key)) {
             Some(entry) if entry.stale & key.pages(range) != 0 => Found::Stale,
             Some(Entry { block: Some(block), .. }) => Found::Block(Arc::clone(block)),
@@ -265,7 +325,7 @@ impl Table {
 
     /// Adds a block whose fetch the caller has to start, into the buffer. `None` without budget, room or
     /// memory.
-    pub(super) fn add(&mut self, key: Key) -> Option<(Arc<Block>, Buffer)> {
+    pub(super) fn add(&mut self, key: Key) -> Option<(Arc<Block<H>>, Buffer)> {
         let budget = self.budget.checked_sub(key.size)?;
         self.entry(key)?;
         let (buffer, reservation) = self.allocate(key.size)?;
@@ -284,7 +344,7 @@ impl Table {
             if let Some(reservation) = self.memory.reserve(size) {
                 return Some((Buffer::with_length(usize::try_from(size).ok()?).ok()?, reservation));
             }
-            let is_read = |entry: &Entry| entry.block.is_some() && entry.run > 0 && !entry.is_in_flight();
+            let is_read = |entry: &Entry<H>| entry.block.is_some() && entry.run > 0 && !entry.is_in_flight();
             let oldest = self.order.iter().find(|key| self.entries.get(key).is_some_and(is_read))?;
             recycle(&mut self.spare, self.entries.get_mut(oldest)?.block.take());
         }
@@ -292,7 +352,7 @@ impl Table {
 
     /// Forgets the blocks that nobody has used for some calls. Returns their memory, for the caller to drop
     /// without the table's mutex.
-    pub(super) fn age(&mut self) -> impl Sized + use<> {
+    pub(super) fn age(&mut self) -> impl Sized + use<H> {
         let mut freed = Vec::new();
         self.entries.retain(|_, entry| {
             entry.age = entry.age.saturating_add(1);
@@ -310,11 +370,11 @@ impl Table {
     }
 
     /// The blocks whose fetches are in flight.
-    pub(super) fn in_flight(&self) -> impl Iterator<Item = &Arc<Block>> {
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = &Arc<Block<H>>> {
         self.entries.values().filter_map(|entry| entry.block.as_ref()).filter(|block| block.is_in_flight())
     }
 
-    fn entry(&mut self, key: Key) -> Option<&mut Entry> {
+    fn entry(&mut self, key: Key) -> Option<&mut Entry<H>> {
         if !self.entries.contains_key(&key) {
             if self.entries.len() >= MAX_ENTRIES {
                 self.evict()?;
@@ -339,7 +399,7 @@ impl Table {
 }
 
 /// Keeps the memory of a block as the spare, unless a request still reads it.
-fn recycle(spare: &mut Option<(Buffer, Reservation)>, block: Option<Arc<Block>>) {
+fn recycle<H: Default>(spare: &mut Option<(Buffer, Reservation)>, block: Option<Arc<Block<H>>>) {
     if let Some(memory) = block.and_then(Arc::into_inner).and_then(Block::into_buffer) {
         *spare = Some(memory);
     }
@@ -358,14 +418,18 @@ mod tests {
         Key { object: Object::Own(0), offset: index * SIZE, size: SIZE }
     }
 
+    fn tenure(number: u64, grid: Grid) -> Tenure {
+        Tenure { number, grids: [grid; 2] }
+    }
+
     /// A table with a limit of memory that it shares with no other test.
-    fn table() -> Table {
-        Table::new(Box::leak(Box::new(Memory::new())))
+    fn table() -> Table<()> {
+        Table::new(Memory(Box::leak(Box::default())))
     }
 
     /// Reads a range of one large object as `ReadAhead` does, with fetches that end at once. Returns the
     /// bytes that the cluster has sent.
-    fn read(table: &mut Table, block_size: u64, range: Range<u64>) -> u64 {
+    fn read(table: &mut Table<()>, block_size: u64, range: Range<u64>) -> u64 {
         let (grid, object) = (Grid { block_size, object_size: 1 << 40 }, Object::Own(0));
         let parts: Vec<_> = grid.parts(object, range.clone()).collect();
         let previous = |key: &Key| Some(grid.block_at(object, key.offset.checked_sub(1)?));
@@ -376,7 +440,7 @@ mod tests {
             return range.end - range.start;
         };
         let mut sent = 0;
-        let mut fetch = |table: &mut Table, key: Key| {
+        let mut fetch = |table: &mut Table<()>, key: Key| {
             matches!(table.find(key, &(0..0)), Found::Block(_))
                 || table
                     .add(key)
@@ -395,7 +459,7 @@ mod tests {
     }
 
     /// A table whose budget random reads have spent.
-    fn spent() -> Table {
+    fn spent() -> Table<()> {
         let mut table = table();
         (0..1000).for_each(|n| _ = read(&mut table, SIZE, 2 * n * SIZE..2 * n * SIZE + 4096));
         table
@@ -435,7 +499,7 @@ mod tests {
         ) {
             let (block_size, unit, mut table) = (pages * 4096, pages * 64, table());
             let (mut sent, mut wanted) = (0, 0);
-            table.enter(1, Grid { block_size, object_size: 1 << 40 });
+            table.enter(tenure(1, Grid { block_size, object_size: 1 << 40 }));
             for step in steps {
                 match step {
                     Step::Reads { start, length, gap, count } => {
@@ -504,7 +568,7 @@ mod tests {
     #[test]
     fn nodes_share_one_limit_of_memory_and_keep_the_blocks_in_flight() {
         let (mut one, fits) = (table(), ALLOWANCE / SIZE);
-        let (mut other, mut third) = (Table::new(one.memory), Table::new(one.memory));
+        let (mut other, mut third) = (Table::<()>::new(one.memory), Table::<()>::new(one.memory));
         let _fetches: Vec<_> =
             (0..fits).flat_map(|n| [one.add(key(n)).unwrap(), other.add(key(n)).unwrap()]).collect();
         assert!(third.add(key(0)).is_none());
@@ -536,7 +600,7 @@ mod tests {
     #[test]
     fn block_is_fetched_again_when_all_of_it_is_stale_and_its_fetch_has_ended() {
         let mut table = table();
-        table.enter(1, GRID);
+        table.enter(tenure(1, GRID));
         let (block, buffer) = table.add(key(1)).unwrap();
         table.invalidate(0, &(SIZE - 1..SIZE + 1));
         assert!(matches!(table.find(key(1), &(4095..4096)), Found::Stale));
@@ -549,13 +613,13 @@ mod tests {
 
     #[test]
     fn blocks_of_another_tenure_or_grid_are_stale() {
-        for (tenure, grid) in [(3, GRID), (2, Grid { block_size: 4096, ..GRID })] {
+        for (number, grid) in [(3, GRID), (2, Grid { block_size: 4096, ..GRID })] {
             let mut table = table();
-            table.enter(2, GRID);
+            table.enter(tenure(2, GRID));
             let _fetch = table.add(key(0)).unwrap();
-            table.enter(2, GRID);
+            table.enter(tenure(2, GRID));
             assert!(matches!(table.find(key(0), &(0..1)), Found::Block(_)));
-            table.enter(tenure, grid);
+            table.enter(tenure(number, grid));
             assert!(matches!(table.find(key(0), &(0..1)), Found::Stale));
         }
     }

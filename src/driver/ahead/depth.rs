@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Whether the guest keeps the cluster busy by itself. A fetch would then only add a copy. No I/O.
+//! Whether the guest keeps the servers busy by itself. A fetch would then only add a copy. No I/O.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 

@@ -5,34 +5,30 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::host::qemu;
+
 /// In bytes.
 const LIMIT: u64 = 64 << 20;
 
-static OF_PROCESS: Memory = Memory::new();
-
 /// How many bytes are reserved.
-#[derive(Debug)]
-pub(super) struct Memory(AtomicU64);
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Memory(pub(super) &'static AtomicU64);
 
 /// A part of the limit, until this is dropped.
 #[derive(Debug)]
 pub(super) struct Reservation {
-    memory: &'static Memory,
+    memory: Memory,
     bytes: u64,
 }
 
 impl Memory {
-    pub(super) const fn new() -> Self {
-        Self(AtomicU64::new(0))
-    }
-
-    /// The memory that all nodes share.
-    pub(super) fn of_process() -> &'static Self {
-        &OF_PROCESS
+    /// The memory that the nodes of all drivers share.
+    pub(super) fn of_process() -> Self {
+        Self(qemu::read_ahead_bytes())
     }
 
     /// `None` at the limit.
-    pub(super) fn reserve(&'static self, bytes: u64) -> Option<Reservation> {
+    pub(super) fn reserve(self, bytes: u64) -> Option<Reservation> {
         let add = |used: u64| used.checked_add(bytes).filter(|used| *used <= LIMIT);
         self.0
             .try_update(Ordering::Relaxed, Ordering::Relaxed, add)

@@ -6,36 +6,30 @@
 use std::sync::OnceLock;
 
 use super::memory::Reservation;
-use crate::backend::rados::Canceller;
 use crate::errno::Errno;
 use crate::host::{Buffer, Mutex, Request, Signal};
 use crate::invariant::OrBroken;
 
 /// A block, shared by the table, the fetch and the requests that read it.
 #[derive(Debug)]
-pub(super) struct Block {
+pub struct Block<H> {
     /// The buffer, and how many bytes the object has there. Unset while the fetch is in flight.
     result: OnceLock<Result<(Buffer, usize), Errno>>,
     /// Dropping a signal wakes its request.
     waiting: Mutex<Vec<Signal>>,
-    /// Cancels the fetch.
-    pub(super) canceller: Canceller,
+    /// The driver's handle of the fetch.
+    pub handle: H,
     reservation: Reservation,
 }
 
-impl Block {
+impl<H: Default> Block<H> {
     /// A block whose fetch is about to begin.
     pub(super) fn new(reservation: Reservation) -> Self {
-        Self {
-            result: OnceLock::new(),
-            waiting: Mutex::default(),
-            canceller: Canceller::default(),
-            reservation,
-        }
+        Self { result: OnceLock::new(), waiting: Mutex::default(), handle: H::default(), reservation }
     }
 
     /// Ends the fetch, and wakes the requests that wait. Any thread.
-    pub(super) fn complete(&self, result: Result<(Buffer, usize), Errno>) {
+    pub fn complete(&self, result: Result<(Buffer, usize), Errno>) {
         self.result.get_or_init(|| result);
         let waiting = std::mem::take(&mut *self.waiting.lock());
         drop(waiting);
