@@ -16,6 +16,7 @@ typedef struct QbrGluster {
 } QbrGluster;
 
 QBR_DEFINE_CO_BLOCK_STATUS(gluster)
+QBR_DEFINE_CO_PWRITE_ZEROES(gluster)
 
 static QemuOptsList qbr_gluster_create_opts = {
     .name = "qbr-gluster-create-opts",
@@ -53,7 +54,7 @@ static const char *const qbr_gluster_strong_runtime_opts[] = {
     .QBR_BDRV_GET_ALLOCATED_FILE_SIZE = qbr_gluster_get_allocated_file_size,                      \
     .bdrv_co_preadv = qbr_gluster_co_preadv,                                                      \
     .bdrv_co_pwritev = qbr_gluster_co_pwritev,                                                    \
-    .bdrv_co_pwrite_zeroes = qbr_gluster_co_pwrite_zeroes,                                        \
+    .bdrv_co_pwrite_zeroes = QBR_CO_PWRITE_ZEROES(gluster),                                       \
     .bdrv_co_pdiscard = qbr_gluster_co_pdiscard,                                                  \
     .bdrv_co_flush_to_disk = qbr_gluster_co_flush_to_disk,                                        \
     .bdrv_co_flush_to_os = qbr_gluster_co_flush_to_os,                                            \

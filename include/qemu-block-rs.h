@@ -303,7 +303,7 @@ int qbr_gluster_co_pwritev(BlockDriverState *bs,
 
 /*
  `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes at @offset; durably if @flags has `BDRV_REQ_FUA`.
- Coroutine. 0 or -errno.
+ With `BDRV_REQ_MAY_UNMAP` they are a hole. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.

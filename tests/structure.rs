@@ -106,8 +106,19 @@ mod tests {
     }
 
     /// The layers of a gluster node's writes, the lowest first.
-    const GLUSTER_LAYERS: [&str; 10] =
-        ["ledger", "copies", "claim", "zeroes", "image", "steps", "keeper", "writer", "state", "io"];
+    const GLUSTER_LAYERS: [&str; 11] = [
+        "ledger",
+        "copies",
+        "claim",
+        "zeroes",
+        "read_ahead",
+        "image",
+        "steps",
+        "keeper",
+        "writer",
+        "state",
+        "io",
+    ];
 
     #[test]
     fn layers_of_gluster_import_only_lower_layers() {

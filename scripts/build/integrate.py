@@ -343,7 +343,8 @@ def gluster_parts(source):
 
 def gluster_part_text(part, source):
     """The Meson lines that build our hooks or translator. The driver looks beside its module or program."""
-    own = ["client-hooks.c", "shard-hooks.c"] if part == "hooks" else ["make-patch", "missed-writes.c"]
+    translator = ["make-patch", "missed-writes.c", "shortcuts.c", "shortcuts.h"]
+    own = ["client-hooks.c", "shard-hooks.c"] if part == "hooks" else translator
     inputs = ", ".join(quote(f"{FIX}/{name}") for name in ["lib.sh", *own])
     return f"""
 if glusterfs.found()

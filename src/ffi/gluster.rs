@@ -11,7 +11,7 @@ use super::out;
 use super::reopen;
 use crate::abi::{
     QBR_O_NO_FLUSH, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL,
-    QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_WANT_ZERO,
+    QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_WANT_ZERO,
 };
 use crate::driver::gluster::{
     self, Access, Error as GlusterError, Gluster, Preallocation, Truncate, Writing,
@@ -76,7 +76,7 @@ pub unsafe extern "C" fn qbr_gluster_open(
         }
         let stats = Stats::new("gluster", &bs.name());
         let state = gluster::open(map, access(flags), &stats, |reason| bs.apply_auto_read_only(reason))?;
-        bs.set_flags(Flags { write: QBR_REQ_FUA, zero: QBR_REQ_FUA, truncate: 0 });
+        bs.set_flags(Flags { write: QBR_REQ_FUA, zero: QBR_REQ_FUA | QBR_REQ_MAY_UNMAP, truncate: 0 });
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), state, stats) };
         Ok(())
@@ -329,7 +329,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pwritev(
 }
 
 /// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes at @offset; durably if @flags has `BDRV_REQ_FUA`.
-/// Coroutine. 0 or -errno.
+/// With `BDRV_REQ_MAY_UNMAP` they are a hole. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -341,7 +341,10 @@ pub unsafe extern "C" fn qbr_gluster_co_pwrite_zeroes(
     flags: c_uint,
 ) -> c_int {
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
-        state.write_zeroes(rq, ByteRange::new(offset, bytes)?, flags & QBR_REQ_FUA != 0).await.map(|()| 0)
+        // SAFETY: the block layer passes a valid node.
+        let may_unmap = flags & QBR_REQ_MAY_UNMAP != 0 || unsafe { arg::bs(bs) }?.is_thin_backup_target();
+        let range = ByteRange::new(offset, bytes)?;
+        state.write_zeroes(rq, range, flags & QBR_REQ_FUA != 0, may_unmap).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::io(c"qbr_gluster_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
@@ -492,7 +495,10 @@ pub unsafe extern "C" fn qbr_gluster_check_perm(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_gluster_set_perm(bs: *mut BlockDriverState, perm: u64, shared: u64) {
-    let body = |node: Bs, state: &Gluster| state.set_perm(writing(node, perm, shared), node.is_inactive());
+    let body = |node: Bs, state: &Gluster| {
+        let is_frozen = (perm | node.shared_by_users(shared)) & QBR_PERM_WRITE == 0;
+        state.set_perm(writing(node, perm, shared), node.is_inactive(), is_frozen && node.is_backing());
+    };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_gluster_set_perm", bs, drop, body) }
 }

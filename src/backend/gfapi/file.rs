@@ -60,6 +60,8 @@ pub enum Target {
 pub enum Source<'a> {
     /// The guest's memory.
     Guest(&'a GuestIov<'a>),
+    /// The same, for a write that the bricks are to sync. See [`File::doubts`].
+    Stable(&'a GuestIov<'a>),
     /// Begins with the data.
     Copy(&'a [u8]),
 }
@@ -184,7 +186,7 @@ impl File {
         }
     }
 
-    fn fd(&self) -> NonNull<glfs_fd> {
+    pub(super) fn fd(&self) -> NonNull<glfs_fd> {
         self.descriptors.lock().current
     }
 
@@ -308,6 +310,21 @@ impl File {
     pub fn has_other_clients(&self) -> Result<Option<bool>, Error> {
         // No brick has this attribute: `client-hooks.c` answers in their place.
         Ok(self.attribute(c"user.qbr.other-clients")?.map(|answer| answer.starts_with(b"1")))
+    }
+
+    /// A count that stays the same if each [stable write](Source::Stable) meanwhile was synced on all its
+    /// replicas; `None` if the client can't tell. The length of a file with shards is not synced.
+    #[must_use]
+    pub fn doubts(&self) -> Option<u64> {
+        let doubts = translator::doubts()?;
+        self.connection.volume().ok()?.graph().replica_sets().next().map(|_| doubts)
+    }
+
+    /// Counts as a call in flight until the result is dropped, so that the watchdog unblocks a fetch that
+    /// somebody waits for.
+    #[must_use]
+    pub fn begin_wait(&self) -> impl Sized + '_ {
+        begin_call(&self.state)
     }
 
     /// The bytes in a shard, if the volume has shards.
@@ -650,13 +667,16 @@ impl File {
         let (_call, offset) = (self.begin_changing_call(), range.offset());
         let write = async {
             match source {
-                Source::Guest(iov) => self.vectored(request, iov, skip, offset, Operation::Write).await,
+                Source::Guest(iov) | Source::Stable(iov) => {
+                    let flags = if matches!(source, Source::Stable(_)) { libc::O_DSYNC } else { 0 };
+                    self.vectored(request, iov, skip, offset, |vector| Operation::Write(vector, flags)).await
+                }
                 Source::Copy(bytes) => {
                     let bytes = bytes.get(skip..).and_then(|rest| rest.get(..range.len())).or_broken()?;
                     let element =
                         libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
                     let operation =
-                        Operation::Write(Vector { elements: &raw const element, count: 1, offset });
+                        Operation::Write(Vector { elements: &raw const element, count: 1, offset }, 0);
                     // SAFETY: as in `pread`; the library only reads the bytes.
                     unsafe { self.transfer(request, operation) }.await
                 }
@@ -755,7 +775,7 @@ impl File {
         iov: &GuestIov<'_>,
         skip: usize,
         offset: i64,
-        operation: fn(Vector) -> Operation,
+        operation: impl FnOnce(Vector) -> Operation,
     ) -> Result<i64, Errno> {
         let rest = if skip == 0 { Vec::new() } else { iov.remainder(skip).ok_or(Errno::ENOMEM)? };
         let (elements, count) =

@@ -8,6 +8,7 @@ mod connection;
 mod descriptor;
 mod error;
 mod exit;
+mod fetcher;
 mod file;
 mod frames;
 mod gate;
@@ -32,6 +33,7 @@ mod watch;
 
 pub use connection::Connection;
 pub use error::{Error, is_disconnected};
+pub use fetcher::Fetcher;
 pub use file::{File, Source, Target};
 pub use locks::{Holder, Lock};
 pub use server::Server;

@@ -32,7 +32,8 @@ pub(super) struct Vector {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Operation {
     Read(Vector),
-    Write(Vector),
+    /// With the flags of `open(2)` that apply to this write.
+    Write(Vector, c_int),
     Sync,
     Discard(ByteRange),
     Zero(ByteRange),
@@ -117,8 +118,8 @@ impl Transfer {
                 glfs_preadv_async(fd, elements, count, offset, 0, Some(completed), data)
             },
             // SAFETY: as above.
-            Operation::Write(Vector { elements, count, offset }) => unsafe {
-                glfs_pwritev_async(fd, elements, count, offset, 0, Some(completed), data)
+            Operation::Write(Vector { elements, count, offset }, flags) => unsafe {
+                glfs_pwritev_async(fd, elements, count, offset, flags, Some(completed), data)
             },
             // SAFETY: as above.
             Operation::Sync => unsafe { glfs_fsync_async(fd, Some(synced), data) },
@@ -143,8 +144,8 @@ impl Transfer {
                 glfs_preadv(fd, elements, count, offset, 0)
             },
             // SAFETY: as above.
-            Operation::Write(Vector { elements, count, offset }) => unsafe {
-                glfs_pwritev(fd, elements, count, offset, 0)
+            Operation::Write(Vector { elements, count, offset }, flags) => unsafe {
+                glfs_pwritev(fd, elements, count, offset, flags)
             },
             // SAFETY: as above; the attributes are not wanted.
             Operation::Sync => widen(unsafe { glfs_fsync(fd, ptr::null_mut(), ptr::null_mut()) }),
@@ -190,7 +191,7 @@ unsafe extern "C" fn synced(
 }
 
 /// The result of a call: a count, or `-errno`. Reads `errno`, so it must directly follow the call.
-fn result(ret: ssize_t) -> i64 {
+pub(super) fn result(ret: ssize_t) -> i64 {
     if ret < 0 {
         return Errno::last().to_ret().into();
     }

@@ -15,7 +15,8 @@ use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::gate::report_new_graph;
 use crate::host::{Mutex, qemu};
@@ -32,11 +33,14 @@ static HOOKS: Attempt = Mutex::new(None);
 /// Spares requests the lock of `HOOKS`.
 static HAS_HOOKS: AtomicBool = AtomicBool::new(false);
 
+/// `qbr_doubts` of `shortcuts.c`.
+static DOUBTS: OnceLock<&AtomicU64> = OnceLock::new();
+
 /// Loads the files that are not yet loaded, for the rest of the process. Call it before `glfs_new`.
 // DIVERGES: the client records that a brick has missed a write before the write returns. With the C driver a
 // brick that returns can destroy flushed data. Test: `a_returning_brick_destroys_nothing`.
 pub(super) fn load() {
-    attempt(&TRANSLATOR, || open(find("replicate")?).map(drop));
+    attempt(&TRANSLATOR, load_translator);
     attempt(&HOOKS, load_hooks);
 }
 
@@ -106,6 +110,22 @@ fn loader_error() -> String {
     }
     // SAFETY: it is a C string, valid until this thread's next such call.
     unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned()
+}
+
+fn load_translator() -> Result<(), String> {
+    let file = open(find("replicate")?)?;
+    // SAFETY: the handle is open, and the name is a C string.
+    if let Some(symbol) = NonNull::new(unsafe { libc::dlsym(file.as_ptr(), c"qbr_doubts".as_ptr()) }) {
+        // SAFETY: `shortcuts.c` defines an aligned `uint64_t`, and changes it atomically. The file is never
+        // unloaded.
+        DOUBTS.get_or_init(|| unsafe { AtomicU64::from_ptr(symbol.as_ptr().cast()) });
+    }
+    Ok(())
+}
+
+/// Counts the stable writes that a replica may not have synced; `None` unless clients use our translator.
+pub(super) fn doubts() -> Option<u64> {
+    Some(DOUBTS.get()?.load(Ordering::SeqCst)).filter(|count| *count > 0)
 }
 
 /// Only for [`attempt`]: hooks that are put in place twice would call themselves.

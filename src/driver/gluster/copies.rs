@@ -21,6 +21,8 @@ pub(super) static ZEROES: [u8; 4096] = [0; 4096];
 pub(super) enum Kind {
     Data,
     Zeroes,
+    /// Zeroes within the file that need no space.
+    Hole,
     Discard,
 }
 
@@ -85,7 +87,7 @@ pub(super) fn attempt(entry: &Entry, range: ByteRange, data: &[u8]) -> Copy {
 /// complete.
 fn has_put(copy: &Copy, part: ByteRange, found: &[u8]) -> bool {
     match (copy.kind.kind, &copy.kind.checksums) {
-        (Kind::Zeroes | Kind::Discard, _) => {
+        (Kind::Zeroes | Kind::Hole | Kind::Discard, _) => {
             found.chunks(ZEROES.len()).all(|bytes| ZEROES.starts_with(bytes))
         }
         (Kind::Data, None) => slice(copy.data.as_slice(), copy.range, part) == found,

@@ -9,11 +9,13 @@ use std::sync::{Arc, MutexGuard};
 use super::claim::Claim;
 use super::copies::{Copy, Entry, Kind, attempt};
 use super::ledger::{Actor, Chore, Event, Fault, Ledger, Mark, Step, Writing};
+use super::read_ahead::ReadAhead;
 use super::zeroes::Zerofills;
 use crate::backend::gfapi::{File, SessionChange, Sessions, Source, SyncFailures};
 use crate::errno::Errno;
 use crate::host::stats::Stats;
 use crate::host::{Kept, Mutex, Request, Room, RwLock, spawn_blocking};
+use crate::iov::GuestIov;
 use crate::range::{ByteRange, as_u64};
 
 /// Whether a call that has succeeded counts.
@@ -30,6 +32,7 @@ pub(super) enum Effect {
 pub(super) struct Image {
     pub(super) file: Arc<File>,
     pub(super) kept: Kept<Entry>,
+    pub(super) ahead: ReadAhead,
     /// Held during all calls for the claim. They block, so no coroutine takes it.
     pub(super) claim: Mutex<Claim>,
     state: Mutex<State>,
@@ -68,6 +71,7 @@ impl Image {
         let (ledger, failures) = (Ledger::new(keeps), file.sync_failures());
         let state = State { ledger, connections: None, failures, attempts: Vec::new(), warned: None };
         Self {
+            ahead: ReadAhead::new(Arc::clone(&file), stats.clone()),
             file,
             kept: Kept::default(),
             claim: Mutex::default(),
@@ -203,11 +207,32 @@ impl Image {
         range: ByteRange,
         source: Source<'_>,
     ) -> Result<(), Errno> {
-        match kind {
+        let sent = match kind {
             Kind::Data => self.write(rq, range, source).await,
-            Kind::Zeroes => self.zerofills.write(rq, &self.file, range).await,
+            Kind::Zeroes | Kind::Hole => {
+                self.zerofills.write(rq, &self.file, range, kind == Kind::Hole).await
+            }
             Kind::Discard => self.file.discard(rq, range).await,
-        }
+        };
+        self.ahead.invalidate(range);
+        sent
+    }
+
+    /// Writes guest data that has to be durable, and returns whether it is so without an fsync.
+    // DIVERGES: a write with FUA takes one round trip; with the C driver an fsync follows.
+    // Test: `bricks_sync_a_write_with_fua_before_they_answer`.
+    pub(super) async fn send_stable(
+        &self,
+        rq: &Request,
+        range: ByteRange,
+        iov: &GuestIov<'_>,
+    ) -> Result<bool, Errno> {
+        // Each resize is synced. But only an fsync syncs a growth by writes to shards.
+        let is_length_durable = self.ledger().length() == 0 && range.end() <= self.file.known_length();
+        let doubts = self.file.doubts().filter(|_| is_length_durable);
+        let source = if doubts.is_some() { Source::Stable(iov) } else { Source::Guest(iov) };
+        self.send(rq, Kind::Data, range, source).await?;
+        Ok(doubts.is_some() && doubts == self.file.doubts())
     }
 
     async fn write(&self, rq: &Request, range: ByteRange, source: Source<'_>) -> Result<(), Errno> {

@@ -26,10 +26,14 @@ impl Gluster {
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
+        let _reading = self.writer.ahead().begin_read(range);
         self.writer.read(rq, async || self.read_once(rq, iov, range).await).await
     }
 
     async fn read_once(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
+        if self.writer.ahead().read(rq, || self.writer.ledger(), iov, range).await {
+            return Ok(());
+        }
         let mut rest = range;
         // DIVERGES: a short read goes on, and the end of the file is zero-padded. The C driver fails the last
         // partial sector and takes a read of nothing for a success that leaves old data in the buffer.
@@ -67,12 +71,18 @@ impl Gluster {
         self.writer.change(rq, Kind::Data, range, Some(iov), self.record_fua(fua)).await
     }
 
-    /// Writes zeroes; with `fua` they are durable when this returns.
+    /// Writes zeroes; with `fua` they are durable when this returns. With `may_unmap` they need no space.
     ///
     /// # Errors
     /// The server's; `ENOMEDIUM` once the node has ended. `ENOTSUP` if a brick can't write
     /// zeroes, or if a write is faster: the block layer then writes a buffer.
-    pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, fua: bool) -> Result<(), Error> {
+    pub async fn write_zeroes(
+        &self,
+        rq: &Request,
+        range: ByteRange,
+        fua: bool,
+        may_unmap: bool,
+    ) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
             return Ok(());
@@ -81,7 +91,10 @@ impl Gluster {
         let result = if range.bytes() <= FEW_ZEROES && self.is_data_faster(rq).await {
             Err(Errno::ENOTSUP.into())
         } else {
-            self.writer.change(rq, Kind::Zeroes, range, None, self.record_fua(fua)).await
+            // DIVERGES: the C driver allocates all zeroes. Test: `zeroes_that_may_unmap_are_a_discard`.
+            let is_hole = may_unmap && range.end() <= self.file.known_length();
+            let kind = if is_hole { Kind::Hole } else { Kind::Zeroes };
+            self.writer.change(rq, kind, range, None, self.record_fua(fua)).await
         };
         self.zero_requests.fetch_sub(1, Ordering::Relaxed);
         result

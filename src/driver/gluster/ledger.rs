@@ -3,7 +3,7 @@
 
 //! Decides what a node does about its claim, its unflushed changes and their faults. No I/O.
 //!
-//! Only an fsync makes a change durable: `O_DIRECT` doesn't, and `O_DSYNC` covers only the first shard. After
+//! A change is durable only once the bricks have synced it, also with `O_DIRECT`. After
 //! a [`Fault`] any other change may be gone, and so may the locks. The node then asks the bricks, and makes
 //! no change until it is [`Phase::Ready`] again:
 //!
@@ -577,6 +577,17 @@ impl Ledger {
     #[inline]
     pub(super) fn keeps(&self) -> bool {
         self.keeps
+    }
+
+    /// Whether nobody else has written since the last fault or change of the permissions, or can write now.
+    #[inline]
+    pub(super) fn is_alone(&self) -> bool {
+        self.phase == Phase::Ready && self.claim.held.min(self.claim.granted) == Writing::Alone
+    }
+
+    #[inline]
+    pub(super) fn faults(&self) -> u64 {
+        self.epoch
     }
 
     pub(super) fn held(&self) -> Writing {

@@ -22,6 +22,7 @@ mod io;
 mod keeper;
 mod ledger;
 mod open;
+mod read_ahead;
 mod resize;
 mod search;
 mod sectors;

@@ -149,7 +149,9 @@ impl Gluster {
     }
 
     /// Takes note of QEMU's new permissions. An inactive node gives up its claim before this call returns.
-    pub fn set_perm(&self, writing: Writing, is_inactive: bool) {
+    /// `is_backing` says that the node is a backing file, and that QEMU allows no writer.
+    pub fn set_perm(&self, writing: Writing, is_inactive: bool, is_backing: bool) {
+        self.writer.ahead().set_backing(is_backing && !is_inactive);
         self.writer.set_perm(writing, is_inactive);
         // A backup may begin, for which no earlier hole counts.
         self.searches.forget();

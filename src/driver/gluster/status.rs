@@ -49,6 +49,7 @@ impl Gluster {
     pub async fn activate(&self, rq: &Request) -> Result<(), Error> {
         self.is_just_opened.store(false, Ordering::Relaxed);
         self.searches.forget();
+        self.writer.ahead().forget();
         // No search from before the activation may end after it.
         let _position = self.file.lock_position(rq).await?;
         let file = Arc::clone(&self.file);

@@ -10,6 +10,7 @@ use super::error::Error;
 use super::image::{Effect, Image};
 use super::keeper::Keeper;
 use super::ledger::{Actor, Event, Ledger, Mark, Step, Writing};
+use super::read_ahead::ReadAhead;
 use super::steps::{hold, ready, take_claim};
 use crate::backend::gfapi::{self, File, Source};
 use crate::errno::{Errno, ToErrno};
@@ -42,6 +43,11 @@ impl Writer {
     #[inline]
     pub(super) fn ledger(&self) -> Ledger {
         self.image.ledger()
+    }
+
+    #[inline]
+    pub(super) fn ahead(&self) -> &ReadAhead {
+        &self.image.ahead
     }
 
     // The main loop's calls. They block, and never wait for a coroutine.
@@ -126,8 +132,13 @@ impl Writer {
         let image = &self.image;
         let ledger = self.ready(rq, Actor::Change).await?;
         let is_durable = has_fua || self.may_lack_shards();
-        let directly =
-            async || Ok(image.send(rq, kind, range, data.map_or(Source::Copy(&[]), Source::Guest)).await?);
+        let directly = async || match data {
+            Some(iov) if has_fua => Ok(image.send_stable(rq, range, iov).await?),
+            _ => {
+                image.send(rq, kind, range, data.map_or(Source::Copy(&[]), Source::Guest)).await?;
+                Ok(false)
+            }
+        };
         // A copy has to follow each change of its bytes, or a comparison with the bricks would find a loss.
         if !ledger.keeps() || is_durable && !image.kept.overlaps(range) {
             return self.change_without_copy(rq, (kind, range), directly).await;
@@ -215,7 +226,7 @@ impl Writer {
     }
 
     /// Makes a change of which no copy is kept. So the change is made durable, unless the node never calls
-    /// fsync. After a fault `send` is called again.
+    /// fsync. `send` returns whether it has synced the change, and is called again after a fault.
     // DIVERGES: the driver implements FUA. QEMU emulates FUA with a write and a flush. If that flush fails, a
     // driver can't tell that the failure concerns only a write that the guest will repeat. With the C driver
     // the node ends then. Test: `a_node_that_writes_with_fua_survives_a_failed_fsync`.
@@ -223,18 +234,22 @@ impl Writer {
         &self,
         rq: &Request,
         change: (Kind, ByteRange),
-        send: impl AsyncFn() -> Result<(), Error>,
+        send: impl AsyncFn() -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let image = &self.image;
         loop {
             let guard = image.kept.begin_change(rq).await?;
             if let Some(mark) = image.begin() {
                 let sent = send().await;
-                let ended = self.end(mark, change, None, sent.as_ref().map_err(ToErrno::errno).copied());
-                sent?;
-                if let Some(ledger) = ended?
-                    && (!ledger.keeps() || image.commit(rq, ledger.mark()).await? == Effect::Certain)
-                {
+                let ended = self.end(mark, change, None, sent.as_ref().map(drop).map_err(ToErrno::errno));
+                let is_done = match (sent?, ended?) {
+                    (_, None) => false,
+                    (true, Some(_)) => image.look(rq).await?.is_current(mark),
+                    (false, Some(ledger)) => {
+                        !ledger.keeps() || image.commit(rq, ledger.mark()).await? == Effect::Certain
+                    }
+                };
+                if is_done {
                     return Ok(());
                 }
             }
@@ -253,8 +268,10 @@ impl Writer {
         self.ready(rq, Actor::Change).await?;
         let send = async || {
             self.image.apply(Event::Truncates(length));
-            self.image.kept.truncate(resize().await?);
-            Ok(())
+            let resized = resize().await;
+            self.image.ahead.forget();
+            self.image.kept.truncate(resized?);
+            Ok(false)
         };
         // For the ledger it is a change of no bytes.
         self.change_without_copy(rq, (Kind::Discard, ByteRange::between(length, length)), send).await

@@ -3,9 +3,9 @@
 
 //! Writes zeroes so that geo-replication copies them. Runs in coroutines, on any thread.
 //!
-//! A brick's changelog lists the files and shards that were written, and a zerofill doesn't count. So a
-//! sector of the zeroes is also written as data. Later zerofills wait for that write, so the concurrent
-//! zerofills of a shard leave it to the last one that ends.
+//! A brick's changelog lists the files and shards that were written, and neither a zerofill nor a discard
+//! counts. So a sector of the zeroes is also written as data. Later zerofills wait for that write, so the
+//! concurrent zerofills of a shard leave it to the last one that ends.
 
 use std::collections::BTreeMap;
 
@@ -20,15 +20,24 @@ use crate::range::ByteRange;
 pub(super) struct Zerofills(Mutex<BTreeMap<i64, usize>>);
 
 impl Zerofills {
-    /// Writes zeroes to a range.
+    /// Writes zeroes to a range. With `may_unmap` a discard does that, if the bricks have discards.
     // DIVERGES: the bricks' changelog records zeroes. With the C driver a copy by geo-replication keeps the
     // old data. Test: `changelog_records_zeroes`.
-    pub(super) async fn write(&self, rq: &Request, file: &File, range: ByteRange) -> Result<(), Errno> {
+    pub(super) async fn write(
+        &self,
+        rq: &Request,
+        file: &File,
+        range: ByteRange,
+        may_unmap: bool,
+    ) -> Result<(), Errno> {
         let mut parts = parts(range, file.shard_size().unwrap_or(i64::MAX));
         for (shard, _) in &parts {
             self.0.lock().entry(*shard).and_modify(|count| *count = count.saturating_add(1)).or_insert(1);
         }
-        let zeroed = file.zerofill(rq, range).await;
+        let mut zeroed = if may_unmap { file.discard(rq, range).await } else { Err(Errno::ENOTSUP) };
+        if zeroed == Err(Errno::ENOTSUP) {
+            zeroed = file.zerofill(rq, range).await;
+        }
         parts.retain(|(shard, _)| self.end(*shard));
         zeroed?;
         let write = async |rq: &Request, (_, part): (i64, ByteRange)| {

@@ -103,7 +103,7 @@ static void finish(struct slot *slot)
         check_block("a read", rq.qiov->iov[0].iov_base, slot->block, &readable);
     } else if (rq.op != OP_DISCARD || !is_shared) {
         allow_only(&readable, slot->block, slot->value);
-        if (rq.flags) {
+        if (rq.flags & QBR_REQ_FUA) {
             allow_only(&durable, slot->block, slot->value);
         }
     } else {
@@ -147,6 +147,7 @@ static void start(enum op op, int block)
     *slot = (struct slot){ .block = block, .value = op == OP_WRITE ? 1 + last_value++ % 250 : 0 };
     slot->covered = readable;
     rq.flags = changes && op != OP_DISCARD && one_in(6) ? QBR_REQ_FUA : 0;
+    rq.flags |= op == OP_ZERO && one_in(2) ? QBR_REQ_MAY_UNMAP : 0;
     rq.qiov = qiov_flat(BLOCK);
     memset(rq.qiov->iov[0].iov_base, slot->value, BLOCK);
     is_busy[block] |= op != OP_FLUSH;

@@ -1,0 +1,12 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* What saves round trips in our build of the replicate translator. make-translator adds the calls. */
+
+/* Whether two transactions give the same result in any order, even if their locks overlap. */
+gf_boolean_t qbr_commute(afr_local_t *one, afr_local_t *other);
+
+/* Counts a doubt unless all replicas have synced a write with O_DSYNC. Call it when they have answered. */
+void qbr_check_stable_write(call_frame_t *frame, xlator_t *this);
+
+/* The first doubt tells the driver that the process uses this translator. */
+void qbr_add_doubt(void);
