@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""Whole jobs: imports, exports, backups and mirrors. tests/qemu/lib/jobs.py has the jobs and their disks.
+"""Whole jobs: imports, exports, backups, mirrors, and a guest's work. jobs.py and guests.py of tests/qemu/lib
+have the jobs and their disks.
 
     jobs.py rbd|gluster --out FOLDER --modules FOLDER --suite NAME [--seed N] [--only PATTERN]
 
@@ -28,7 +29,7 @@ from typing import Any
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "tests", "qemu"))
 
-from lib import jobs
+from lib import guests, jobs
 from lib.cell import BUILD, Cell, Tree, in_own_network, kill_all
 from lib.ceph import Ceph
 from lib.gluster import Gluster
@@ -36,22 +37,26 @@ from stats import publish, summary
 
 NEAR, FAR = 0.001, 0.02
 # The jobs whose peer is also `rbd import`.
-RBD_IMPORT = "convert-in"
+RBD_IMPORT = jobs.JOBS["convert-in"], jobs.JOBS["convert-in-direct"]
+# The ends of the names of the rows, for each store.
+STORES = {"rbd": ("",), "gluster": ("", "-virt")}
 Sample = dict[str, float]
 
 
 @contextlib.contextmanager
-def servers(driver: str, suite: str, cell: Any) -> Iterator[Any]:
-    """Yields the store for the images. Gluster has three replicas."""
+def servers(driver: str, suite: str, cell: Any) -> Iterator[dict[str, Any]]:
+    """Yields the STORES for the images. Gluster has three replicas."""
     server: Any = Ceph("bench-jobs", suite) if driver == "rbd" else Gluster("bench-jobs", suite)
     try:
         server.start()
         if driver == "rbd":
             server.pool("jobs")
-            yield jobs.Pool(server, "jobs")
+            yield {"": jobs.Pool(server, "jobs")}
         else:
-            server.volume("jobs", "replica3")
-            yield jobs.Volume(server, "jobs", cell)
+            for end in STORES[driver]:
+                server.volume(f"jobs{end}", "replica3")
+            server.volume_set("jobs-virt", "group", "virt")
+            yield {end: jobs.Volume(server, f"jobs{end}", cell) for end in STORES[driver]}
     finally:
         kill_all()
         Tree.close_all()
@@ -59,7 +64,9 @@ def servers(driver: str, suite: str, cell: Any) -> Iterator[Any]:
 
 
 def sample(store: Any, cell: Any, judge: Any, disk: str, job: Any) -> Sample:
-    near, far = (jobs.Run(store, cell, judge, disk, round_trip).cost(job) for round_trip in (NEAR, FAR))
+    near = jobs.Run(store, cell, judge, disk, NEAR).cost(job)
+    # So long a chain of single requests needs no second count.
+    far = near if near.rounds > 20_000 else jobs.Run(store, cell, judge, disk, FAR).cost(job)
     return dict(near._replace(rounds=far.rounds)._asdict())
 
 
@@ -82,7 +89,13 @@ def main() -> None:
     parser.add_argument("--only", default="")
     args = parser.parse_args()
 
-    names = {f"job-{job}-{disk}": (disk, job) for disk, job in itertools.product(jobs.DISKS, jobs.JOBS)}
+    work_by_name = {f"job-{name}": (job, jobs.DISKS) for name, job in jobs.JOBS.items()}
+    work_by_name |= {f"job-guest-{name}": row for name, row in guests.GUESTS.items()}
+    names = {
+        f"{name}-{disk}{end}": (disk, job, end)
+        for name, (job, disks) in work_by_name.items()
+        for disk, end in itertools.product(disks, STORES[args.driver])
+    }
     wanted = {name: cell for name, cell in names.items() if re.search(args.only, f"{name}-")}
     if not wanted:
         return
@@ -92,18 +105,18 @@ def main() -> None:
     ours = Cell({"bookworm": "debian12", "trixie": "debian13"}[args.suite])
     ours.folder, theirs = os.path.abspath(args.modules), ours.stock()
     results: dict[str, dict[str, list[Sample]]] = {}
-    with tempfile.TemporaryDirectory(dir=BUILD) as work, servers(args.driver, args.suite, ours) as store:
-        for name, (disk, job) in wanted.items():
+    with tempfile.TemporaryDirectory(dir=BUILD) as work, servers(args.driver, args.suite, ours) as stores:
+        for name, (disk, job, end) in wanted.items():
             path = os.path.join(work, disk)
             if not os.path.exists(path):
-                jobs.draw(path, disk, args.seed)
-            subjects = {"c": (theirs, jobs.JOBS[job]), "rust": (ours, jobs.JOBS[job])}
-            if (args.driver, job) == ("rbd", RBD_IMPORT):
+                jobs.draw(path, disk, args.seed, guests.DISKS)
+            subjects = {"c": (theirs, job), "rust": (ours, job)}
+            if args.driver == "rbd" and job in RBD_IMPORT:
                 subjects["rbd import"] = (theirs, jobs.rbd_import)
             # QEMU's gluster driver waits for seconds at each exit.
             judge = theirs if args.driver == "rbd" else ours
             results[name] = {
-                key: [sample(store, cell, judge, path, run)] for key, (cell, run) in subjects.items()
+                key: [sample(stores[end], cell, judge, path, run)] for key, (cell, run) in subjects.items()
             }
             print("    " + "  ".join(row(name, results[name])), file=sys.stderr, flush=True)
     head = [f"seed {args.seed}; c/rust[/rbd import]", "round trips", "ratio", "seconds", "ratio", "MiB moved"]

@@ -14,7 +14,14 @@ from .test_writes import small_volume
 # A loaded host makes concurrent requests look like a chain, which a greater distance prevents.
 ROUND_TRIP = 0.02
 # The round trips of QEMU's driver, divided by ours.
-GAINS = {"convert-in": 4, "backup-out": 3, "convert-out": 2.5, "measure": 2.5}
+GAINS = {
+    "convert-in": 4,
+    "backup-out": 3,
+    "convert-out": 2.5,
+    "measure": 2.5,
+    "mirror-in": 0.9,
+    "backup-in": 0.9,
+}
 
 
 def new_run(t, cell, gluster, volume, round_trip=0):

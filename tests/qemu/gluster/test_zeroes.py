@@ -18,17 +18,17 @@ from .test_reboots import MIB, SIZE, Volume
 from .test_returns import without
 
 
-def changelog_records_zeroes(t, kind, files):
+def changelog_records_zeroes(t, kind, files, flags=NO_HOLE):
     """Geo-replication copies the files and shards that have a record of data."""
     with Volume(t, kind) as volume, Daemon(t.cell, t.work) as daemon:
         volume.create()
         t.io(t.url("a.img", volume.name), f"write -P 1 0 {SIZE}")
         t.gluster.volume_set(volume.name, "changelog.changelog", "on")
-        daemon.add(volume.node())
+        daemon.add(volume.node() | {"discard": "unmap"})
         with Client(t.work, daemon.export()) as client:
             # The second request crosses into the next shard.
             for offset in (MIB, 3 * MIB):
-                client.submit(ZEROES, offset, 2 * MIB, flags=NO_HOLE)
+                client.submit(ZEROES, offset, 2 * MIB, flags=flags)
             check_equal([client.receive()[1] for _ in range(2)], [0, 0])
             client.flush()
         brick = Path(t.gluster.bricks(volume.name)[0])
@@ -79,6 +79,7 @@ cases(
     [
         ("changelog records zeroes", changelog_records_zeroes, "replica3", 1),
         ("changelog records zeroes in each shard", changelog_records_zeroes, "shard", 2),
+        ("changelog records zeroes that unmap", changelog_records_zeroes, "shard", 2, 0),
         ("few zeroes are data unless they are concurrent", few_zeroes_are_data_unless_they_are_concurrent),
         ("hooks work without the translator", hooks_work_without_the_translator),
     ],

@@ -3,11 +3,14 @@
 
 import collections
 import contextlib
+import glob
 import itertools
 import os
 import random
+import re
 import struct
 import subprocess
+import tempfile
 import time
 import uuid
 
@@ -34,7 +37,11 @@ def fresh(path, size, chance):
         check=True,
         stdout=subprocess.DEVNULL,
     )
-    # The space that mkfs has reserved would count as data once a job has read it into the page cache.
+    make_thin(path)
+
+
+def make_thin(path):
+    """The space that mkfs has reserved would count as data once a job has read it into the page cache."""
     subprocess.run(["cp", "--sparse=always", "--reflink=never", path, f"{path}.thin"], check=True)
     os.replace(f"{path}.thin", path)
 
@@ -47,6 +54,35 @@ def aged(path, size, chance):
             file.write(chance.randbytes(chance.choice((64, 64, 128, 256)) * KIB))
 
 
+def free_extents(path):
+    """The offset and length of each free extent of a file system with blocks of 4 KiB."""
+    groups = subprocess.run(["dumpe2fs", path], capture_output=True, text=True, check=True).stdout
+    lists = " ".join(re.findall("^  Free blocks: (.*)", groups, re.MULTILINE))
+    extents = ((int(first), int(last or first)) for first, last in re.findall(r"(\d+)(?:-(\d+))?", lists))
+    return [(first * 4 * KIB, (last - first + 1) * 4 * KIB) for first, last in extents]
+
+
+def ext4(path, size, chance):
+    """A file system that is a quarter full, after a third of its files of 1 KiB to 1 MiB were removed."""
+    with tempfile.TemporaryDirectory(dir=os.path.dirname(path)) as tree:
+        left, names = size * 3 // 8, []
+        while left > 0:
+            names.append(f"d{chance.randrange(8)}/f{len(names)}")
+            os.makedirs(os.path.join(tree, os.path.dirname(names[-1])), exist_ok=True)
+            with open(os.path.join(tree, names[-1]), "wb") as file:
+                left -= file.write(chance.randbytes(int(2 ** chance.uniform(10, 20))))
+        subprocess.run(
+            ["mkfs.ext4", "-qF", "-b4096", "-d", tree, path], check=True, stdout=subprocess.DEVNULL
+        )
+    removals = "".join(f"rm {name}\n" for name in chance.sample(names, len(names) // 3))
+    subprocess.run(["debugfs", "-wf-", path], input=removals, text=True, capture_output=True, check=True)
+    with open(path, "r+b") as file:
+        for offset, length in free_extents(path):
+            if os.pread(file.fileno(), 4 * KIB, offset).strip(b"\0"):
+                os.pwrite(file.fileno(), bytes(length), offset)
+    make_thin(path)
+
+
 def dense(path, size, chance):
     with open(path, "r+b") as file:
         file.writelines(chance.randbytes(MIB) for _ in range(size // MIB))
@@ -57,6 +93,8 @@ DISKS = {
     "fresh-large": (fresh, 8 * GIB),
     "aged-small": (aged, GIB),
     "aged-large": (aged, 8 * GIB),
+    "ext4-small": (ext4, 96 * MIB),
+    "ext4-large": (ext4, 960 * MIB),
     "dense-small": (dense, 64 * MIB),
     "dense-large": (dense, 512 * MIB),
 }
@@ -68,9 +106,9 @@ def draw_short(path, seed):
         file.write(random.Random(seed).randbytes(3 * MIB + 64 * KIB))
 
 
-def draw(path, name, seed):
+def draw(path, name, seed, disks=DISKS):
     """Writes a disk as a sparse file."""
-    fill, size = DISKS[name]
+    fill, size = disks[name]
     with open(path, "wb") as file:
         file.truncate(size)
     fill(path, size, random.Random(seed))
@@ -104,7 +142,7 @@ class Pool:
 
 
 class Volume:
-    """Files on a Gluster volume without shards."""
+    """Files on a Gluster volume with one set of bricks."""
 
     def __init__(self, gluster, volume, cell):
         self.gluster, self.volume, self._cell = gluster, volume, cell
@@ -116,7 +154,10 @@ class Volume:
         return self.gluster.node(self.volume, name, "file")
 
     def allocated(self, name):
-        return os.stat(self.gluster.on_brick(self.volume, name)).st_blocks * 512
+        first = self.gluster.on_brick(self.volume, name)
+        gfid = uuid.UUID(bytes=os.getxattr(first, "trusted.gfid"))
+        shards = glob.glob(self.gluster.on_brick(self.volume, f".shard/{gfid}.*"))
+        return sum(os.stat(path).st_blocks * 512 for path in (first, *shards))
 
     def remove(self, name):
         """Frees the space: a create truncates."""
@@ -144,13 +185,13 @@ class Run:
         self.store, self.disk, self.size, self._judge = store, disk, os.path.getsize(disk), judge
         self.work, self.name = os.path.dirname(disk), f"job-{os.getpid()}-{next(_numbers)}"
         self.url, self.local = store.url(self.name), os.path.join(self.work, self.name)
-        self._counts, self._seconds = f"{self.local}.counts", 0
+        self._counts, self._seconds, self._part = f"{self.local}.counts", 0, None
         self.distance = {
             "LD_PRELOAD": Tree.get(judge.suite).library("latency"),
             "LATENCY_US": str(int(round_trip * 1e6)),
             "LATENCY_ROUNDS": self._counts,
         }
-        self._cell = cell.behind("env", *(f"{name}={value}" for name, value in self.distance.items()))
+        self.cell = cell.behind("env", *(f"{name}={value}" for name, value in self.distance.items()))
 
     def cost(self, job):
         """Runs the job, and checks its result."""
@@ -158,8 +199,7 @@ class Run:
             file.write(bytes(16))
         try:
             target = job(self)
-            with open(self._counts, "rb") as file:
-                rounds, moved = struct.unpack("ll", file.read())
+            rounds, moved = self._part or self._read_counts()
             allocated = self.store.allocated(self.name) if target == self.url else 0
             if target == self.local:
                 allocated = os.stat(target).st_blocks * 512
@@ -170,6 +210,18 @@ class Run:
             for name in os.listdir(self.work):
                 if name.partition(".")[0] == self.name:
                     os.remove(os.path.join(self.work, name))
+
+    def _read_counts(self):
+        with open(self._counts, "rb") as file:
+            return struct.unpack("ll", file.read())
+
+    @contextlib.contextmanager
+    def only_counted(self):
+        """The job's cost is that of its last such context."""
+        before, self._seconds = self._read_counts(), 0
+        with self.timed():
+            yield
+        self._part = [now - then for now, then in zip(self._read_counts(), before)]
 
     def check_fails(self, job, reason=""):
         try:
@@ -196,6 +248,12 @@ class Run:
     def prepare(self, *args):
         """Runs the judge's qemu-img."""
         done = self._judge.run("qemu-img", *args, cwd=self.work, timeout=TIMEOUT)
+        check(done.status == 0, done)
+
+    def prepare_io(self, path, commands):
+        """Runs the judge's qemu-io on a raw image."""
+        words = (word for command in commands for word in ("-c", command))
+        done = self._judge.run("qemu-io", "-f", "raw", "-t", "unsafe", *words, path, cwd=self.work)
         check(done.status == 0, done)
 
     def create(self, target, form="raw", *options):
@@ -225,14 +283,14 @@ class Run:
 
     def img(self, *args):
         with self.timed():
-            done = self._cell.run("qemu-img", *args, cwd=self.work, timeout=TIMEOUT)
+            done = self.cell.run("qemu-img", *args, cwd=self.work, timeout=TIMEOUT)
         check_status(done.status, done)
         return done.out
 
     @contextlib.contextmanager
     def daemon(self, *nodes):
         """A storage daemon with these nodes. Their open and close count, but not the daemon's start."""
-        with Daemon(self._cell, self.work) as daemon, self.timed():
+        with Daemon(self.cell, self.work) as daemon, self.timed():
             for node in nodes:
                 daemon.add(node)
             yield daemon
@@ -261,6 +319,14 @@ def convert_in(*options, form="raw"):
         return run.compare(run.url, form)
 
     return job
+
+
+def convert_in_from_compressed(run):
+    """qemu-img writes each cluster of such an image by itself."""
+    run.prepare("convert", "-c", "-f", "raw", "-O", "qcow2", run.disk, run.local)
+    run.create(run.url)
+    run.img("convert", "-n", "-t", "none", "-f", "qcow2", "-O", "raw", run.local, run.url)
+    return run.compare(run.url)
 
 
 def convert_out(*options, form="raw"):
@@ -393,6 +459,7 @@ IMPORTS = {
     "convert-in-existing": convert_in("-n"),
     "convert-in-compressed": convert_in("-c", form="qcow2"),
     "convert-in-direct": convert_in("-t", "none"),
+    "convert-in-from-compressed": convert_in_from_compressed,
     "dd-in": dd_in,
     "commit": commit,
     "mirror-in": copy_in("blockdev-mirror"),

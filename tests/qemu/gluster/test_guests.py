@@ -1,0 +1,96 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""Guests need a fraction of the round trips of QEMU's driver, and the shortcuts keep their promises."""
+
+import os
+import re
+import subprocess
+
+from lib import jobs
+from lib.guests import DISKS, GUESTS
+from lib.harness import NO_CELL, Skip, cases, check, wait_for
+from lib.nbd import FUA, WRITE, Client
+from lib.qmp import Daemon
+
+from .test_jobs import ROUND_TRIP, new_run
+from .test_reboots import Volume
+from .test_returns import VIRT, configure, with_translator
+
+VOLUMES = {"a default volume": {}, "virt": VIRT | {"features.shard-block-size": "64MB"}}
+# The round trips of QEMU's driver, divided by ours.
+GAINS = {"cat": 4, "fstrim": 2, "fua": 1.8}
+
+
+def is_quick(t, name, kind, gain):
+    job, (disk, *_) = GUESTS[name]
+    jobs.draw(t.path("disk"), disk, name, DISKS)
+    with Volume(t, "replica3") as volume:
+        if VOLUMES[kind]:
+            configure(t, volume, VOLUMES[kind])
+        cells = with_translator(t), t.stock
+        ours, theirs = (new_run(t, cell, t.gluster, volume.name, ROUND_TRIP).cost(job) for cell in cells)
+    t.note(f"{ours.rounds} round trips, and {theirs.rounds} with the C driver")
+    check(theirs.rounds >= gain * ours.rounds, f"{ours}, and {theirs} with the C driver")
+
+
+def rows(kind, gains):
+    return [
+        (f"{name} on {kind} takes a fraction of the round trips", is_quick, name, kind, gain)
+        for name, gain in gains.items()
+    ]
+
+
+cases("gluster/guests", rows("virt", GAINS | {"first-writes": 1.3}), alone=True)
+cases("gluster/guests", rows("a default volume", GAINS), alone=True, only_in=NO_CELL)
+
+
+def bricks_sync_a_write_with_fua_before_they_answer(t, settings, is_brick_down):
+    """The first brick is traced. Its last call for each write has to be a sync."""
+    with Volume(t, "replica3") as volume, Daemon(with_translator(t), t.work) as daemon:
+        configure(t, volume, {"performance.open-behind": "off"} | settings)
+        volume.create()
+        daemon.add(volume.node() | {"cache": {"direct": True}})
+        with Client(t.work, daemon.export()) as client:
+            client.write(0, b"a" * 4096)
+            client.flush()
+            log, pid = t.path("calls"), t.gluster.brick_pids(volume.name)[0]
+            calls = "trace=fsync,fdatasync,pwrite64,pwritev,io_submit,fsetxattr,lsetxattr"
+            words = ["strace", "-f", "-o", log, "-e", calls, "-e", "signal=none", "-p", str(pid)]
+            with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as tracer:
+                try:
+                    if "attached" not in tracer.stderr.readline():
+                        raise Skip("no process can be traced here")
+                    if is_brick_down:
+                        volume.kill(2)
+                    for offset in 8192, 5 << 20, 5 << 20:
+                        before = os.path.getsize(log)
+                        client.submit(WRITE, offset, data=b"b" * 4096, flags=FUA)
+                        check(client.receive()[1] == 0, daemon.output())
+                        wait_for(lambda at=before: is_synced(log, at), 0.5, f"a sync for {offset}", 0.01)
+                finally:
+                    tracer.terminate()
+
+
+def is_synced(log, start):
+    """Whether a sync follows the data, and each record of the missing brick."""
+    with open(log, encoding="ascii") as file:
+        calls = re.findall(r"pwrite|io_submit|client-2|sync\(", file.read()[start:])
+    return len(calls) > 1 and calls[-1] == "sync("
+
+
+cases(
+    "gluster/guests",
+    [
+        (
+            f"bricks sync a write with fua before they answer {title}",
+            bricks_sync_a_write_with_fua_before_they_answer,
+            *row,
+        )
+        for title, row in {
+            "by default": ({}, False),
+            "on virt": (VIRT, False),
+            "with linux-aio": (VIRT | {"storage.linux-aio": "on"}, False),
+            "while one is down": ({}, True),
+        }.items()
+    ],
+    alone=True,
+)
