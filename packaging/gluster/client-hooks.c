@@ -17,6 +17,7 @@ void qbr_hook_shards(void);
 
 /* The calls of Gluster's translator protocol/client, which sends requests to one brick. */
 static fop_fgetxattr_t send_fgetxattr;
+static fop_readv_t send_readv;
 static fop_seek_t send_seek;
 static fop_zerofill_t send_zerofill;
 static int32_t (*init_client)(xlator_t *this);
@@ -154,6 +155,87 @@ static int32_t seek_in_all(call_frame_t *frame, xlator_t *this, fd_t *fd, off_t 
     return 0;
 }
 
+/* A read from each replica in turn, and last from the one that the set has asked. */
+struct comparison {
+    xlator_list_t *next;
+    fd_t *fd;
+    off_t offset;
+    size_t size;
+    uint32_t flags;
+    gf_boolean_t differ;
+    /* The first answer, or -1. */
+    ssize_t length;
+    char bytes[];
+};
+
+static void ask_next_replica(call_frame_t *frame);
+
+static int32_t compared(call_frame_t *frame, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
+                        struct iovec *vector, int32_t count, struct iatt *stat, struct iobref *iobref,
+                        dict_t *xdata)
+{
+    struct comparison *state = frame->local;
+    size_t length = op_ret > 0 ? iov_length(vector, count) : 0, at = 0;
+
+    if (op_ret < 0) {
+        /* An arbiter has no data. A brick that is down is accused by the next fsync. */
+        state->differ |= op_errno != ENOSYS && op_errno != ENOTCONN && op_errno != EBADFD;
+    } else if (state->length < 0 && length <= state->size) {
+        iov_unload(state->bytes, vector, length ? count : 0);
+        state->length = length;
+    } else {
+        state->differ |= length != state->length;
+        for (int i = 0; length && !state->differ && i < count; at += vector[i++].iov_len) {
+            state->differ = memcmp(state->bytes + at, vector[i].iov_base, vector[i].iov_len) != 0;
+        }
+    }
+    if (cookie != this) {
+        ask_next_replica(frame);
+        return 0;
+    }
+    if (op_ret >= 0 && state->differ) {
+        op_ret = -1;
+        op_errno = EILSEQ;
+    }
+    frame->local = NULL;
+    free(state);
+    STACK_UNWIND_STRICT(readv, frame, op_ret, op_errno, vector, count, stat, iobref, xdata);
+    return 0;
+}
+
+static void ask_next_replica(call_frame_t *frame)
+{
+    struct comparison *state = frame->local;
+    xlator_t *brick = frame->this;
+
+    while (state->next && brick == frame->this) {
+        brick = state->next->xlator;
+        state->next = state->next->next;
+    }
+    STACK_WIND_COOKIE(frame, compared, brick, brick, brick->fops->readv, state->fd, state->size,
+                      state->offset, state->flags, NULL);
+}
+
+/* With O_RSYNC a read fails with EILSEQ if the replicas differ. */
+static int32_t readv_comparing(call_frame_t *frame, xlator_t *this, fd_t *fd, size_t size, off_t offset,
+                               uint32_t flags, dict_t *xdata)
+{
+    xlator_t *set = frame->parent->this;
+    struct comparison *state;
+
+    if ((flags & O_RSYNC) != O_RSYNC || strcmp(set->type, "cluster/replicate") != 0) {
+        return send_readv(frame, this, fd, size, offset, flags, xdata);
+    }
+    state = frame->local = malloc(sizeof(*state) + size);
+    if (!state) {
+        STACK_UNWIND_STRICT(readv, frame, -1, ENOMEM, NULL, 0, NULL, NULL, NULL);
+        return 0;
+    }
+    *state = (struct comparison){ set->children, fd, offset, size, flags & ~O_RSYNC, .length = -1 };
+    ask_next_replica(frame);
+    return 0;
+}
+
 static void report_graph_of(xlator_t *this)
 {
     xlator_t *api = this->ctx->root;
@@ -196,11 +278,13 @@ int qbr_hook_translators(void (*new_graph)(uint64_t fs))
     init_client = api->init;
     notify_client = api->notify;
     send_fgetxattr = api->fops->fgetxattr;
+    send_readv = api->fops->readv;
     send_seek = api->fops->seek;
     send_zerofill = api->fops->zerofill;
     __atomic_store_n(&api->init, init_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->notify, notify_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->fgetxattr, fgetxattr_counting, __ATOMIC_RELEASE);
+    __atomic_store_n(&api->fops->readv, readv_comparing, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->seek, seek_in_all, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->zerofill, zerofill, __ATOMIC_RELEASE);
     qbr_hook_shards();

@@ -636,7 +636,7 @@ impl File {
         offset: i64,
     ) -> Result<i64, Errno> {
         let _call = begin_call(&self.state);
-        self.vectored(request, iov, skip, offset, Operation::Read).await
+        self.vectored(request, iov, skip, offset, |vector| Operation::Read(vector, 0)).await
     }
 
     /// Reads from `offset` on into `buffer`. Returns the number of bytes read.
@@ -644,9 +644,31 @@ impl File {
     /// # Errors
     /// The server's.
     pub async fn pread(&self, request: &Request, buffer: &mut [u8], offset: i64) -> Result<i64, Errno> {
+        self.read_with_flags(request, buffer, offset, 0).await
+    }
+
+    /// Whether the connected replicas have different bytes in a range; false without our hooks.
+    ///
+    /// # Errors
+    /// The server's.
+    pub async fn do_replicas_differ(&self, request: &Request, range: ByteRange) -> Result<bool, Errno> {
+        // `client-hooks.c` knows this flag.
+        match self.read_with_flags(request, &mut vec![0; range.len()], range.offset(), libc::O_RSYNC).await {
+            Err(errno) if errno.code() == libc::EILSEQ => Ok(true),
+            read => read.map(|_| false),
+        }
+    }
+
+    async fn read_with_flags(
+        &self,
+        request: &Request,
+        buffer: &mut [u8],
+        offset: i64,
+        flags: c_int,
+    ) -> Result<i64, Errno> {
         let _call = begin_call(&self.state);
         let element = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-        let operation = Operation::Read(Vector { elements: &raw const element, count: 1, offset });
+        let operation = Operation::Read(Vector { elements: &raw const element, count: 1, offset }, flags);
         // SAFETY: this future has the element and borrows the buffer, and `block_on` keeps the future until
         // the operation has ended.
         unsafe { self.transfer(request, operation) }.await

@@ -31,8 +31,8 @@ pub(super) struct Vector {
 /// What a transfer does.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Operation {
-    Read(Vector),
-    /// With the flags of `open(2)` that apply to this write.
+    /// A read or a write has the flags of `open(2)` that apply to it alone.
+    Read(Vector, c_int),
     Write(Vector, c_int),
     Sync,
     Discard(ByteRange),
@@ -114,8 +114,8 @@ impl Transfer {
         let fd = self.0.as_ptr();
         let ret = match self.1 {
             // SAFETY: the descriptor and the memory are valid (type invariant).
-            Operation::Read(Vector { elements, count, offset }) => unsafe {
-                glfs_preadv_async(fd, elements, count, offset, 0, Some(completed), data)
+            Operation::Read(Vector { elements, count, offset }, flags) => unsafe {
+                glfs_preadv_async(fd, elements, count, offset, flags, Some(completed), data)
             },
             // SAFETY: as above.
             Operation::Write(Vector { elements, count, offset }, flags) => unsafe {
@@ -140,8 +140,8 @@ impl Transfer {
         let fd = self.0.as_ptr();
         match self.1 {
             // SAFETY: the descriptor and the memory are valid (type invariant).
-            Operation::Read(Vector { elements, count, offset }) => unsafe {
-                glfs_preadv(fd, elements, count, offset, 0)
+            Operation::Read(Vector { elements, count, offset }, flags) => unsafe {
+                glfs_preadv(fd, elements, count, offset, flags)
             },
             // SAFETY: as above.
             Operation::Write(Vector { elements, count, offset }, flags) => unsafe {

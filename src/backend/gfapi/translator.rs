@@ -8,8 +8,8 @@
 //! libglusterfs opens that path with `dlopen`, which first looks for a loaded object of that name.
 //!
 //! The other has the hooks for volumes of any type. They let concurrent zerofills share a descriptor, report
-//! new graphs, count the clients of a file, and search all fragments for data (`client-hooks.c`). And they
-//! keep the lookups of a shard apart from its creation (`shard-hooks.c`).
+//! new graphs, count the clients of a file, compare replicas, and search all fragments for data
+//! (`client-hooks.c`). And they keep the lookups of a shard apart from its creation (`shard-hooks.c`).
 
 use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};

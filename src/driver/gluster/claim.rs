@@ -126,6 +126,16 @@ impl Claim {
         }
     }
 
+    /// Keeps new writers out of a shared image until the next [`Claim::hold`], and returns who has had it.
+    ///
+    /// # Errors
+    /// `EAGAIN` if another lock is in the way, and then [`Claim::renew`] has to follow; the server's.
+    pub(super) fn exclude_sharers(&self, file: &File) -> Result<Others, Error> {
+        file.lock(WRITES, Lock::Write, self.holder())?;
+        file.hide_locks()?;
+        Ok(self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared))
+    }
+
     /// Who the token stands for.
     fn judge(&self, token: Option<&[u8]>, writing: Writing) -> Others {
         let text = String::from_utf8_lossy(token.unwrap_or_default());

@@ -16,12 +16,14 @@
 //! | | | another writer has taken it | `Ended` |
 //! | `Measure` | gives the file its length back | no copy needs a comparison | `Ready` |
 //! | | | a change without a copy is at risk | `Ended` |
+//! | | | a brick's fsync has failed, and other writers share the image | `Ended` |
 //! | | | otherwise | `Compare` |
 //! | `Compare` | reads its unflushed ranges back | they are equal | `Resend` |
 //! | | | they differ, and it may send them | `Count` |
 //! | | | they differ, and it may not | `Ended` |
 //! | `Count` | asks whether another client has the image open | none has | `Resend` |
 //! | `Resend` | writes the ranges again, and syncs | | `Ready` |
+//! | the last three | | it learns that others share the image | `Measure` |
 //!
 //! After an error the phase stays, and the next request tries again. A node with `cache.no-flush` has no
 //! copies, and ends if the client has dropped one of its writes.
@@ -243,6 +245,8 @@ pub(super) struct Ledger {
     /// The most serious fault since the node was last ready, and the error of the last one.
     fault: Fault,
     errno: Errno,
+    /// Whether a lost connection explains these faults.
+    was_disconnected: bool,
     /// The number of faults.
     epoch: u64,
     claim: Claim,
@@ -268,6 +272,7 @@ impl Ledger {
             phase: Phase::Ready,
             fault: Fault::Length,
             errno: Errno::EIO,
+            was_disconnected: false,
             epoch: 0,
             claim: Claim::default(),
             timers: Timers::default(),
@@ -302,7 +307,12 @@ impl Ledger {
             Event::Sets(writing) => (claim.granted, claim.wanted) = (writing, writing),
             Event::Aborts => claim.wanted = claim.granted,
             Event::Claimed(mark, writing) => self.claimed(mark, writing),
-            Event::Company => claim.has_company = true,
+            Event::Company => {
+                let is_news = !std::mem::replace(&mut claim.has_company, true);
+                if is_news && matches!(self.phase, Phase::Compare | Phase::Count | Phase::Resend) {
+                    (self.phase, self.epoch) = (Phase::Measure, self.epoch.saturating_add(1));
+                }
+            }
             Event::Signed => claim.is_signed = true,
             Event::Holds(writing) => self.holds(writing),
             Event::LocksUnsure => {
@@ -368,6 +378,12 @@ impl Ledger {
             return self.end(errno);
         }
         self.epoch = self.epoch.saturating_add(1);
+        let is_of_connection = match fault {
+            Fault::Length => false,
+            Fault::Sync => [libc::ENOTCONN, libc::EBADFD, libc::EBADF].contains(&errno.code()),
+            Fault::Quorum | Fault::Switch | Fault::Outage => true,
+        };
+        self.was_disconnected = is_of_connection || self.was_disconnected && self.phase != Phase::Ready;
         self.fault = match (self.phase, self.fault, fault) {
             (Phase::Ready, _, _) | (_, Fault::Length, _) => fault,
             (_, earlier, Fault::Length) => earlier,
@@ -394,6 +410,8 @@ impl Ledger {
             (Phase::Lock, _) => Phase::Measure,
             (Phase::Measure, _) if !needs_comparison => Phase::Ready,
             (Phase::Measure, _) if self.inherited > self.synced => Phase::Ended,
+            // The brick's cache may have bytes that it will never write. Only a write would mend that.
+            (Phase::Measure, _) if self.has_company() && !self.was_disconnected => Phase::Ended,
             (Phase::Measure, _) => Phase::Compare,
             (Phase::Compare, Outcome::Done) | (Phase::Count, _) => Phase::Resend,
             (Phase::Compare, Outcome::Missing) => Phase::Count,
@@ -577,6 +595,11 @@ impl Ledger {
     #[inline]
     pub(super) fn keeps(&self) -> bool {
         self.keeps
+    }
+
+    /// Whether another writer may change a range between a read and a write of this node.
+    pub(super) fn has_company(&self) -> bool {
+        self.claim.has_company && self.claim.held != Writing::Alone
     }
 
     /// Whether nobody else has written since the last fault or change of the permissions, or can write now.

@@ -98,6 +98,18 @@ fn first_fsync_counts_only_after_a_single_change_of_a_quorum() {
 }
 
 #[test]
+fn company_begins_the_comparison_again_and_ends_a_node_whose_brick_has_failed_an_fsync() {
+    for (cause, end) in [(Fault::Outage, Phase::Compare), (Fault::Sync, Phase::Ended)] {
+        let mut ledger = after(changed(claimed(true, Writing::Shared)), &[fault(cause)]);
+        while ledger.phase != Phase::Resend {
+            ledger = stepped(ledger, Outcome::Done);
+        }
+        let ledger = after(ledger, &[Event::Company, Event::Stepped(ledger.mark(), Outcome::Done)]);
+        assert_eq!((ledger.phase, stepped(ledger, Outcome::Done).phase), (Phase::Measure, end));
+    }
+}
+
+#[test]
 fn only_a_request_replaces_data() {
     let ledger = in_phase(Phase::Count);
     assert_eq!(

@@ -135,6 +135,20 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
     Ok(())
 }
 
+/// Keeps new writers out of a shared image while its ranges are written again, or finds the node's company.
+fn exclude_sharers(image: &Image) -> Result<(), gfapi::Error> {
+    let found = image.claim.lock().exclude_sharers(&image.file);
+    match found {
+        Err(error) if error.errno == Errno::EAGAIN => renew(image, false),
+        found => found.map(|others| record(image, others)),
+    }
+}
+
+fn admit_sharers(image: &Image) -> Result<(), gfapi::Error> {
+    let claim = image.claim.lock();
+    claim.hold(&image.file, image.ledger().held())
+}
+
 fn record(image: &Image, others: Others) {
     match others {
         Others::None => {}
@@ -197,7 +211,15 @@ async fn recover(rq: &Request, image: &Arc<Image>, ledger: &Ledger, phase: Phase
             }
         }
         Phase::Resend => {
-            if let Err(errno) = resend(rq, image, ledger).await {
+            let excludes = ledger.held() == Writing::Shared && !ledger.has_company();
+            let mut sent = if excludes { blocking(rq, image, exclude_sharers).await } else { Ok(()) };
+            if sent.is_ok() {
+                sent = resend(rq, image, ledger).await;
+            }
+            if excludes && blocking(rq, image, admit_sharers).await.is_err() {
+                image.apply(Event::LocksUnsure);
+            }
+            if let Err(errno) = sent {
                 // The client would keep the copies that it has acknowledged, and send them at any time.
                 drop_held_back(rq, image).await;
                 image.apply(Event::Fault(Fault::Sync, errno));
@@ -306,16 +328,20 @@ async fn compare(rq: &Request, image: &Image, ledger: &Ledger) -> Result<Outcome
 }
 
 /// Writes all ranges again, also those that were equal: the read has come from one replica, or from its
-/// cache.
+/// cache. But that could undo the write of a sharer, so beside one it takes replicas that differ.
 async fn resend(rq: &Request, image: &Image, ledger: &Ledger) -> Result<(), Errno> {
     let (copies, attempts) = (copies(image, ledger), image.attempts());
+    let is_at_hand = |copy: &Copy| copy.kind.is_complete() && !ledger.has_company();
     let pieces = copies.iter().flat_map(|copy| {
-        let bytes = if copy.0.kind.is_complete() { i64::MAX } else { PIECE };
+        let bytes = if is_at_hand(&copy.0) { i64::MAX } else { PIECE };
         copy.0.range.chunks(bytes).map(move |piece| (copy, piece))
     });
     let send = async |rq: &Request, ((copy, _), piece): (&(Copy, bool), ByteRange)| {
-        if copy.kind.is_complete() {
+        if is_at_hand(copy) {
             return image.send(rq, copy.kind.kind, piece, Source::Copy(copy.data.as_slice())).await;
+        }
+        if ledger.has_company() && !image.file.do_replicas_differ(rq, piece).await? {
+            return Ok(());
         }
         let found = read(rq, image, piece).await?;
         if !agrees(copy, piece, &found, &attempts) {

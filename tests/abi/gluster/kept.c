@@ -271,14 +271,19 @@ TEST(changes_that_the_bricks_have_are_written_again_also_beside_another_client)
     check_goes_on(&bs);
 }
 
-TEST(shared_node_continues_if_the_bricks_have_its_changes)
+/* A write of the bytes that it has just read could undo one of the other writer. */
+TEST(shared_node_continues_without_a_write_if_the_bricks_have_its_changes)
 {
     BlockDriverState bs = { 0 };
+    unsigned writes;
 
     open_as(&bs, true);
     CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
     clock_pass(1);
+    writes = fake_count(FAKE_PWRITEV);
     reconnect();
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK_INT(fake_count(FAKE_PWRITEV), writes);
     check_goes_on(&bs);
 }
 

@@ -306,7 +306,7 @@ TEST(a_gluster_node_takes_fua)
 
     node_with_image(&bs, 4096);
     CHECK_INT(bs.flags.write, QBR_REQ_FUA);
-    CHECK_INT(bs.flags.zero, QBR_REQ_FUA);
+    CHECK_INT(bs.flags.zero, QBR_REQ_FUA | QBR_REQ_MAY_UNMAP);
     gluster.close(&bs);
 }
 

@@ -5,6 +5,7 @@ import contextlib
 import os
 import subprocess
 import time
+from pathlib import Path
 
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
 from lib.migration import Move, wait_status
@@ -12,7 +13,7 @@ from lib.nbd import Client
 from lib.qmp import Daemon, QmpError, migrate
 from lib.virtio import Disk
 
-from .machines import VOLUMES, Vm, locks, usual_volume, wait_for_locks
+from .machines import BLOCK, VOLUMES, Vm, locks, usual_volume, wait_for_locks
 from .test_reboots import SIZE, Volume
 from .test_returns import far_away
 from .test_survival import bricks_restart, wait_for_bricks
@@ -190,6 +191,35 @@ cases(
     [
         (f"vms and daemons share a disk on {kind} through a backup and an outage", sharers_continue, kind)
         for kind in ("virt", "a dispersed volume")
+    ],
+    alone=True,
+)
+
+
+def sharer_mends_a_replica(t, kind):
+    settings = {"cluster.read-subvolume-index": "0", "cluster.self-heal-daemon": "off"}
+    with usual_volume(t, kind, **settings) as volume, contextlib.ExitStack() as stack:
+        volume.create()
+        vms = [stack.enter_context(Vm(t, volume, "a.img", **{"share-rw": True})).start() for _ in range(2)]
+        vms[1].write(0, 1)
+        vms[1].check_reads()
+        # The restart resets the counts.
+        t.gluster.cli("volume", "profile", volume.name, "start")
+        first, second = (Path(t.brick("a.img", volume.name, brick)) for brick in (0, 1))
+        expected = first.read_bytes()
+        second.write_bytes(bytes(BLOCK) + expected[BLOCK:])
+        bricks_restart(t, volume, vms, None)
+        wait_for_bricks(vms)
+        vms[1].write(flush=True)
+        check(first.read_bytes() == second.read_bytes() == expected, "the replicas differ")
+        check_equal(t.gluster.operations(volume.name)["write"], len(volume.bricks))
+
+
+cases(
+    "gluster/claim",
+    [
+        (f"sharer writes again only what a replica of {kind} has lost", sharer_mends_a_replica, kind)
+        for kind in ("virt", "an arbiter")
     ],
     alone=True,
 )

@@ -48,7 +48,8 @@ def bricks_sync_a_write_with_fua_before_they_answer(t, settings, is_brick_down):
     with Volume(t, "replica3") as volume, Daemon(with_translator(t), t.work) as daemon:
         configure(t, volume, {"performance.open-behind": "off"} | settings)
         volume.create()
-        daemon.add(volume.node() | {"cache": {"direct": True}})
+        # With linux-aio a brick fails unaligned buffers for O_DIRECT.
+        daemon.add(volume.node() | {"cache": {"direct": "storage.linux-aio" not in settings}})
         with Client(t.work, daemon.export()) as client:
             client.write(0, b"a" * 4096)
             client.flush()
@@ -65,15 +66,20 @@ def bricks_sync_a_write_with_fua_before_they_answer(t, settings, is_brick_down):
                         before = os.path.getsize(log)
                         client.submit(WRITE, offset, data=b"b" * 4096, flags=FUA)
                         check(client.receive()[1] == 0, daemon.output())
-                        wait_for(lambda at=before: is_synced(log, at), 0.5, f"a sync for {offset}", 0.01)
+                        wait_for(
+                            lambda at=before: is_synced(log, at, is_brick_down),
+                            0.5,
+                            f"a sync for {offset}",
+                            0.01,
+                        )
                 finally:
                     tracer.terminate()
 
 
-def is_synced(log, start):
+def is_synced(log, start, is_brick_down):
     """Whether a sync follows the data, and each record of the missing brick."""
     with open(log, encoding="ascii") as file:
-        calls = re.findall(r"pwrite|io_submit|client-2|sync\(", file.read()[start:])
+        calls = re.findall(r"pwrite|io_submit|sync\(" + "|client-2" * is_brick_down, file.read()[start:])
     return len(calls) > 1 and calls[-1] == "sync("
 
 
