@@ -146,7 +146,7 @@ endforeach
 # The gluster driver looks for its hooks and its translator beside its module. scripts/modules.sh builds them by itself.
 gluster_files = []
 foreach name : ['lib.sh', 'make-hooks', 'make-patch', 'make-translator', 'client-hooks.c', 'shard-hooks.c',
-                'missed-writes.c', 'shortcuts.c', 'shortcuts.h']
+                'missed-writes.c', 'shortcuts.c', 'shortcuts.h', 'stack-flag.h']
   gluster_files += files('packaging/gluster' / name)
 endforeach
 if 'gluster' in drivers and get_option('gluster_source') != ''

@@ -9,6 +9,8 @@
 
 #include <glusterfs/xlator.h>
 
+#include "stack-flag.h"
+
 /* No brick has this attribute. Its value is "1" if another client has the file open, and otherwise "0". */
 #define OTHER_CLIENTS "user.qbr.other-clients"
 
@@ -221,9 +223,10 @@ static int32_t readv_comparing(call_frame_t *frame, xlator_t *this, fd_t *fd, si
                                uint32_t flags, dict_t *xdata)
 {
     xlator_t *set = frame->parent->this;
+    gf_boolean_t is_asked = (flags & O_RSYNC) == O_RSYNC || frame->root->flags & ASKS_FOR_SYNC;
     struct comparison *state;
 
-    if ((flags & O_RSYNC) != O_RSYNC || strcmp(set->type, "cluster/replicate") != 0) {
+    if (!is_asked || strcmp(set->type, "cluster/replicate") != 0) {
         return send_readv(frame, this, fd, size, offset, flags, xdata);
     }
     state = frame->local = malloc(sizeof(*state) + size);

@@ -1,6 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Keeps the lookups of a shard apart from its creation. make-hooks builds this file.
+/* Keeps the lookups of a shard apart from its creation, and gives shards the flags of a request. make-hooks
+ * builds this file.
  *
  * Each request for a new shard looks the shard up, offers a random GFID, and then tries to create it.
  *
@@ -19,6 +20,8 @@
 #include <glusterfs/hashfn.h>
 #include <glusterfs/xlator.h>
 
+#include "stack-flag.h"
+
 /* One request can look up thousands of shards at once. */
 #define QUEUES 1024
 
@@ -35,8 +38,8 @@ struct call {
     char name[];
 };
 
-/* The calls of Gluster's translators cluster/disperse and cluster/distribute. */
-static struct xlator_fops disperse, distribute;
+/* The calls of Gluster's translators cluster/disperse, cluster/distribute and features/shard. */
+static struct xlator_fops disperse, distribute, shard;
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 /* By the hash of the name, each in the order of arrival. */
@@ -212,7 +215,22 @@ static int32_t create(call_frame_t *frame, xlator_t *this, loc_t *loc, mode_t mo
     return 0;
 }
 
-static void hook(const char *path, struct xlator_fops *calls)
+static int32_t readv_marking(call_frame_t *frame, xlator_t *this, fd_t *fd, size_t size, off_t offset,
+                           uint32_t flags, dict_t *xdata)
+{
+    frame->root->flags |= (flags & O_RSYNC) == O_RSYNC ? ASKS_FOR_SYNC : 0;
+    return shard.readv(frame, this, fd, size, offset, flags, xdata);
+}
+
+static int32_t writev_marking(call_frame_t *frame, xlator_t *this, fd_t *fd, struct iovec *vector,
+                            int32_t count, off_t offset, uint32_t flags, struct iobref *iobref, dict_t *xdata)
+{
+    frame->root->flags |= flags & O_DSYNC ? ASKS_FOR_SYNC : 0;
+    return shard.writev(frame, this, fd, vector, count, offset, flags, iobref, xdata);
+}
+
+/* Copies a translator's calls to `calls`, and replaces those that `hooks` has. */
+static void hook(const char *path, struct xlator_fops *calls, struct xlator_fops hooks)
 {
     /* The handle stays open, so libglusterfs gets the same object. Without it no such volume opens. */
     void *translator = dlopen(path, RTLD_NOW);
@@ -220,8 +238,10 @@ static void hook(const char *path, struct xlator_fops *calls)
 
     if (api) {
         *calls = *api->fops;
-        __atomic_store_n(&api->fops->lookup, lookup, __ATOMIC_RELEASE);
-        __atomic_store_n(&api->fops->mknod, create, __ATOMIC_RELEASE);
+        __atomic_store_n(&api->fops->lookup, hooks.lookup ?: calls->lookup, __ATOMIC_RELEASE);
+        __atomic_store_n(&api->fops->mknod, hooks.mknod ?: calls->mknod, __ATOMIC_RELEASE);
+        __atomic_store_n(&api->fops->readv, hooks.readv ?: calls->readv, __ATOMIC_RELEASE);
+        __atomic_store_n(&api->fops->writev, hooks.writev ?: calls->writev, __ATOMIC_RELEASE);
     }
 }
 
@@ -230,8 +250,12 @@ void qbr_hook_shards(void)
     /* DIVERGES: concurrent first requests for a shard reach all bricks. With the C driver a brick may miss
      * them, and the shard has no redundancy until a heal.
      * Test: `write_during_the_creation_of_its_shard_reaches_all_bricks`. */
-    hook(TRANSLATORS "/cluster/disperse.so", &disperse);
+    hook(TRANSLATORS "/cluster/disperse.so", &disperse,
+         (struct xlator_fops){ .lookup = lookup, .mknod = create });
     /* DIVERGES: a new shard works also if its set is nearly full. With the C driver its requests may fail for
      * good. Test: `new_shards_work_beside_a_set_that_is_nearly_full`. */
-    hook(TRANSLATORS "/cluster/distribute.so", &distribute);
+    hook(TRANSLATORS "/cluster/distribute.so", &distribute,
+         (struct xlator_fops){ .lookup = lookup, .mknod = create });
+    hook(TRANSLATORS "/features/shard.so", &shard,
+         (struct xlator_fops){ .readv = readv_marking, .writev = writev_marking });
 }

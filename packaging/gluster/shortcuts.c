@@ -4,6 +4,7 @@
 #include "afr.h"
 #include "afr-transaction.h"
 #include "shortcuts.h"
+#include "stack-flag.h"
 
 /* The driver calls fsync after a write with O_DSYNC if this count has grown meanwhile. */
 uint64_t qbr_doubts;
@@ -27,6 +28,11 @@ gf_boolean_t qbr_commute(afr_local_t *one, afr_local_t *other)
      * when it ends. */
     return one->op == GF_FOP_FSYNC || other->op == GF_FOP_FSYNC ||
            (only_counts_blocks(one) && only_counts_blocks(other));
+}
+
+uint32_t qbr_write_flags(call_frame_t *frame, uint32_t flags)
+{
+    return flags | (frame->root->flags & ASKS_FOR_SYNC ? O_DSYNC : 0);
 }
 
 void qbr_add_doubt(void)

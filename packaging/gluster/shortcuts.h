@@ -5,6 +5,9 @@
 /* Whether two transactions give the same result in any order, even if their locks overlap. */
 gf_boolean_t qbr_commute(afr_local_t *one, afr_local_t *other);
 
+/* The flags of a write, with an O_DSYNC that the shard translator has dropped. */
+uint32_t qbr_write_flags(call_frame_t *frame, uint32_t flags);
+
 /* Counts a doubt unless all replicas have synced a write with O_DSYNC. Call it when they have answered. */
 void qbr_check_stable_write(call_frame_t *frame, xlator_t *this);
 

@@ -345,7 +345,7 @@ def gluster_part_text(part, source):
     """The Meson lines that build our hooks or translator. The driver looks beside its module or program."""
     translator = ["make-patch", "missed-writes.c", "shortcuts.c", "shortcuts.h"]
     own = ["client-hooks.c", "shard-hooks.c"] if part == "hooks" else translator
-    inputs = ", ".join(quote(f"{FIX}/{name}") for name in ["lib.sh", *own])
+    inputs = ", ".join(quote(f"{FIX}/{name}") for name in ["lib.sh", "stack-flag.h", *own])
     return f"""
 if glusterfs.found()
   qbr_make = find_program({quote(f"{FIX}/make-{part}")})

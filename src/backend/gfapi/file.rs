@@ -316,7 +316,8 @@ impl File {
     /// replicas; `None` if the client can't tell. The length of a file with shards is not synced.
     #[must_use]
     pub fn doubts(&self) -> Option<u64> {
-        let doubts = translator::doubts()?;
+        // Without the hooks the flag would get no further than the first shard.
+        let doubts = translator::doubts().filter(|_| translator::has_hooks())?;
         self.connection.volume().ok()?.graph().replica_sets().next().map(|_| doubts)
     }
 

@@ -117,6 +117,8 @@ def source_continues(t, image_format):
         source.guest.command("migrate_cancel")
         wait_status(source.guest, "cancelled")
         check(source.resume(), source.guest.output())
+        pause = {"capability": "pause-before-switchover", "state": False}
+        source.guest.command("migrate-set-capabilities", capabilities=[pause])
         # This target has claimed the image, and dies before its guest has run.
         target = target_of(source, vm)
         migrate(source.guest, target.guest)

@@ -15,7 +15,7 @@ from .test_jobs import ROUND_TRIP, new_run
 from .test_reboots import Volume
 from .test_returns import VIRT, configure, with_translator
 
-VOLUMES = {"a default volume": {}, "virt": VIRT | {"features.shard-block-size": "64MB"}}
+VOLUMES = {"a default volume": {}, "virt": VIRT | {"features.shard-block-size": "16MB"}}
 # The round trips of QEMU's driver, divided by ours.
 GAINS = {"cat": 4, "fstrim": 2, "fua": 1.8}
 
@@ -79,8 +79,10 @@ def bricks_sync_a_write_with_fua_before_they_answer(t, settings, is_brick_down):
 def is_synced(log, start, is_brick_down):
     """Whether a sync follows the data, and each record of the missing brick."""
     with open(log, encoding="ascii") as file:
-        calls = re.findall(r"pwrite|io_submit|sync\(" + "|client-2" * is_brick_down, file.read()[start:])
-    return len(calls) > 1 and calls[-1] == "sync("
+        calls = re.findall(
+            r"pwrite|CMD_PWRITEV|CMD_FSYNC|sync\(" + "|client-2" * is_brick_down, file.read()[start:]
+        )
+    return len(calls) > 1 and calls[-1] in ("sync(", "CMD_FSYNC")
 
 
 cases(

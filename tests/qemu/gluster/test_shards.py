@@ -124,7 +124,6 @@ def new_shards_work_beside_a_set_that_is_nearly_full(context):
         small.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755,size=64m", "small", small], check=True)
         try:
-            Path(small, "filler").write_bytes(b"f" * (59 << 20))
             t.gluster.start(is_prepared=True)
             paths = [f"private-brick:{top}/full{number}" for top in (bricks, small) for number in range(3)]
             t.gluster.cli("volume", "create", "full", "replica", "3", *paths, "force")
@@ -136,6 +135,9 @@ def new_shards_work_beside_a_set_that_is_nearly_full(context):
             wait_for(
                 lambda: not t.cell.run("qemu-img", "create", t.url(volume="full"), "1G").status, 60, "a file"
             )
+            # A set that is full at the creation of the shards' directory would get none of its names.
+            t.io(t.url(volume="full"), "write 1000M 4k")
+            Path(small, "filler").write_bytes(b"f" * (59 << 20))
             with Daemon(t.cell, t.work) as daemon:
                 daemon.add(t.node(volume="full", cache={"direct": True}))
                 with Client(t.work, daemon.export()) as client:
