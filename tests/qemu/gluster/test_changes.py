@@ -94,7 +94,7 @@ def busy_guest_survives_graphs_that_connect_before_their_volfiles_show(t):
     survive_changes(t, ALL_READS_SLOW, is_late=True)
 
 
-def survive_graph_of_the_open(t, starts_after_the_open):
+def survive_graph_of_the_open(t, starts_after_the_open, weights=MOSTLY_READS):
     log, held, held_graph, cut_off = (Path(t.path(name)) for name in ("client.log", "init", "graph", CUT_OFF))
     settings = f"HELD_INIT={held}", f"HELD_GRAPH={held_graph}", f"UNREACHABLE={cut_off}"
     cell = preloading(t, t.cell, "held-init held-graph unreachable", *settings)
@@ -119,7 +119,7 @@ def survive_graph_of_the_open(t, starts_after_the_open):
         wait_for(held_graph.exists, 60, "the second graph")
         for step in (end_open, start_graph) if starts_after_the_open else (start_graph, end_open):
             step()
-        with busy_guest(t, daemon, MOSTLY_READS):
+        with busy_guest(t, daemon, weights):
             cut_off.unlink()
             wait_for_second("switched to graph")
 
@@ -127,6 +127,11 @@ def survive_graph_of_the_open(t, starts_after_the_open):
 @test(alone=True)
 def busy_guest_survives_a_graph_that_has_started_during_the_open(t):
     survive_graph_of_the_open(t, starts_after_the_open=False)
+
+
+@test(alone=True)
+def requests_of_all_kinds_survive_a_graph_that_has_started_during_the_open(t):
+    survive_graph_of_the_open(t, starts_after_the_open=False, weights=None)
 
 
 @test(alone=True)

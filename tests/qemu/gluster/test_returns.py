@@ -10,6 +10,7 @@ import copy
 import errno
 import glob
 import json
+import itertools
 import os
 import re
 import shutil
@@ -636,11 +637,12 @@ def operations_of_writes(t, volume, cell, name, stride):
                 last.append(t.gluster.operations(volume.name))
                 return last[-1] == last[-2]
 
-            for _ in range(2):
-                for number in range(256):
-                    client.write(number * stride, os.urandom(BLOCK))
-                    if number % 8 == 7:
-                        client.flush()
+            # A group's repetition finds its shards still locked.
+            for repetitions in (1, 2):
+                for group, _ in itertools.product(range(0, 256, 8), range(repetitions)):
+                    for number in range(group, group + 8):
+                        client.write(number * stride, os.urandom(BLOCK))
+                    client.flush()
                 # The client releases a lock a second after its last write. Without the wait, the host's speed
                 # would decide how many shards are still locked in the second round.
                 wait_for(has_settled, 60, "the end of the operations", 1.5)
