@@ -165,6 +165,9 @@ impl Volume {
         // This option would leave a file with locks closed after a reconnection. The driver checks for itself
         // whether it still has the image.
         self.set_option(c"*-client-*", c"strict-locks", c"off")?;
+        // With this option no fsync would drop the writes that the client can't send, and they would reach
+        // the image of a successor. The driver has its own copies.
+        self.set_option(c"*-write-behind", c"resync-failed-syncs-after-fsync", c"off")?;
         if family == Family::Ipv6 {
             // DIVERGES: the C driver leaves the library at IPv4, and reaches no server with IPv6.
             // Test: `server_is_reached_with_ipv6`.

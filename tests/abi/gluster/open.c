@@ -122,6 +122,7 @@ TEST(a_uri_connects_before_it_opens)
                                    "xlator *-quick-read max-file-size 0\n"
                                    "xlator *-dht lookup-optimize off\n"
                                    "xlator *-client-* strict-locks off\n"
+                                   "xlator *-write-behind resync-failed-syncs-after-fsync off\n"
                                    "init\n");
     gluster.close(&bs);
 }

@@ -5,7 +5,7 @@ import contextlib
 import itertools
 import signal
 
-from lib.harness import NO_CELL, cases, check, check_equal, wait_for
+from lib.harness import LONG_PAUSE, NO_CELL, cases, check, check_equal, test, wait_for
 from lib.qmp import QmpError
 
 from .machines import TRIALS, VOLUMES, Link, Vm, usual_volume
@@ -88,3 +88,24 @@ cases(
     alone=True,
     only_in=NO_CELL,
 )
+
+
+@test(alone=True)
+def write_that_is_held_back_never_reaches_a_successor_on_a_volume_that_resyncs(t):
+    link, settings = Link(t, t.cell), {"performance.resync-failed-syncs-after-fsync": "on"}
+    with usual_volume(t, "a default volume", **settings) as volume, contextlib.ExitStack() as stack:
+        volume.create()
+        old, new = (stack.enter_context(Vm(t, volume, "a.img", cell=cell)) for cell in (link.cell, None))
+        old.start().write(0, flush=True)
+        old.check_reads()
+        wait = disconnecting([old], 3)
+        with link.broken():
+            old.write(0)
+            wait()
+            wait_for(lambda: take_over(new), 60, "the start of the successor")
+            new.write(0, flush=True)
+        wait_for(lambda: "another writer has taken" in old.guest.output(), 60, "the end", LONG_PAUSE)
+        old.guest.process.send_signal(signal.SIGTERM)
+        check(old.guest.wait(90) is not None, old.guest.output())
+        new.quit()
+        new.check_image()
