@@ -124,7 +124,6 @@ fn connect_reason(error: &gfapi::Error) -> String {
 fn claim_reason(errno: Errno) -> String {
     match errno {
         Errno::EAGAIN => "another process is using the image, and holds its lock".to_owned(),
-        Errno::ENOMEDIUM => ENDED.to_owned(),
         _ => format!("its lock can't be taken: {errno}"),
     }
 }

@@ -280,7 +280,10 @@ impl Image {
             if let Some(room) = room.filter(|_| self.kept.overlaps(range)) {
                 attempts.push(attempt(&entry, range, room.data.as_slice()));
             }
-            if let (Err(errno), Some(_)) = (sent, self.file.shard_size()) {
+            // A dispersed set refuses each zerofill. A fault would make all other requests begin again.
+            if let (Err(errno), Some(_)) = (sent, self.file.shard_size())
+                && errno != Errno::ENOTSUP
+            {
                 ledger.apply(Event::Fault(Fault::Length, errno));
             }
             return sent.map(|()| None);

@@ -17,6 +17,8 @@ use crate::range::ByteRange;
 
 /// Up to this many bytes of zeroes may be written as data.
 const FEW_ZEROES: i64 = 64 << 10;
+/// How often a read may meet a false end of the file.
+const REFRESHES: u8 = 8;
 
 impl Gluster {
     /// Reads a range. Bytes beyond the end of the file read as zeroes.
@@ -34,7 +36,7 @@ impl Gluster {
         if self.writer.ahead().read(rq, || self.writer.ledger(), iov, range).await {
             return Ok(());
         }
-        let mut rest = range;
+        let (mut rest, mut refreshes) = (range, 0..REFRESHES);
         // DIVERGES: a short read goes on, and the end of the file is zero-padded. The C driver fails the last
         // partial sector and takes a read of nothing for a success that leaves old data in the buffer.
         // Test: `odd_size_is_read_to_the_last_byte_and_padded_with_zeroes`.
@@ -45,6 +47,10 @@ impl Gluster {
             // With O_DIRECT an unaligned short read means the end of the file, and the rest of that block
             // can't be read.
             if done == 0 || (self.access.direct && !self.is_aligned(rest.offset())) {
+                if self.writer.is_false_end(rq, rest.offset()).await? {
+                    refreshes.next().ok_or(Errno::EIO)?;
+                    continue;
+                }
                 iov.zero_from(range.len().saturating_sub(rest.len()));
                 break;
             }

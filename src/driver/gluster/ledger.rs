@@ -490,17 +490,11 @@ impl Ledger {
         }
     }
 
-    /// The step for QEMU's check of new permissions. QEMU relies on it that the present ones pass.
+    /// The step for QEMU's check of new permissions. QEMU relies on it that the present ones pass, and aborts
+    /// if a mirror job can't give them back at its end. A node that has ended writes nothing, so all pass.
     pub(super) fn check(&self, writing: Writing) -> Step {
-        if writing <= self.claim.granted {
-            Step::Go
-        } else if self.phase == Phase::Ended {
-            Step::Fail(self.errno)
-        } else if writing > self.claim.held {
-            Step::Claim(writing)
-        } else {
-            Step::Go
-        }
+        let is_new = writing > self.claim.granted.max(self.claim.held);
+        if is_new && self.phase != Phase::Ended { Step::Claim(writing) } else { Step::Go }
     }
 
     /// The work for the background. `is_memory_due` says that the copies have grown by much.

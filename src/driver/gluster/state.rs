@@ -143,7 +143,7 @@ impl Gluster {
     /// Claims the image if QEMU's new permissions need more than the node's claim. Blocks on the network.
     ///
     /// # Errors
-    /// `EAGAIN` if another writer is in the way; `ENOMEDIUM` once the node has ended; the server's.
+    /// `EAGAIN` if another writer is in the way; the server's.
     pub fn check_perm(&self, writing: Writing) -> Result<(), Error> {
         self.writer.check_perm(writing).map_err(|source| Error::claim(&self.options, source))
     }

@@ -80,6 +80,10 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
     // A fault from here on may end the locks.
     let ledger = image.wait_and_look().map_err(|errno| gfapi::Error { op: "glfs_init", errno })?;
     if ledger.held() < writing {
+        if image.sessions().is_some_and(|sessions| sessions.is_distributed()) {
+            // After a rebalance the locks would go to the old copy. Unlike them, an fstat follows the file.
+            image.file.length()?;
+        }
         let others = claim.take(&image.file, ledger.held(), writing)?;
         image.apply(Event::Claimed(ledger.mark(), writing));
         record(image, others);

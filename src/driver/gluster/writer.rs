@@ -55,17 +55,13 @@ impl Writer {
     /// Claims the image if the permissions need more than the present claim.
     ///
     /// # Errors
-    /// `EAGAIN` if another writer is in the way; `ENOMEDIUM` for a node that has ended; the server's.
+    /// `EAGAIN` if another writer is in the way; the server's.
     pub(super) fn check_perm(&self, writing: Writing) -> Result<(), gfapi::Error> {
-        match self.image.apply(Event::Checks(writing)).check(writing) {
-            Step::Claim(writing) => {
-                take_claim(&self.image, writing).inspect_err(|_| self.abort_perm_update())?;
-                self.settle();
-                Ok(())
-            }
-            Step::Fail(_) => Err(gfapi::Error { op: "glfs_posix_lock", errno: Errno::ENOMEDIUM }),
-            _ => Ok(()),
+        if let Step::Claim(writing) = self.image.apply(Event::Checks(writing)).check(writing) {
+            take_claim(&self.image, writing).inspect_err(|_| self.abort_perm_update())?;
+            self.settle();
         }
+        Ok(())
     }
 
     /// The keeper gives up what the permissions no longer need. For an inactive node this call waits for
@@ -311,6 +307,17 @@ impl Writer {
                 return Ok(value);
             }
         }
+    }
+
+    /// Whether a read has ended at `offset` only because the client has cached an old length, which this call
+    /// drops. With shards, the client caches the bricks' length also while its own update is on the way.
+    // DIVERGES: with the C driver a query during a write that grows the file can hide that write from reads.
+    // Test: `write_is_read_back_after_a_query_has_met_its_update_of_the_size`.
+    pub(super) async fn is_false_end(&self, rq: &Request, offset: i64) -> Result<bool, Errno> {
+        let file = &self.image.file;
+        let is_early =
+            file.shard_size().is_some() && offset < self.ledger().length().max(file.known_length());
+        Ok(is_early && offset < self.image.length(rq).await?)
     }
 
     #[inline]

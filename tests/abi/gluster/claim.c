@@ -243,8 +243,10 @@ TEST(node_without_unflushed_changes_ends_after_a_takeover_and_stays_so)
         CHECK_INT(write_sector(&bs), -ENOMEDIUM);
         /* So a save or a migration fails. */
         CHECK_INT(request_run((struct request){ .op = OP_FLUSH_TO_OS, .bs = &bs }), -EIO);
+        /* The end of a mirror job does this, and aborts at a refusal. */
         qbr_gluster_set_perm(&bs, 0, 0);
-        CHECK_INT(node_writes(&bs, false), -ENOMEDIUM);
+        CHECK_INT(node_writes(&bs, false), 0);
+        CHECK_INT(write_sector(&bs), -ENOMEDIUM);
         gluster.close(&bs);
     }
     CHECK_INT(fake_count(FAKE_PWRITEV), 0);

@@ -444,6 +444,22 @@ TEST(failed_update_of_the_size_is_repeated)
     qiov_free(qiov);
 }
 
+/* A dispersed set refuses each zerofill. */
+TEST(refused_zerofill_of_shards_starts_no_recovery)
+{
+    BlockDriverState bs = { 0 };
+    int before;
+
+    fake_shards();
+    open_changed(&bs);
+    before = fake_count(FAKE_FSTAT);
+    fake_fail(FAKE_ZEROFILL_ASYNC, ENOTSUP);
+    CHECK_INT(run(&bs, OP_ZERO, 0, ZEROES), -ENOTSUP);
+    CHECK_INT(run(&bs, OP_READ, 0, 512), 0);
+    CHECK_INT(fake_count(FAKE_FSTAT), before);
+    gluster.close(&bs);
+}
+
 TEST(writes_go_on_without_memory_for_their_copies)
 {
     BlockDriverState bs = { 0 };

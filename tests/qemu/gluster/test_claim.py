@@ -7,7 +7,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, Environment, Skip, cases, check, check_equal, test, wait_for
 from lib.migration import Move, wait_status
 from lib.nbd import Client
 from lib.qmp import Daemon, QmpError, migrate
@@ -336,3 +336,83 @@ def claim_takes_at_most_four_round_trips(t):
     more = (seconds[1] - seconds[0]) / round_trip
     t.note(f"{more:.1f} round trips more than with the C driver")
     check(more <= 4, seconds)
+
+
+@test(alone=True)
+def mirror_job_of_a_disk_that_has_ended_can_be_cancelled(t):
+    """At its end the job takes the permissions away for a moment. QEMU aborts unless it gets them back."""
+    with Volume(t, "plain") as volume:
+        volume.create()
+        with Vm(t, volume, "a.img").start() as vm:
+            vm.write(0, flush=True)
+            t.img("create", "-q", "-f", "raw", t.path("target"), str(SIZE))
+            vm.guest.add({"driver": "file", "node-name": "target", "filename": t.path("target")})
+            vm.guest.command("blockdev-mirror", job_id="j", device="g", target="target", sync="full")
+            vm.guest.wait_event("BLOCK_JOB_READY")
+            os.setxattr(t.brick("a.img", volume.name), "user.qbr.owner", b"alone:successor")
+            bricks_restart(t, volume, [vm], None, [0])
+            wait_for(lambda: "another writer has taken" in vm.guest.output(), 60, "the end", LONG_PAUSE)
+            vm.guest.command("block-job-cancel", device="j", force=True)
+            wait_for(lambda: not vm.guest.command("query-jobs"), 60, "the end of the job")
+
+
+def empty_the_brick_of_the_image(t, volume):
+    """Moves the files to the other brick. Returns the words of the command before its last one."""
+    images = {path: Path(path, t.image()) for path in t.gluster.bricks(volume.name)}
+    # The other brick may have an empty file that points to the image.
+    (brick,) = (path for path, image in images.items() if image.exists() and image.stat().st_size)
+    words = "volume", "remove-brick", volume.name, f"private-brick:{brick}"
+    t.gluster.cli(*words, "start")
+    wait_for(lambda: "completed" in t.gluster.cli(*words, "status"), 90, "the rebalance", LONG_PAUSE)
+    return words
+
+
+@test(alone=True)
+def node_whose_image_has_moved_since_its_open_meets_the_claim_of_another(t):
+    with Volume(t, "distribute") as volume, contextlib.ExitStack() as stack:
+        volume.create()
+        first, second = (stack.enter_context(Vm(t, volume, "a.img")) for _ in range(2))
+        first.guest.add(first.node)
+        empty_the_brick_of_the_image(t, volume)
+        second.start().write(0, flush=True)
+        check(IN_USE in (found := refusal(lambda: Disk(first.guest, 0, "g", 1, 8, ()))), found)
+
+
+@test(alone=True)
+def overlay_is_committed_into_a_backing_file_that_has_moved(t):
+    with Volume(t, "distribute") as volume, Daemon(t.cell, t.work) as daemon:
+        volume.create("a.img", "qcow2")
+        t.img("create", "-q", "-f", "qcow2", t.path("top"), str(SIZE))
+        base = {"driver": "qcow2", "file": volume.node(node="file")}
+        top = {"driver": "file", "filename": t.path("top")}
+        daemon.add({"driver": "qcow2", "node-name": "g", "file": top, "backing": base})
+        empty_the_brick_of_the_image(t, volume)
+        daemon.command("block-commit", job_id="j", device="g")
+        daemon.wait_event("BLOCK_JOB_READY")
+        wait_for_locks(t, volume)
+
+
+@test(alone=True)
+def disk_of_a_running_vm_leaves_a_brick_that_is_removed_by_a_block_copy(t):
+    """Gluster moves no file that has a lock, and then refuses the commit."""
+    with Volume(t, "distribute") as volume:
+        volume.create()
+        with Vm(t, volume, "a.img").start() as vm:
+            vm.write(0, 300, flush=True)
+            words = empty_the_brick_of_the_image(t, volume)
+            with contextlib.suppress(Environment):
+                check(False, t.gluster.cli(*words, "commit"))
+            vm.write(1)
+            volume.create("b.img")
+            vm.guest.add(volume.node("b.img", "target"))
+            vm.guest.command("blockdev-mirror", job_id="j", device="g", target="target", sync="full")
+            vm.guest.wait_event("BLOCK_JOB_READY")
+            vm.guest.command("job-complete", id="j")
+            vm.guest.wait_event("BLOCK_JOB_COMPLETED")
+            vm.guest.remove()
+            vm.name = "b.img"
+            t.gluster.cli(*words, "stop")
+            t.gluster.cli(*empty_the_brick_of_the_image(t, volume), "commit")
+            vm.write(2, flush=True)
+            vm.check_image()
+            wait_for_locks(t, volume, vm.name)

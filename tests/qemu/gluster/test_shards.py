@@ -10,7 +10,7 @@ from pathlib import Path
 from lib.gluster import slow_calls
 from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
 from lib.model import compare
-from lib.nbd import WRITE, Client
+from lib.nbd import READ, WRITE, Client
 from lib.qmp import Daemon
 
 from .test_conversions import marks
@@ -78,6 +78,26 @@ def write_whose_update_of_the_size_has_failed_is_whole_after_its_repetition(t):
             client.flush()
         check_equal(daemon.quit(), 0)
         t.io(t.url(volume=volume.name), "read -P 0x32 64k 64k", options=("-r", "-f", "qcow2"))
+
+
+@test(alone=True)
+def write_is_read_back_after_a_query_has_met_its_update_of_the_size(t):
+    """The query makes the next request fetch the size, which is still the old one."""
+    with Volume(t, "shard") as volume, Daemon(t.cell, t.work) as daemon:
+        configure(t, volume, DIRECT | delays("fxattrop", 1))
+        t.gluster.cli("volume", "stop", volume.name)
+        t.gluster.restart_bricks(volume.name)
+        volume.create("a.img", "qcow2")
+        daemon.add({"driver": "qcow2", "node-name": "g", "file": volume.node(node="file")})
+        with Client(t.work, daemon.export()) as client:
+            client.write(0, b"1" * 65536)
+            client.flush()
+            client.submit(WRITE, 65536, data=b"2" * 65536)
+            wait_for(lambda: b"2" * 65536 in t.gluster_bytes(volume=volume.name), 30, "the data")
+            daemon.command("query-named-block-nodes")
+            client.submit(READ, 0, 4096)
+            check_equal([client.receive()[1] for _ in range(2)], [0, 0])
+            compare(b"2" * 65536, client.read(65536, 65536), "the second cluster")
 
 
 @test()
