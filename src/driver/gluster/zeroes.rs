@@ -20,7 +20,7 @@ use crate::range::ByteRange;
 pub(super) struct Zerofills(Mutex<BTreeMap<i64, usize>>);
 
 impl Zerofills {
-    /// Writes zeroes to a range. With `may_unmap` a discard does that, if the bricks have discards.
+    /// Writes zeroes to a range. With `may_unmap` a discard does that, if the bricks accept one.
     // DIVERGES: the bricks' changelog records zeroes. With the C driver a copy by geo-replication keeps the
     // old data. Test: `changelog_records_zeroes`.
     pub(super) async fn write(
@@ -35,7 +35,8 @@ impl Zerofills {
             self.0.lock().entry(*shard).and_modify(|count| *count = count.saturating_add(1)).or_insert(1);
         }
         let mut zeroed = if may_unmap { file.discard(rq, range).await } else { Err(Errno::ENOTSUP) };
-        if zeroed == Err(Errno::ENOTSUP) {
+        // A brick that has only its reserve left refuses each discard, but no zerofill within the file.
+        if let Err(Errno::ENOTSUP | Errno::ENOSPC) = zeroed {
             zeroed = file.zerofill(rq, range).await;
         }
         parts.retain(|(shard, _)| self.end(*shard));

@@ -8,9 +8,9 @@ import subprocess
 import uuid
 from pathlib import Path
 
-from lib.harness import cases, check, check_equal, test
+from lib.harness import cases, check, check_equal, test, wait_for
 from lib.model import compare
-from lib.nbd import NO_HOLE, ZEROES, Client
+from lib.nbd import NO_HOLE, TRIM, ZEROES, Client
 from lib.qmp import Daemon
 
 from . import test_threads
@@ -98,6 +98,26 @@ cases(
     alone=True,
     only_in="debian13",
 )
+
+
+@test(alone=True)
+def zeroes_that_may_unmap_replace_data_on_a_full_brick(t):
+    """A brick that has only its reserve left refuses each discard, but lets data be overwritten."""
+    with Volume(t, "plain") as volume, Daemon(t.cell, t.work) as daemon:
+        volume.create()
+        t.io(t.url("a.img", volume.name), f"write -P 1 0 {SIZE}")
+        daemon.add(volume.node())
+        with Client(t.work, daemon.export()) as client:
+            t.gluster.volume_set(volume.name, "storage.reserve", "1PB")
+
+            def error_of(command, offset):
+                client.submit(command, offset, MIB)
+                return client.receive()[1]
+
+            wait_for(lambda: error_of(TRIM, 0), 30, "a full brick")
+            check_equal(error_of(ZEROES, MIB), 0)
+            client.flush()
+            compare(bytes(MIB), client.read(MIB, MIB), "the zeroes")
 
 
 @test(alone=True)
