@@ -19,7 +19,7 @@ const WRITES: i64 = 101;
 /// And on this one, if it allows no other writer.
 const EXCLUDES: i64 = 201;
 
-/// Its value is `alone:` or `shared:`, a number for the claim, and one for this time that it was stored.
+/// Its value is `alone:` or `shared:`, a number for the node, and one for this time that it was stored.
 const TOKEN: &CStr = c"user.qbr.owner";
 const ALONE: &str = "alone:";
 
@@ -61,9 +61,8 @@ impl Claim {
     // DIVERGES: a second writer is refused unless both share. The C driver lets it destroy the image.
     // Test: `second_writer_is_refused_unless_both_share`.
     pub(super) fn take(&mut self, file: &File, held: Writing, wanted: Writing) -> Result<Others, Error> {
-        if held == Writing::None {
-            let number = random().map_err(|errno| Error { op: "getentropy", errno })?;
-            *self = Self { number, ..Self::default() };
+        if self.number == 0 {
+            self.number = random().map_err(|errno| Error { op: "getentropy", errno })?;
         }
         let attempt = || {
             let lock = |byte, lock| file.lock(byte, lock, self.holder());

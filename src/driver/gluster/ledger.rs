@@ -119,7 +119,9 @@ pub(super) enum Event {
     Sets(Writing),
     /// QEMU keeps the permissions from before its checks.
     Aborts,
-    /// The node has got locks that nobody contradicts.
+    /// QEMU has inactivated the node: the next writer is no rival.
+    Leaves,
+    /// The node has got locks that nobody contradicts, or [presumes](Ledger::may_presume) them.
     Claimed(Mark, Writing),
     /// Another writer shares the image, or has done so since the claim.
     Company,
@@ -214,6 +216,8 @@ struct Claim {
     wanted: Writing,
     /// What the locks stand for.
     held: Writing,
+    /// Whether the node has had a claim since it was activated.
+    has_past: bool,
     is_signed: bool,
     /// Whether the locks have their lasting form.
     is_settled: bool,
@@ -306,6 +310,7 @@ impl Ledger {
             Event::Checks(writing) => claim.wanted = claim.wanted.max(writing),
             Event::Sets(writing) => (claim.granted, claim.wanted) = (writing, writing),
             Event::Aborts => claim.wanted = claim.granted,
+            Event::Leaves => claim.has_past = false,
             Event::Claimed(mark, writing) => self.claimed(mark, writing),
             Event::Company => {
                 let is_news = !std::mem::replace(&mut claim.has_company, true);
@@ -355,8 +360,8 @@ impl Ledger {
             self.phase = Phase::Ready;
         }
         let Claim { granted, wanted, .. } = self.claim;
-        self.claim =
-            Claim { granted, wanted: wanted.max(held), held, since: self.changed, ..Claim::default() };
+        let (wanted, since) = (wanted.max(held), self.changed);
+        self.claim = Claim { granted, wanted, held, since, has_past: true, ..Claim::default() };
         self.timers = Timers { until_renewal: RENEWAL_TICKS, ..Timers::default() };
     }
 
@@ -495,6 +500,12 @@ impl Ledger {
     pub(super) fn check(&self, writing: Writing) -> Step {
         let is_new = writing > self.claim.granted.max(self.claim.held);
         if is_new && self.phase != Phase::Ended { Step::Claim(writing) } else { Step::Go }
+    }
+
+    /// Whether a claim that the bricks haven't answered counts as one whose locks an outage has ended. QEMU
+    /// aborts if a guest can't get its image back, at the end of a job or from a snapshot that has failed.
+    pub(super) fn may_presume(&self, writing: Writing) -> bool {
+        self.claim.has_past && !(self.claim.has_company && writing == Writing::Alone)
     }
 
     /// The work for the background. `is_memory_due` says that the copies have grown by much.

@@ -91,6 +91,26 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
     Ok(())
 }
 
+/// Lets a claim that has failed with `error` count, if the ledger allows that. The recovery then reads the
+/// token and takes the locks, before any request.
+///
+/// # Errors
+/// Otherwise `error`.
+pub(super) fn presume_claim(
+    image: &Image,
+    writing: Writing,
+    error: gfapi::Error,
+) -> Result<(), gfapi::Error> {
+    let _claim = image.claim.lock();
+    let ledger = image.ledger();
+    if error.errno == Errno::EAGAIN || !ledger.may_presume(writing) {
+        return Err(error);
+    }
+    image.apply(Event::Fault(Fault::Outage, error.errno));
+    image.apply(Event::Claimed(ledger.mark(), writing));
+    Ok(())
+}
+
 /// Gives the locks the form that the ledger asks for, if it asks for one.
 pub(super) fn hold(image: &Image) -> Result<(), gfapi::Error> {
     let claim = image.claim.lock();

@@ -11,7 +11,7 @@ use super::image::{Effect, Image};
 use super::keeper::Keeper;
 use super::ledger::{Actor, Event, Ledger, Mark, Step, Writing};
 use super::read_ahead::ReadAhead;
-use super::steps::{hold, ready, take_claim};
+use super::steps::{hold, presume_claim, ready, take_claim};
 use crate::backend::gfapi::{self, File, Source};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
@@ -58,7 +58,9 @@ impl Writer {
     /// `EAGAIN` if another writer is in the way; the server's.
     pub(super) fn check_perm(&self, writing: Writing) -> Result<(), gfapi::Error> {
         if let Step::Claim(writing) = self.image.apply(Event::Checks(writing)).check(writing) {
-            take_claim(&self.image, writing).inspect_err(|_| self.abort_perm_update())?;
+            take_claim(&self.image, writing)
+                .or_else(|error| presume_claim(&self.image, writing, error))
+                .inspect_err(|_| self.abort_perm_update())?;
             self.settle();
         }
         Ok(())
@@ -67,9 +69,9 @@ impl Writer {
     /// The keeper gives up what the permissions no longer need. For an inactive node this call waits for
     /// that, as the target of a migration is about to claim the image.
     pub(super) fn set_perm(&self, writing: Writing, is_inactive: bool) {
-        let ledger = self.image.apply(Event::Sets(writing));
+        self.image.apply(Event::Sets(writing));
         self.image.kept.set_limit(if writing == Writing::Alone { KEPT_LIMIT } else { SHARED_LIMIT });
-        if is_inactive && ledger.held() != Writing::None {
+        if is_inactive && self.image.apply(Event::Leaves).held() != Writing::None {
             self.settle();
             self.keeper.wait();
         }

@@ -253,6 +253,43 @@ TEST(node_without_unflushed_changes_ends_after_a_takeover_and_stays_so)
     CHECK(!exit_status_is_failed);
 }
 
+/* QEMU aborts if it can't undo a snapshot, which may fail for the same outage. */
+TEST(node_gets_its_permissions_back_during_an_outage_and_asks_the_bricks_before_it_writes)
+{
+    for (int has_successor = 0; has_successor < 2; has_successor++) {
+        BlockDriverState bs = { 0 };
+
+        open_writer(&bs, false);
+        qbr_gluster_set_perm(&bs, 0, 0);
+        fake_outage(false, true);
+        clock_pass(3);
+        CHECK_INT(node_writes(&bs, false), 0);
+        CHECK(write_sector(&bs) < 0);
+        if (has_successor) {
+            CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+            fake_other_ends();
+        }
+        fake_reconnect();
+        clock_pass(3);
+        CHECK_INT(write_sector(&bs), has_successor ? -ENOMEDIUM : 0);
+        CHECK_TEXT(fake_locks(IMAGE), has_successor ? "" : ALONE);
+        gluster.close(&bs);
+    }
+}
+
+TEST(first_claim_fails_during_an_outage)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    fake_outage(false, true);
+    for (int attempt = 0; attempt < 2; attempt++) {
+        CHECK_INT(node_writes(&bs, false), -ENOTCONN);
+    }
+    fake_reconnect();
+    gluster.close(&bs);
+}
+
 TEST(takeover_during_a_reopen_ends_the_new_node)
 {
     BlockDriverState bs = { 0 };

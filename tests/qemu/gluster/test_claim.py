@@ -16,7 +16,7 @@ from lib.virtio import Disk
 from .machines import BLOCK, VOLUMES, Vm, locks, usual_volume, wait_for_locks
 from .test_reboots import SIZE, Volume
 from .test_returns import far_away
-from .test_survival import bricks_restart, wait_for_bricks
+from .test_survival import bricks_restart, disconnecting, wait_for_bricks
 
 IN_USE = "another process is using the image"
 INCOMING = "-incoming", "defer"
@@ -354,6 +354,31 @@ def mirror_job_of_a_disk_that_has_ended_can_be_cancelled(t):
             wait_for(lambda: "another writer has taken" in vm.guest.output(), 60, "the end", LONG_PAUSE)
             vm.guest.command("block-job-cancel", device="j", force=True)
             wait_for(lambda: not vm.guest.command("query-jobs"), 60, "the end of the job")
+
+
+@test(alone=True)
+def commit_into_a_raw_image_is_completed_during_an_outage(t):
+    """The job shares the image, and the guest doesn't. QEMU aborts unless the guest gets its permissions."""
+    with Volume(t, "plain") as volume:
+        volume.create()
+        with Vm(t, volume, "a.img").start() as vm:
+            t.img("create", "-q", "-f", "qcow2", t.path("top"), str(SIZE))
+            top = {"driver": "file", "filename": t.path("top")}
+            vm.guest.add({"driver": "qcow2", "node-name": "top", "file": top, "backing": None})
+            vm.guest.command("blockdev-snapshot", node="g", overlay="top")
+            vm.write(1, flush=True)
+            wait_for_locks(t, volume, expected=())
+            vm.guest.command("block-commit", job_id="j", device="top")
+            vm.guest.wait_event("BLOCK_JOB_READY")
+            wait = disconnecting([vm], 1)
+            volume.kill(0)
+            wait()
+            vm.guest.command("job-complete", id="j")
+            check("error" not in vm.guest.wait_event("BLOCK_JOB_COMPLETED"), vm.guest.output())
+            t.gluster.restart_bricks(volume.name)
+            wait_for_locks(t, volume)
+            vm.write(2, flush=True)
+            vm.check_image()
 
 
 def empty_the_brick_of_the_image(t, volume):
