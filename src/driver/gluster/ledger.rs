@@ -267,6 +267,8 @@ pub(super) struct Ledger {
     inherited: Position,
     /// See [`Event::Grown`].
     length: i64,
+    /// The same, also after the end of the claim.
+    written_length: i64,
 }
 
 impl Ledger {
@@ -286,6 +288,7 @@ impl Ledger {
             synced: Position(0),
             inherited: Position(0),
             length: 0,
+            written_length: 0,
         }
     }
 
@@ -331,8 +334,14 @@ impl Ledger {
             Event::Ends(errno) => self.end(errno),
             Event::Changed(bytes) => self.changed.0 = self.changed.0.saturating_add(bytes.max(CHANGE_BYTES)),
             Event::Acknowledged => self.acknowledged = self.changed,
-            Event::Grown(length) => self.length = self.length.max(length),
-            Event::Truncates(length) => self.length = self.length.min(length),
+            Event::Grown(length) => {
+                (self.length, self.written_length) =
+                    (self.length.max(length), self.written_length.max(length));
+            }
+            Event::Truncates(length) => {
+                (self.length, self.written_length) =
+                    (self.length.min(length), self.written_length.min(length));
+            }
             Event::Confirmed(mark) => {
                 timers.is_confirmation_due = false;
                 if self.is_current(mark) && mark.phase == Phase::Ready {
@@ -633,6 +642,11 @@ impl Ledger {
     /// The least length that the file has to have.
     pub(super) fn length(&self) -> i64 {
         self.length
+    }
+
+    /// The length that the node's changes have given the file. Another writer may have cut it since.
+    pub(super) fn written_length(&self) -> i64 {
+        self.written_length
     }
 }
 

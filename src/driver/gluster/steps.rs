@@ -281,6 +281,8 @@ async fn restore_length(rq: &Request, image: &Arc<Image>, ledger: &Ledger) -> Re
     let length = ledger.length();
     if image.length(rq).await? < length {
         blocking(rq, image, move |image| image.file.truncate(length)).await?;
+        // The comparison reads only within the known length, and shards may have their changes.
+        image.length(rq).await?;
         if ledger.keeps() {
             // In doubt, the recovery begins again.
             image.sync(rq, ledger.mark()).await.map(drop)?;

@@ -318,7 +318,7 @@ impl Writer {
     pub(super) async fn is_false_end(&self, rq: &Request, offset: i64) -> Result<bool, Errno> {
         let file = &self.image.file;
         let is_early =
-            file.shard_size().is_some() && offset < self.ledger().length().max(file.known_length());
+            file.shard_size().is_some() && offset < self.ledger().written_length().max(file.known_length());
         Ok(is_early && offset < self.image.length(rq).await?)
     }
 

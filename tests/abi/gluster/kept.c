@@ -444,6 +444,20 @@ TEST(failed_update_of_the_size_is_repeated)
     qiov_free(qiov);
 }
 
+/* Only the set with the first shard has lost power. A missing change would wait for the other client. */
+TEST(changes_behind_a_lost_length_are_found_on_their_shards)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_shards();
+    open_changed(&bs);
+    write_byte(&bs, LENGTH, 512, 'c', 0);
+    CHECK(fake_other_starts(IMAGE, FAKE_C_DRIVER));
+    fake_image_lose_length(IMAGE, LENGTH);
+    reconnect();
+    check_goes_on(&bs);
+}
+
 /* A dispersed set refuses each zerofill. */
 TEST(refused_zerofill_of_shards_starts_no_recovery)
 {

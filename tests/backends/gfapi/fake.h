@@ -137,6 +137,8 @@ void fake_image_has_cache(const char *path);
 bool fake_image_lose_cache(const char *path, uint32_t lost);
 /* The next write that grows an image with shards fails after its data, and before its length is stored. */
 void fake_lose_next_length(void);
+/* An image with shards gets an earlier length back, and keeps the bytes behind it. */
+void fake_image_lose_length(const char *path, int64_t length);
 /*
  * From now on the fake knows what of an image, which is all hole and gets no longer than @size, is on disk.
  * Writes get there when their client syncs or closes the file. If that fails, all that it holds back of the

@@ -486,6 +486,13 @@ void fake_lose_next_length(void)
     fake_release_lock();
 }
 
+void fake_image_lose_length(const char *path, int64_t length)
+{
+    fake_acquire();
+    fake_find(path)->length = length;
+    fake_release_lock();
+}
+
 void fake_image_keep_disk(const char *path, int64_t size)
 {
     fake_acquire();

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Requests that meet the creation of their shard, and a file's size that its shards contradict."""
 
+import contextlib
 import glob
 import os
 import struct
@@ -13,8 +14,9 @@ from lib.model import compare
 from lib.nbd import READ, WRITE, Client
 from lib.qmp import Daemon
 
+from .machines import wait_for_locks
 from .test_conversions import marks
-from .test_reboots import Volume
+from .test_reboots import SIZE, Volume
 from .test_returns import DIRECT, VIRT, configure
 from .test_second_failures import delays
 from .test_survival import succeeds
@@ -80,15 +82,16 @@ def write_whose_update_of_the_size_has_failed_is_whole_after_its_repetition(t):
         t.io(t.url(volume=volume.name), "read -P 0x32 64k 64k", options=("-r", "-f", "qcow2"))
 
 
-@test(alone=True)
-def write_is_read_back_after_a_query_has_met_its_update_of_the_size(t):
+@contextlib.contextmanager
+def old_size_in_the_client(t):
     """The query makes the next request fetch the size, which is still the old one."""
     with Volume(t, "shard") as volume, Daemon(t.cell, t.work) as daemon:
         configure(t, volume, DIRECT | delays("fxattrop", 1))
         t.gluster.cli("volume", "stop", volume.name)
         t.gluster.restart_bricks(volume.name)
         volume.create("a.img", "qcow2")
-        daemon.add({"driver": "qcow2", "node-name": "g", "file": volume.node(node="file")})
+        daemon.add(volume.node(node="file"))
+        daemon.add({"driver": "qcow2", "node-name": "g", "file": "file"})
         with Client(t.work, daemon.export()) as client:
             client.write(0, b"1" * 65536)
             client.flush()
@@ -97,7 +100,25 @@ def write_is_read_back_after_a_query_has_met_its_update_of_the_size(t):
             daemon.command("query-named-block-nodes")
             client.submit(READ, 0, 4096)
             check_equal([client.receive()[1] for _ in range(2)], [0, 0])
-            compare(b"2" * 65536, client.read(65536, 65536), "the second cluster")
+            yield volume, daemon, client
+
+
+@test(alone=True)
+def write_is_read_back_after_a_query_has_met_its_update_of_the_size(t):
+    with old_size_in_the_client(t) as (_, _, client):
+        compare(b"2" * 65536, client.read(65536, 65536), "the second cluster")
+
+
+@test(alone=True)
+def old_size_in_the_client_hides_nothing_of_a_backing_file(t):
+    """As with libvirt, the snapshot doesn't reopen the file's node. That node only gives up its claim."""
+    with old_size_in_the_client(t) as (volume, daemon, client):
+        t.img("create", "-q", "-f", "qcow2", t.path("top"), str(SIZE))
+        top = {"driver": "file", "filename": t.path("top")}
+        daemon.add({"driver": "qcow2", "node-name": "top", "file": top, "backing": None})
+        daemon.command("blockdev-snapshot", node="g", overlay="top")
+        wait_for_locks(t, volume, expected=())
+        compare(b"2" * 65536, client.read(65536, 65536), "the second cluster")
 
 
 @test()
