@@ -30,6 +30,25 @@ gf_boolean_t qbr_commute(afr_local_t *one, afr_local_t *other)
            (only_counts_blocks(one) && only_counts_blocks(other));
 }
 
+/* The answer to a write says whether another client waits for the lock, and that to a discard doesn't. So
+ * discards alone keep it for a second, as long as an idle writer does. */
+gf_boolean_t qbr_ends_discards(afr_local_t *local, afr_lock_t *lock)
+{
+    struct timespec time;
+    int64_t milliseconds;
+    gf_boolean_t ends;
+
+    if (local->op != GF_FOP_DISCARD) {
+        lock->qbr_discards_since = 0;
+        return _gf_false;
+    }
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    milliseconds = time.tv_sec * INT64_C(1000) + time.tv_nsec / 1000000;
+    ends = lock->qbr_discards_since && milliseconds - lock->qbr_discards_since >= 1000;
+    lock->qbr_discards_since = ends ? 0 : lock->qbr_discards_since ?: milliseconds;
+    return ends;
+}
+
 uint32_t qbr_write_flags(call_frame_t *frame, uint32_t flags)
 {
     return flags | (frame->root->flags & ASKS_FOR_SYNC ? O_DSYNC : 0);

@@ -5,6 +5,9 @@
 /* Whether two transactions give the same result in any order, even if their locks overlap. */
 gf_boolean_t qbr_commute(afr_local_t *one, afr_local_t *other);
 
+/* Whether a series of discards has to release the lock. Call it after each change, with the inode locked. */
+gf_boolean_t qbr_ends_discards(afr_local_t *local, afr_lock_t *lock);
+
 /* The flags of a write, with an O_DSYNC that the shard translator has dropped. */
 uint32_t qbr_write_flags(call_frame_t *frame, uint32_t flags);
 

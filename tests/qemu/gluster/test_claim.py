@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lib.harness import LONG_PAUSE, Environment, Skip, cases, check, check_equal, test, wait_for
 from lib.migration import Move, wait_status
-from lib.nbd import Client
+from lib.nbd import TRIM, WRITE, Client
 from lib.qmp import Daemon, QmpError, migrate
 from lib.virtio import Disk
 
@@ -196,6 +196,27 @@ cases(
     ],
     alone=True,
 )
+
+
+@test(alone=True)
+def sharer_writes_while_another_trims_the_disk(t):
+    """Discards keep the bricks' lock, and their answers don't say that another client waits for it."""
+    with Volume(t, "replica3") as volume, contextlib.ExitStack() as stack:
+        volume.create()
+        daemons = [stack.enter_context(Daemon(t.cell, t.work)) for _ in range(2)]
+        for daemon in daemons:
+            daemon.add(volume.node())
+        trimmer, writer = (stack.enter_context(Client(t.work, daemon.export())) for daemon in daemons)
+
+        def trim():
+            trimmer.submit(TRIM, BLOCK, BLOCK)
+            check_equal(trimmer.receive()[1], 0)
+
+        trim()
+        writer.submit(WRITE, 0, data=b"w" * BLOCK)
+        path = Path(t.brick("a.img", volume.name))
+        wait_for(lambda: trim() or path.read_bytes().startswith(b"w"), 20, "the write")
+        check_equal(writer.receive()[1], 0)
 
 
 def sharer_mends_a_replica(t, kind):
