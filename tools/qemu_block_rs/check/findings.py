@@ -24,7 +24,12 @@ class Finding:
 
 
 # Those without a text get the text of each case.
-REFUSED = Finding("refused", "critical", "", "Remove that cause, or keep the VM on QEMU's driver.")
+REFUSED = Finding(
+    "refused",
+    "critical",
+    "",
+    "Keep the VM on QEMU's driver, or follow /usr/share/doc/qemu-block-rs/docs/troubleshooting.md.",
+)
 MISMATCH = Finding(
     "mismatch",
     "critical",
@@ -45,12 +50,17 @@ CLOSED_CONFIGURATION = Finding(
     "Let QEMU's user read the file. With either driver a VM runs without the file's settings, such as "
     "ms_client_mode, or doesn't start if its disk names the file.",
 )
-NOT_CHECKED = Finding("not-checked", "unknown", "", "Remove that cause, and check again.")
+NOT_CHECKED = Finding(
+    "not-checked",
+    "unknown",
+    "",
+    "Check again as root on the VM's host, while its servers answer. Until then, a switch may stop that VM.",
+)
 READ_ONLY = Finding(
     "read-only",
     "ok",
     "",
-    "Remove that cause before a VM writes to the image. QEMU's driver can't write to it either.",
+    "Give VMs the image only as a read-only disk. QEMU's driver can't write to it either.",
 )
 BROKEN = Finding(
     "broken",
