@@ -35,8 +35,10 @@ def is_right(t, job):
 
 def is_quick(t, job):
     jobs.draw(t.path("disk"), "aged-small", job)
+    # Beside a peer that is as quick, a few false round trips decide.
+    round_trip = ROUND_TRIP if GAINS[job] > 1 else 7 * ROUND_TRIP
     costs = (
-        new_run(t, cell, t.gluster, "replica3", ROUND_TRIP).cost(jobs.JOBS[job])
+        new_run(t, cell, t.gluster, "replica3", round_trip).cost(jobs.JOBS[job])
         for cell in (t.cell, t.stock, t.stock, t.stock)
     )
     ours = next(costs)

@@ -213,7 +213,7 @@ class ThreadedDisk:
         socket = guest.export("threaded", writable=False)
         self._status = stack.enter_context(StatusClient(t.work, socket, "threaded"))
         seed, units = os.environ.get("QBR_SEED", 1), self.GROUP * self.GROUPS
-        self.mix = Mix(seed, units, UNIT, lambda unit: (unit + unit // self.GROUP) * UNIT, "wwwrzZZZZZD")
+        self.mix = Mix(seed, units, UNIT, lambda unit: (unit + unit // self.GROUP) * UNIT, "wwwrzFFFFFZD")
 
     def _query(self):
         offset = 0

@@ -10,7 +10,7 @@ from lib.qmp import Daemon
 
 REPLICATE_OF = (
     "import json, sys; sys.path.insert(0, sys.argv[1]); from qemu_block_rs import processes; "
-    "print(json.dumps(processes.replicate_of(int(sys.argv[2]))))"
+    "print(json.dumps(processes.replicate_in(open(f'/proc/{sys.argv[2]}/maps').read())))"
 )
 
 

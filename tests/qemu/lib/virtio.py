@@ -243,7 +243,10 @@ def run(disks, next_requests, seconds=60):
 
 class Mix:
     """Random requests to an area of units, and what they make of it. A unit belongs to one queue, and has one
-    request at a time; what units have in common, such as an object, all queues change at once."""
+    request at a time; what units have in common, such as an object, all queues change at once.
+
+    `kinds`: w writes, and r reads. z and u zero a part of a unit, and F and Z all of it; u and Z may unmap. D
+    discards."""
 
     def __init__(self, seed, units, size=UNIT, place=None, kinds="wwwwrrrzuZ"):
         self._random, self._units, self._size, self._kinds = random.Random(seed), units, size, kinds
@@ -275,7 +278,7 @@ class Mix:
             return Request(READ, at, self._size)
         if kind in "zu":
             return Request(ZEROES, at + begin * SECTOR, length, unmap=kind == "u")
-        return Request(ZEROES if kind == "Z" else DISCARD, at, self._size, unmap=kind == "Z")
+        return Request(ZEROES if kind in "FZ" else DISCARD, at, self._size, unmap=kind == "Z")
 
     def finish(self, request, status, data):
         """A request has ended."""
