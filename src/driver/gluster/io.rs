@@ -121,12 +121,15 @@ impl Gluster {
         is_alone()
     }
 
-    /// Deallocates a range, which then reads as zeroes.
+    /// Deallocates a range, which then reads as zeroes. With `O_DIRECT`, parts of a sector stay as they are.
     ///
     /// # Errors
     /// The server's; `ENOMEDIUM` once the node has ended.
     pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
+        // DIVERGES: the C driver zeroes parts of sectors too. Here they would cut a copy in a place where the
+        // bricks can't read it back. Test: `direct_node_recovers_after_a_discard_that_ends_in_a_sector`.
+        let range = if self.access.direct { range.shrink_to(self.alignment.into()) } else { range };
         if range.is_empty() {
             return Ok(());
         }

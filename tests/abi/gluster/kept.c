@@ -458,6 +458,23 @@ TEST(changes_behind_a_lost_length_are_found_on_their_shards)
     check_goes_on(&bs);
 }
 
+TEST(direct_node_recovers_after_a_discard_that_ends_in_a_sector)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_sector(4096);
+    fake_image(IMAGE, LENGTH);
+    node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK_INT(node_writes(&bs, false), 0);
+    write_byte(&bs, 0, 16384, 'a', 0);
+    CHECK_INT(run(&bs, OP_DISCARD, 512, 8192), 0);
+    reconnect();
+    CHECK_INT(run(&bs, OP_FLUSH, 0, 0), 0);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 'a');
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[4096], 0);
+    gluster.close(&bs);
+}
+
 /* A dispersed set refuses each zerofill. */
 TEST(refused_zerofill_of_shards_starts_no_recovery)
 {
