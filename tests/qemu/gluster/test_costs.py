@@ -41,14 +41,15 @@ def mirror_of_unflushed_writes_is_complete_and_thin(t):
             check_equal(os.pread(copy.fileno(), 4096, place), b"w" * 4096)
 
 
-def operations_of_backup(t, cell, volume):
-    """Copies an empty disk over an image with some data, with a round trip of 10 ms."""
+def operations_of_backup(t, cell, volume, round_trip_us=10000):
+    """Copies an empty disk over an image with some data."""
     name, size = "c" if cell is t.stock else "ours", 1024 * MIB
     url = t.url(name, volume)
     for image in (t.path("empty"), url):
         t.img("create", "-q", "-f", "raw", image, str(size))
     t.io(url, *(f"write -P 1 {offset} 8k" for offset in range(MIB - 4096, size - MIB, 16 * MIB)))
-    far = cell.behind("env", f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}", "LATENCY_US=10000")
+    library = Tree.get(t.stock.suite).library("latency")
+    far = cell.behind("env", f"LD_PRELOAD={library}", f"LATENCY_US={round_trip_us}")
     with Daemon(far, t.work) as daemon:
         daemon.add({"driver": "file", "node-name": "empty", "filename": t.path("empty")})
         daemon.add(t.node(name, volume))
@@ -65,10 +66,10 @@ def backup_of_an_empty_disk_takes_about_the_operations_of_the_c_driver(t):
     with Volume(t, "replica3") as volume:
         t.gluster.cli("volume", "profile", volume.name, "start")
         theirs = operations_of_backup(t, t.stock, volume.name)
-        # Without the hooks the zerofills take turns, and each is followed by a write.
-        fallback = [] if t.cell.suite is None else [(without_translator(t), 1.3)]
-        for cell, limit in [(t.cell, 1.03), *fallback]:
-            ours = operations_of_backup(t, cell, volume.name)
+        # Without the translator the zerofills take turns, and each locks, marks, unmarks and unlocks.
+        fallback = [] if t.cell.suite is None else [(without_translator(t), 5.2, 1000)]
+        for cell, limit, round_trip_us in [(t.cell, 1.03, 10000), *fallback]:
+            ours = operations_of_backup(t, cell, volume.name, round_trip_us)
             t.note(f"{ours.total()} operations; with the C driver {theirs.total()}")
             check(ours.total() <= limit * theirs.total(), f"{ours}; with the C driver {theirs}")
 
