@@ -18,6 +18,8 @@ from .test_returns import VIRT, configure, with_translator
 VOLUMES = {"a default volume": {}, "virt": VIRT | {"features.shard-block-size": "16MB"}}
 # The round trips of QEMU's driver, divided by ours.
 GAINS = {"cat": 4, "fstrim": 2, "fua": 1.8}
+# On a loaded host, the bricks take several times ROUND_TRIP for a burst of requests.
+FAR = 4 * ROUND_TRIP
 
 
 def is_quick(t, name, kind, gain):
@@ -27,7 +29,7 @@ def is_quick(t, name, kind, gain):
         if VOLUMES[kind]:
             configure(t, volume, VOLUMES[kind])
         cells = with_translator(t), t.stock
-        ours, theirs = (new_run(t, cell, t.gluster, volume.name, ROUND_TRIP).cost(job) for cell in cells)
+        ours, theirs = (new_run(t, cell, t.gluster, volume.name, FAR).cost(job) for cell in cells)
     t.note(f"{ours.rounds} round trips, and {theirs.rounds} with the C driver")
     check(theirs.rounds >= gain * ours.rounds, f"{ours}, and {theirs} with the C driver")
 
