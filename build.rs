@@ -96,6 +96,7 @@ fn rbd(out: &std::path::Path) {
         "read_op_(assert_exists|checksum|exec|read)",
         "write_op_(append|assert_version|assert_exists|cmpext|create|write|write_full|writesame|\
          zero|truncate|remove|exec|set_alloc_hint2)",
+        "cluster_fsid",
         "pool_list",
         "pool_reverse_lookup",
         "mon_command",

@@ -17,10 +17,10 @@ use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::host::{Mutex, with_thread_locals};
 use crate::sys::rados::{
-    rados_blocklist_add, rados_buffer_free, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file,
-    rados_conf_set, rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd,
-    rados_mon_command, rados_pool_list, rados_pool_reverse_lookup, rados_shutdown, rados_t,
-    rados_wait_for_latest_osdmap,
+    rados_blocklist_add, rados_buffer_free, rados_cluster_fsid, rados_conf_get, rados_conf_parse_argv,
+    rados_conf_read_file, rados_conf_set, rados_connect, rados_create, rados_get_instance_id,
+    rados_get_min_compatible_osd, rados_mon_command, rados_pool_list, rados_pool_reverse_lookup,
+    rados_shutdown, rados_t, rados_wait_for_latest_osdmap,
 };
 
 /// The settings that make the library block the submitting thread; 0 means no limit. The library reads them
@@ -251,6 +251,18 @@ impl Cluster {
         unsafe { rados_get_instance_id(self.raw.as_ptr()) }
     }
 
+    /// The UUID of the cluster, as text. The client is connected.
+    ///
+    /// # Errors
+    /// The library's.
+    pub fn fsid(&self) -> Result<CString, Errno> {
+        let mut text = [0_u8; 64];
+        // SAFETY: the cluster is valid (type invariant), and the library writes at most `text.len()` bytes.
+        let ret = unsafe { rados_cluster_fsid(self.raw.as_ptr(), text.as_mut_ptr().cast(), text.len()) };
+        Errno::check(ret.into())?;
+        CStr::from_bytes_until_nul(&text).map(CStr::to_owned).map_err(|_| Errno::EIO)
+    }
+
     /// Records that the cluster has blocklisted this client, which is final.
     pub fn mark_blocklisted(&self) {
         self.blocklisted.store(true, Ordering::Release);
@@ -296,6 +308,10 @@ impl Cluster {
 
     /// Makes a [suspension](Cluster::suspend) last for good. From now on each new or cancelled operation
     /// fails with `ESHUTDOWN`, as for a blocklisted client. Does not block.
+    ///
+    /// The library can't cancel a notification, a new watch or a monitor's command. One that is in flight
+    /// keeps the client until the process ends: its answer would need the sockets, which would also deliver
+    /// the writes.
     ///
     /// # Errors
     /// The library's; then the end of a watch blocks.

@@ -58,6 +58,9 @@ pub enum Rival {
 /// A failure, with what its user needs to know.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// A second connection has the options of the first one, but its files or monitors have changed.
+    #[error("its configuration now leads to another cluster")]
+    OtherCluster,
     /// The options are wrong.
     #[error(transparent)]
     Options(#[from] OptionsError),
@@ -332,7 +335,7 @@ impl ToErrno for Error {
             Self::Rival(_) | Self::RollbackInUse { .. } => Errno::EROFS,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
-            Self::Replaced { .. } => Errno::from_code(libc::ESTALE),
+            Self::Replaced { .. } | Self::OtherCluster => Errno::from_code(libc::ESTALE),
             Self::Blocklisted(_) | Self::Fenced { .. } => Errno::from_code(libc::ESHUTDOWN),
             Self::Full(_) => Errno::ENOSPC,
             Self::SnapshotIsReadOnly(_) => Errno::EACCES,

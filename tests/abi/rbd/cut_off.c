@@ -258,6 +258,27 @@ TEST(rbd_writes_that_wait_for_a_socket_arrive_when_a_second_connection_has_confi
     check_block(OBJECT_WITH_DATA, 2);
 }
 
+/* Another cluster lacks the image, which would pass for its removal. */
+TEST(rbd_second_connection_to_another_cluster_confirms_nothing)
+{
+    struct change change = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    open_writer(&change, WRITE);
+    client = ceph_last_client();
+    clock_pass(0);
+    ceph_configure_cluster(1);
+    ceph_cut_off(client);
+    change.requests[change.count++] = rbd_start_write(&change.bs, 0, change.qiov);
+    clock_pass(3 * TRUST);
+    CHECK(ceph_is_suspended(client));
+    CHECK(stats_has_event("another cluster"));
+    ceph_configure_cluster(0);
+    ceph_return(client);
+    end_outage(&change, 0);
+}
+
 TEST(rbd_second_connection_finds_monitors_that_were_replaced_since_the_open)
 {
     struct change change = { 0 };

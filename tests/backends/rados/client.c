@@ -187,6 +187,18 @@ static void told(struct client *client, const char *what, const char *a, const c
     snprintf(client->log + used, sizeof(client->log) - used, "%s %s%s%s\n", what, a, *b ? "=" : "", b);
 }
 
+static _Atomic unsigned configured_cluster;
+
+void ceph_configure_cluster(unsigned number)
+{
+    configured_cluster = number;
+}
+
+int rados_cluster_fsid(rados_t cluster, char *buf, size_t len)
+{
+    return snprintf(buf, len, "%u", ((struct client *)cluster)->cluster);
+}
+
 int rados_create(rados_t *cluster, const char *const id)
 {
     int ret = ceph_begin(CEPH_CREATE);
@@ -198,6 +210,7 @@ int rados_create(rados_t *cluster, const char *const id)
     client = calloc(1, sizeof(*client));
     ceph_acquire();
     client->number = ++last_number;
+    client->cluster = configured_cluster;
     client->next = clients;
     clients = client;
     told(client, "create", id ? id : "(default)", "");

@@ -485,6 +485,8 @@ void ceph_monitor_setting(const char *key, const char *value);
 void ceph_setting(const char *key, const char *value);
 /* A setting of the configuration files. */
 void ceph_configure(const char *key, const char *value);
+/* The fsid for all clients that are made from now on; at first 0. They see the same objects. */
+void ceph_configure_cluster(unsigned number);
 /* A setting of the pool "rbd", or of an image; NULL removes it. Nobody is notified. */
 void ceph_pool_setting(const char *key, const char *value);
 void ceph_image_setting(const char *image, const char *key, const char *value);

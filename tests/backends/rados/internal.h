@@ -60,6 +60,7 @@ struct pool {
 struct client {
     struct client *next;
     uint64_t number;
+    unsigned cluster;
     bool connected;
     bool ended;
     /* It has read its configuration files. */

@@ -24,6 +24,7 @@ use crate::driver::rbd::cluster::{monitor, monmap, run};
 use crate::driver::rbd::error::{Error, is_object_or_pool_gone};
 use crate::driver::rbd::format::lock::{self, Info};
 use crate::driver::rbd::options::Options;
+use crate::errno::Errno;
 use crate::host::stats::Stats;
 use crate::host::{Mutex, clock};
 
@@ -155,6 +156,10 @@ impl Query {
         let Some((options, key)) = self.suspension.origin.get() else { return Ok(None) };
         let options = Options { mon_host: monitors.or_else(|| options.mon_host.clone()), ..options.clone() };
         let cluster = Arc::new(connect(&options, key.as_ref().map(|key| &key.0))?);
+        // Another cluster would lack the image, which passes for its removal.
+        if cluster.fsid()? != self.suspended.upgrade().ok_or(Errno::ENOMEDIUM)?.fsid()? {
+            return Err(Error::OtherCluster);
+        }
         let (id, namespace, object) = &self.header;
         let pool = PoolHandle::open_by_id(&cluster, *id)?.in_namespace(namespace)?;
         loop {
