@@ -255,18 +255,25 @@ uint64_t GRAPH_RDLOCK qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t
     return shared | BLK_PERM_WRITE;
 }
 
+static BlockBackend *backend_of(BdrvChild *edge)
+{
+    BlockBackend *blk = blk_all_next(NULL);
+
+    while (blk && blk != edge->opaque) {
+        blk = blk_all_next(blk);
+    }
+    return blk;
+}
+
 /*
  * A backend records its permissions only after the graph has granted them. It keeps them while its node is
  * inactive, and while the target of a migration shares everything.
  */
 static unsigned device_of(BdrvChild *edge)
 {
-    BlockBackend *blk = blk_all_next(NULL);
+    BlockBackend *blk = backend_of(edge);
     uint64_t perm, shared;
 
-    while (blk && blk != edge->opaque) {
-        blk = blk_all_next(blk);
-    }
     if (!blk || !blk_get_attached_dev(blk)) {
         return 0;
     }
@@ -278,7 +285,7 @@ static unsigned device_of(BdrvChild *edge)
            (perm & BLK_PERM_WRITE ? 0 : QBR_DEVICE_IS_NEW);
 }
 
-unsigned GRAPH_RDLOCK qbr_host_bs_devices(BlockDriverState *bs)
+static unsigned GRAPH_RDLOCK devices_above(BlockDriverState *bs)
 {
     unsigned devices = 0;
     BdrvChild *edge;
@@ -287,9 +294,9 @@ unsigned GRAPH_RDLOCK qbr_host_bs_devices(BlockDriverState *bs)
         if (!edge->klass->parent_is_bds) {
             devices |= device_of(edge);
         } else if (is_transparent(edge)) {
-            devices |= qbr_host_bs_devices(edge->opaque);
+            devices |= devices_above(edge->opaque);
         } else {
-            unsigned above = qbr_host_bs_devices(edge->opaque);
+            unsigned above = devices_above(edge->opaque);
             bool is_backing = (edge->role & BDRV_CHILD_COW) && above;
             bool is_file = (edge->role & BDRV_CHILD_PRIMARY) && !(above & QBR_DEVICE_IS_NEW) &&
                            (above & (QBR_DEVICE_WRITES | QBR_DEVICE_HAS_FORMAT));
@@ -299,6 +306,48 @@ unsigned GRAPH_RDLOCK qbr_host_bs_devices(BlockDriverState *bs)
         }
     }
     return devices;
+}
+
+/* The filter of a backup gets its target before it has a parent. */
+static unsigned GRAPH_RDLOCK writers_above(BlockDriverState *bs)
+{
+    unsigned writers = 0;
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        BlockDriverState *parent = edge->opaque;
+
+        if (!edge->klass->parent_is_bds || !(edge->perm & BLK_PERM_WRITE)) {
+            continue;
+        }
+        if (is_transparent(edge)) {
+            writers |= writers_above(parent);
+        } else if (g_strcmp0(bdrv_get_format_name(parent), "copy-before-write")) {
+            writers |= QBR_USER_IS_FORMAT;
+        } else if (QLIST_EMPTY(&parent->parents)) {
+            writers |= QBR_USER_IS_NEW_BACKUP;
+        }
+    }
+    return writers;
+}
+
+static bool GRAPH_RDLOCK has_backend_above(BlockDriverState *bs)
+{
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        if (edge->klass->parent_is_bds ? has_backend_above(edge->opaque) : backend_of(edge) != NULL) {
+            return true;
+        }
+    }
+    return false;
+}
+
+unsigned GRAPH_RDLOCK qbr_host_bs_devices(BlockDriverState *bs)
+{
+    bool is_only_backup = qbr_host_bs_is_in_backup(bs) && !has_backend_above(bs);
+
+    return devices_above(bs) | writers_above(bs) | (is_only_backup ? QBR_USER_IS_ONLY_BACKUP : 0);
 }
 
 bool qbr_host_bs_is_inactive(BlockDriverState *bs)

@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 42u
+#define QBR_HOST_VERSION 43u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -163,7 +163,13 @@ QBR_HOST_API uint64_t qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t
 #define QBR_DEVICE_HAS_OVERLAY 8u
 /* A device that has its permission writes to a format, such as qcow2, whose file is the node. */
 #define QBR_DEVICE_HAS_FORMAT 16u
-/* The flags of all devices above the node. Only in `.bdrv_check_perm` and `.bdrv_set_perm`. */
+/* A format with tables, such as qcow2, writes to the node; with or without a device. */
+#define QBR_USER_IS_FORMAT 32u
+/* A backup is asking for its first permission to write to the node, and fails if it is refused. */
+#define QBR_USER_IS_NEW_BACKUP 64u
+/* A backup reads the node, and no device or export is above it. */
+#define QBR_USER_IS_ONLY_BACKUP 128u
+/* The flags of the devices and other users of the node. Only in `.bdrv_check_perm` and `.bdrv_set_perm`. */
 QBR_HOST_API unsigned qbr_host_bs_devices(BlockDriverState *bs);
 
 /*

@@ -977,10 +977,10 @@ void qbr_rbd_co_invalidate_cache(BlockDriverState *bs,
                                  Error **errp);
 
 /*
- `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` for a new device, after an activation, or for a first
- writer whose @shared lacks it, fails beside another writer unless both share the image. If the image is to
- have one writer, acquires the exclusive lock. Main loop; blocks for a few seconds at most. 0, or -errno
- with @errp set.
+ `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` for a new device or backup, after an activation, or for
+ a first writer whose @shared lacks it, fails beside another writer unless both share the image. If the
+ image is to have one writer, acquires the exclusive lock. Main loop; blocks for a few seconds at most. 0,
+ or -errno with @errp set.
 
  # Safety
  Pointers as the block layer passes them.

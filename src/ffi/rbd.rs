@@ -604,10 +604,10 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
     unsafe { guard::request_errp(c"qbr_rbd_co_invalidate_cache", bs, errp, body) };
 }
 
-/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` for a new device, after an activation, or for a first
-/// writer whose @shared lacks it, fails beside another writer unless both share the image. If the image is to
-/// have one writer, acquires the exclusive lock. Main loop; blocks for a few seconds at most. 0, or -errno
-/// with @errp set.
+/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` for a new device or backup, after an activation, or for
+/// a first writer whose @shared lacks it, fails beside another writer unless both share the image. If the
+/// image is to have one writer, acquires the exclusive lock. Main loop; blocks for a few seconds at most. 0,
+/// or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -662,8 +662,13 @@ fn users(node: Bs, perm: u64, shared: u64) -> Users {
         () if devices.writes => Writing::Device,
         () => Writing::Shared,
     };
-    let has_guest = devices.writes && !devices.is_new || devices.has_format;
-    Users { writing, is_plugged: devices.is_new, has_guest, is_base: devices.has_overlay }
+    Users {
+        writing,
+        is_plugged: devices.is_new || devices.is_new_backup,
+        has_guest: devices.writes && !devices.is_new || devices.has_format,
+        remembers: devices.writes || devices.is_format || devices.has_overlay,
+        is_base: devices.has_overlay,
+    }
 }
 
 /// The error for a preallocation mode: Ceph supports none.

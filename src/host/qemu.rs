@@ -163,6 +163,9 @@ impl Bs {
             is_new: flags & raw::QBR_DEVICE_IS_NEW != 0,
             has_overlay: flags & raw::QBR_DEVICE_HAS_OVERLAY != 0,
             has_format: flags & raw::QBR_DEVICE_HAS_FORMAT != 0,
+            is_format: flags & raw::QBR_USER_IS_FORMAT != 0,
+            is_new_backup: flags & raw::QBR_USER_IS_NEW_BACKUP != 0,
+            is_only_backup: flags & raw::QBR_USER_IS_ONLY_BACKUP != 0,
         }
     }
 
@@ -271,7 +274,7 @@ pub fn exit_with(line: &str) -> ! {
     unsafe { raw::qbr_host_exit_with(line.as_ptr()) }
 }
 
-/// What the devices of a guest do with a node; see [`Bs::devices`].
+/// What the devices of a guest, and other users, do with a node; see [`Bs::devices`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Devices {
     /// A device writes to the node, or will once the node is active.
@@ -284,6 +287,12 @@ pub struct Devices {
     pub has_overlay: bool,
     /// A device that has its permission writes to a format, such as qcow2, whose file is the node.
     pub has_format: bool,
+    /// A format with tables writes to the node; with or without a device.
+    pub is_format: bool,
+    /// A backup is asking for its first permission to write to the node.
+    pub is_new_backup: bool,
+    /// A backup reads the node, and no device or export is above it.
+    pub is_only_backup: bool,
 }
 
 /// The VM, the process and the host, for a message on another host. Any thread.

@@ -40,10 +40,12 @@ pub enum Writing {
 pub struct Users {
     /// The strictest writer.
     pub writing: Writing,
-    /// A device is getting the disk right now, and fails if it is refused.
+    /// A device or a backup is getting the disk right now, and fails if it is refused.
     pub is_plugged: bool,
     /// A device that already has its disk writes to the node, also through a format.
     pub has_guest: bool,
+    /// A guest or a format relies on what it has seen of the disk. A block job starts afresh.
+    pub remembers: bool,
     /// A guest writes to an overlay of the node, so the node's data must not change.
     pub is_base: bool,
 }

@@ -288,7 +288,69 @@ TEST(rbd_device_moves_to_a_second_node_of_its_process_but_a_second_writer_is_ref
     CHECK_INT(rbd_attach(&first, ALONE), 0);
     CHECK_INT(write_object(&first, 0), -EROFS);
     CHECK_INT(write_object(&second, 0), 0);
+    /* That refusal ends with the job, so the guest can move back. */
+    rbd_unplug(&first);
+    first.devices = second.devices;
+    CHECK_INT(rbd_attach(&first, ALONE), 0);
+    rbd_unplug(&second);
+    CHECK_INT(write_object(&first, 0), 0);
     close_two(&first, &second);
+}
+
+/* Its rival is too slow to refuse it at once. It loses its permission for a moment at the end of a job. */
+static void check_refusal_outlasts_the_rival(unsigned user)
+{
+    BlockDriverState vm = { 0 }, bs = { .devices = user };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&vm, ALONE, WRITE_THROUGH);
+    ceph_freeze(client);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    ceph_return(client);
+    CHECK_INT(write_object(&bs, 0), -EROFS);
+    rbd.close(&vm);
+    rbd_unplug(&bs);
+    bs.devices = user;
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    CHECK_INT(write_object(&bs, 0), user ? -EROFS : 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_refusal_of_a_format_outlasts_its_rival)
+{
+    check_refusal_outlasts_the_rival(QBR_USER_IS_FORMAT);
+}
+
+TEST(rbd_refusal_of_a_guest_outlasts_its_rival)
+{
+    check_refusal_outlasts_the_rival(QBR_DEVICE_WRITES);
+}
+
+TEST(rbd_refusal_of_a_job_ends_with_the_job)
+{
+    check_refusal_outlasts_the_rival(0);
+}
+
+TEST(rbd_each_backup_onto_the_disk_of_a_vm_is_refused_at_its_start)
+{
+    BlockDriverState vm = { 0 }, target = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH);
+    for (int round = 0; round < 2; round++) {
+        start_vm(&vm, ALONE, WRITE_THROUGH);
+        target.devices = QBR_USER_IS_NEW_BACKUP;
+        CHECK_INT(rbd_attach(&target, SHARED), -EROFS);
+        CHECK_INT(write_object(&vm, 0), 0);
+        rbd.close(&vm);
+        CHECK_INT(rbd_attach(&target, SHARED), 0);
+        CHECK_INT(write_object(&target, 0), 0);
+        rbd_unplug(&target);
+    }
+    rbd_close(&target);
+    warnings_keep(0);
 }
 
 /* As qcow2 does beside a VM with librbd: its tables are within the image. */

@@ -171,6 +171,30 @@ TEST(rbd_vms_that_share_a_disk_continue_when_the_setting_comes)
     warnings_keep(0);
 }
 
+TEST(rbd_vm_that_shares_a_disk_continues_when_its_neighbour_gets_the_setting_first)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    start_vm(&first);
+    clock_pass(0);
+    start_vm(&second);
+    clock_pass(0);
+    ceph_image_setting(IMAGE, SETTING, "exclusive");
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &first });
+    clock_pass(3);
+    CHECK_INT(rbd_write_at(&second, 0, 512, 0), 0);
+    CHECK_INT(rbd_write_at(&first, 0, 512, 0), 0);
+    /* A migration of the second VM fails. */
+    CHECK_INT(rbd_inactivate(&second), 0);
+    CHECK_INT(rbd_activate(&second, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, false), 0);
+    CHECK_INT(rbd_write_at(&second, 0, 512, 0), 0);
+    check_refused("keeps the lock for itself");
+    rbd.close(&first);
+    rbd_close(&second);
+    warnings_keep(0);
+}
+
 TEST(rbd_writer_is_attached_beside_a_silent_owner_and_takes_over_when_its_watch_has_expired)
 {
     BlockDriverState bs = { 0 };

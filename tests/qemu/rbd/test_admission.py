@@ -272,11 +272,25 @@ cases(
 
 
 @test()
-def backup_onto_its_own_disk_fails(t):
-    """Its target tolerates other writers, and so is judged at its first write."""
+def backup_onto_its_own_disk_does_not_start(t):
+    """Otherwise a write of the guest would fail with the copy that precedes it."""
     with two_nodes(t, "raw") as vm:
-        vm.flush().raw("blockdev-backup", {"job-id": "j", "device": "r", "target": "two", "sync": "full"})
+        # A running VM doesn't wait long for a refusal.
+        vm.command("stop")
+        job = {"job-id": "j", "device": "r", "target": "two", "sync": "full"}
+        check_refused(lambda: vm.raw("blockdev-backup", job))
+        vm.command("cont")
+
+
+@test()
+def vm_moves_back_to_a_node_onto_which_a_mirror_was_refused(t):
+    with two_nodes(t, "raw") as vm:
+        vm.raw("blockdev-reopen", {"options": [{"driver": "raw", "node-name": "r", "file": "two"}]})
+        vm.works().raw("blockdev-mirror", {"job-id": "j", "device": "r", "target": "one", "sync": "full"})
         check_equal(vm.wait_event("BLOCK_JOB_COMPLETED").get("error"), "Read-only file system")
+        wait_for(lambda: not vm.command("query-jobs"), 60, "the end of the job")
+        vm.raw("blockdev-reopen", {"options": [{"driver": "raw", "node-name": "r", "file": "one"}]})
+        check_equal(vm.send(50), "running")
 
 
 @test()

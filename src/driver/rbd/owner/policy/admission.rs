@@ -59,7 +59,7 @@ pub(super) enum Event {
     Miss,
     /// The roll call has found a rival.
     Refuse,
-    /// The writer has never come, as QEMU has got its refusal; or a new device replaces it.
+    /// The writer has never come, as QEMU has got its refusal; a refused job ends; or a new device comes.
     Withdraw,
 }
 

@@ -87,6 +87,9 @@ pub(crate) struct Policy {
     admitted: Writing,
     /// See [`Users::has_guest`]; as of the writer's arrival.
     has_guest: bool,
+    /// The writer has never been admitted, and [remembers](Users::remembers) nothing. So its refusal says
+    /// nothing about the next writer.
+    is_stranger: bool,
     /// Why the node is refused.
     refusal: Option<Rival>,
     others: Others,
@@ -325,7 +328,7 @@ impl Policy {
     pub(crate) fn take_over(&mut self, old: &Self) {
         (self.has_written, self.permission, self.is_base) = (old.has_written, old.permission, old.is_base);
         (self.migration, self.admission, self.admitted) = (old.migration, old.admission, old.admitted);
-        self.has_guest = old.has_guest;
+        (self.has_guest, self.is_stranger) = (old.has_guest, old.is_stranger);
         self.refusal.clone_from(&old.refusal);
         self.lose_watch();
     }
@@ -336,6 +339,7 @@ impl Policy {
         if self.permission.committed == Writing::None && before != users.writing {
             self.begun = None;
         }
+        self.is_stranger &= !users.remembers || users.writing == Writing::None;
         if users.writing <= before {
             return false;
         }
@@ -344,6 +348,14 @@ impl Policy {
         }
         self.has_guest = users.has_guest;
         self.get_writer();
+        if users.is_plugged {
+            // If a backup were judged at its first write, its guest's request would fail with that write.
+            self.begin_change();
+        }
+        if before == Writing::None {
+            self.is_stranger =
+                !users.remembers && self.admission != Admission::Refused && !self.is_admitted();
+        }
         let may_fail =
             users.is_plugged || self.migration.is_activating() || self.permission.is_first(self.has_written);
         may_fail && self.admission == Admission::Candidate && !self.facts.is_shared
@@ -356,6 +368,8 @@ impl Policy {
         self.is_base = users.is_base;
         if self.has_writer() {
             self.migration.complete();
+        } else if self.is_stranger && self.admission == Admission::Refused {
+            self.apply(Event::Withdraw);
         }
     }
 

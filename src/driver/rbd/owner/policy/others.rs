@@ -21,6 +21,8 @@ pub(super) struct Others {
     /// The clients that were there before this one began to keep the lock, and may write. `None` before the
     /// roll call.
     pub(super) earlier: Option<Vec<u64>>,
+    /// Those of them that were writers at that roll call.
+    pub(super) sharers: Vec<u64>,
     /// See [`Caller::has_found_no_owner`](super::admission::Caller::has_found_no_owner).
     pub(super) has_found_no_owner: bool,
     /// The next roll call is needed even if it decides nothing.

@@ -4,8 +4,9 @@
 //! The other writers of the image: when this node makes a roll call, what it answers to theirs, and what both
 //! mean for its [admission](super::admission) and its cache. No I/O.
 //!
-//! - A writer is judged when its device gets the disk, and at each activation. An export or a tool is judged
-//!   at its first write; until then it refuses nobody, and breaks no lock.
+//! - A writer is judged when its device gets the disk, and at each activation. So is a backup when it gets
+//!   its target. An export or a tool is judged at its first write; until then it refuses nobody, and breaks
+//!   no lock.
 //! - A writer that was admitted stays so, unless a successor was admitted without seeing it.
 //! - A node that was refused writes nothing, and takes no lock.
 //! - While another writer has the image, nothing is cached.
@@ -112,7 +113,9 @@ impl Policy {
     /// Records a refusal, and returns it. An export has cached nothing of the disk before its first write, so
     /// it is judged again at its next one.
     pub(crate) fn refuse(&mut self, rival: Rival) -> Error {
-        let is_export = self.permission.prepared == Writing::Shared && !self.facts.is_exclusive;
+        // A new backup has yet to get its permission.
+        let is_export = [self.permission.prepared, self.permission.committed] == [Writing::Shared; 2]
+            && !self.facts.is_exclusive;
         let is_lasting = !is_export || self.admitted != Writing::None;
         self.apply(if is_lasting { Event::Refuse } else { Event::Offer });
         if self.admission == Admission::Refused {
@@ -317,11 +320,17 @@ impl Policy {
         let earlier = present().map(|answer| answer.client).chain(roll.silent.iter().copied());
         if self.withholds_lock() {
             self.others.earlier = Some(earlier.collect());
+            let writes =
+                |it: &&Answer| matches!(it.card.role, Role::Writer | Role::Keeper) && !it.card.yields;
+            let was_running = matches!(self.admission, Admission::Admitted | Admission::Lapsed);
+            let silent = roll.silent.iter().copied().filter(|_| was_running);
+            self.others.sharers = present().filter(writes).map(|it| it.client).chain(silent).collect();
         }
         self.others.is_call_due = false;
         if self.admission.is_pending() {
             // A keeper has refused all others, so it is not judged again when a `-drive` gets its device.
             self.admitted = if self.facts.is_exclusive { Writing::Alone } else { self.permission.prepared };
+            self.is_stranger = false;
             self.apply(Event::Pass);
         }
     }
@@ -358,6 +367,16 @@ impl Policy {
         self.admission == Admission::Idle && self.facts.state == State::Locked && call.role == Role::Alone
     }
 
+    /// Whether a keeper may have shared the disk with a client before it began to keep the lock. That client
+    /// may get the setting later, and is judged again as soon as it hears the keeper.
+    fn has_shared_with(&self, client: u64) -> bool {
+        let has_shared = match self.others.earlier {
+            Some(_) => self.others.sharers.contains(&client),
+            None => self.admission != Admission::Waiting,
+        };
+        has_shared && self.withholds_lock() && !self.is_alone()
+    }
+
     fn card(&self, caller: u64) -> Card {
         let is_companion = self.others.companions.contains(&caller) && !self.withholds_lock();
         let role = match self.admission {
@@ -371,6 +390,7 @@ impl Policy {
             _ if !self.writes() => Role::Reader,
             Admission::Absent | Admission::Idle | Admission::Candidate => Role::Idle,
             _ if is_companion => Role::Idle,
+            _ if self.has_shared_with(caller) => Role::Writer,
             Admission::Waiting | Admission::Admitted | Admission::Lapsed => self.claim(),
         };
         Card {
