@@ -667,6 +667,7 @@ fn users(node: Bs, perm: u64, shared: u64) -> Users {
         is_plugged: devices.is_new || devices.is_new_backup,
         has_guest: devices.writes && !devices.is_new || devices.has_format,
         remembers: devices.writes || devices.is_format || devices.has_overlay,
+        is_copied: devices.is_only_backup || is_qemu_img(),
         is_base: devices.has_overlay,
     }
 }

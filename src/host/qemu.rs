@@ -328,6 +328,14 @@ pub fn is_qemu_img() -> bool {
     unsafe { raw::qbr_host_is_qemu_img() }
 }
 
+/// Whether the process is `qemu-img convert`, which acknowledges its writes only by its exit status.
+#[must_use]
+pub fn is_convert() -> bool {
+    // qemu-img changes the array of its arguments, but not their text.
+    let has_command = |line: Vec<u8>| line.split(|byte| *byte == 0).nth(1) == Some(b"convert");
+    is_qemu_img() && std::fs::read("/proc/self/cmdline").is_ok_and(has_command)
+}
+
 /// Whether the process has a VM that has yet to run, and that doesn't wait for a migration.
 #[must_use]
 pub fn is_vm_in_prelaunch() -> bool {

@@ -46,6 +46,8 @@ pub struct Users {
     pub has_guest: bool,
     /// A guest or a format relies on what it has seen of the disk. A block job starts afresh.
     pub remembers: bool,
+    /// Nothing but a backup or `qemu-img` uses the node.
+    pub is_copied: bool,
     /// A guest writes to an overlay of the node, so the node's data must not change.
     pub is_base: bool,
 }

@@ -377,6 +377,31 @@ TEST(rbd_status_beside_an_owner_loads_the_map_once)
     rbd_close(&bs);
 }
 
+static void set_users(BlockDriverState *bs, unsigned users)
+{
+    bs->devices = users;
+    rbd.set_perm(bs, QBR_PERM_CONSISTENT_READ, QBR_PERM_CONSISTENT_READ);
+}
+
+TEST(rbd_backup_beside_an_owner_goes_by_a_map_from_after_its_start)
+{
+    BlockDriverState bs = { 0 };
+
+    reader_beside_an_owner(&bs);
+    ceph_map_set(IMAGE, 5, CEPH_EXISTS);
+    set_users(&bs, QBR_USER_IS_ONLY_BACKUP);
+    check_status(&bs, 5 * OBJECT, 512, QBR_BLOCK_DATA, 512);
+    ceph_log_clear();
+    check_status(&bs, 6 * OBJECT, 512, QBR_BLOCK_ZERO, 512);
+    check_status(&bs, 7 * OBJECT, OBJECT, QBR_BLOCK_ZERO, OBJECT);
+    CHECK_TEXT(ceph_log(), "");
+    /* An export joins the backup. */
+    set_users(&bs, 0);
+    ceph_map_set(IMAGE, 7, CEPH_EXISTS);
+    check_status(&bs, 7 * OBJECT, OBJECT, QBR_BLOCK_DATA, OBJECT);
+    rbd_close(&bs);
+}
+
 TEST(rbd_status_of_a_part_of_an_object_knows_what_an_owner_has_written)
 {
     BlockDriverState bs = { 0 };

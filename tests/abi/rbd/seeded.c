@@ -112,6 +112,21 @@ static void write_block(struct node *node)
     }
 }
 
+/* The discard may be acknowledged early, and its OSD is slow. It must not undo the next write of anybody. */
+static void discard_and_write(struct node *node, struct node *writer)
+{
+    NOTE("%d discards\n", number(node));
+    ceph_mode(CEPH_REMOVE, CEPH_WHEN_RELEASED);
+    outage_ends_after(1);
+    CHECK_INT(rbd_discard(&node->bs, 0, OBJECT), 0);
+    write_block(writer);
+    clock_pass(2);
+    ceph_mode(CEPH_REMOVE, CEPH_ON_THREAD);
+    if (writer->state == WRITES) {
+        check_image(&writer->bs, 0, BLOCK, writes);
+    }
+}
+
 /* The VM is migrated, or is saved and later restored. Another writer may start in between. */
 static void migrate(struct node *source, struct node *target, struct node *third)
 {
@@ -223,7 +238,7 @@ static void reopen(struct node *node)
 
 static void step(void)
 {
-    static const char steps[] = "wwwwwcccpmmooulbrt";
+    static const char steps[] = "wwwwwcccddpmmooulbrt";
     struct node *node = &nodes[below(NODES)], *other = &nodes[below(NODES)];
     char what = steps[below(strlen(steps))];
     BlockDriverState tool = { 0 };
@@ -233,6 +248,8 @@ static void step(void)
         plug(node);
     } else if (what == 'w' && node->state != UNPLUGGED) {
         write_block(node);
+    } else if (what == 'd' && node->state == WRITES) {
+        discard_and_write(node, other->state >= IDLE ? other : node);
     } else if (what == 'c') {
         close_node(node);
     } else if (what == 'p' && node->state == UNPLUGGED) {

@@ -298,6 +298,30 @@ TEST(rbd_scattered_write_does_not_wait_for_room_that_early_writes_have)
     write_to_full_cache((const size_t[]) { 4096, OBJECT - 4096, 0 });
 }
 
+TEST(rbd_large_writes_to_new_objects_do_not_wait_for_their_marks)
+{
+    enum { MIB = 1 << 20, COUNT = 16 };
+
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, 32 * MIB, 22, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NO_FLUSH);
+    rbd_become_writer(&bs);
+    clock_pass(0);
+    ceph_hold_object(ceph_map(IMAGE));
+    for (int i = 0; i < COUNT; i++) {
+        CHECK_INT(rbd_write_at(&bs, i * MIB, MIB, i), 0);
+    }
+    CHECK_INT(ceph_log_count("write"), 0);
+    ceph_hold_object("");
+    ceph_release_all();
+    CHECK_INT(rbd_flush(&bs), 0);
+    for (int i = 0; i < COUNT; i++) {
+        check_image(&bs, i * MIB, 512, i);
+    }
+    rbd_close(&bs);
+}
+
 TEST(rbd_early_write_that_cannot_be_submitted_is_cached)
 {
     BlockDriverState bs = { 0 };

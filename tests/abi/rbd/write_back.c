@@ -131,7 +131,7 @@ TEST(rbd_cached_write_with_fua_is_durable_at_once)
     rbd_close(&bs);
 }
 
-TEST(rbd_large_write_without_room_is_durable_at_once_and_comes_after_cached_ones)
+TEST(rbd_large_write_to_a_dirty_object_comes_after_cached_ones)
 {
     enum { LARGE = 1 << 20 };
 
@@ -143,7 +143,7 @@ TEST(rbd_large_write_without_room_is_durable_at_once_and_comes_after_cached_ones
     open_cached(&bs);
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = LARGE, .qiov = qiov }), 0);
-    CHECK(object_has(0, 2));
+    check_image(&bs, 0, BLOCK, 2);
     CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 2));
     rbd_close(&bs);

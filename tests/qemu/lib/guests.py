@@ -35,14 +35,15 @@ def guest(requests, cache="none"):
 
     def job(run):
         commands, modes = [*requests(run.disk), "aio_flush", "flush"], {"direct": cache == "none"}
+        # librbd caches no write before the first flush, and QEMU passes a flush on only after a write.
+        first = ["write -q -z 0 0" if modes["direct"] else "write -q -P 1 0 512", "flush"]
         run.load()
         node = run.stored("g", cache=modes)
         node["file"]["cache"] = modes
         with QueueGuest(run.cell, run.work, 0) as vm:
             vm.add(node)
             vm.raw("device_add", {"driver": "virtio-blk-pci", "id": "disk0", "drive": "g"})
-            # librbd caches no write before the first flush.
-            for some in ["write -q -z 0 0", "flush"], commands:
+            for some in first, commands:
                 with run.only_counted():
                     for command in some:
                         line = f'qemu-io -d {DEVICE} "{command}"'
@@ -50,7 +51,7 @@ def guest(requests, cache="none"):
             check("failed" not in vm.output(), vm.output())
             vm.unmap()
             vm.quit(90)
-        expected, changes = f"{run.local}.expected", [line for line in commands if "write" in line]
+        expected, changes = f"{run.local}.expected", [line for line in first + commands if "write" in line]
         subprocess.run(["cp", "--sparse=always", run.disk, expected], check=True)
         if changes:
             run.prepare_io(expected, changes)

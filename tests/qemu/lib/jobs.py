@@ -15,7 +15,7 @@ import time
 import uuid
 
 from .cell import Tree
-from .harness import Skip, check, check_equal
+from .harness import Skip, check, check_equal, wait_for
 from .qmp import Daemon
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
@@ -182,7 +182,7 @@ class Run:
     path of the raw data. The programs of `judge` prepare the images, and compare the result."""
 
     def __init__(self, store, cell, judge, disk, round_trip):
-        self.store, self.disk, self.size, self._judge = store, disk, os.path.getsize(disk), judge
+        self.store, self.disk, self.size, self.judge = store, disk, os.path.getsize(disk), judge
         self.work, self.name = os.path.dirname(disk), f"job-{os.getpid()}-{next(_numbers)}"
         self.url, self.local = store.url(self.name), os.path.join(self.work, self.name)
         self._counts, self._seconds, self._part = f"{self.local}.counts", 0, None
@@ -223,6 +223,12 @@ class Run:
             yield
         self._part = [now - then for now, then in zip(self._read_counts(), before)]
 
+    def moved(self):
+        """The bytes on the network so far."""
+        with contextlib.suppress(FileNotFoundError, struct.error):
+            return self._read_counts()[1]
+        return 0
+
     def check_fails(self, job, reason=""):
         try:
             self.cost(job)
@@ -247,13 +253,13 @@ class Run:
 
     def prepare(self, *args):
         """Runs the judge's qemu-img."""
-        done = self._judge.run("qemu-img", *args, cwd=self.work, timeout=TIMEOUT)
+        done = self.judge.run("qemu-img", *args, cwd=self.work, timeout=TIMEOUT)
         check(done.status == 0, done)
 
     def prepare_io(self, path, commands):
         """Runs the judge's qemu-io on a raw image."""
         words = (word for command in commands for word in ("-c", command))
-        done = self._judge.run("qemu-io", "-f", "raw", "-t", "unsafe", *words, path, cwd=self.work)
+        done = self.judge.run("qemu-io", "-f", "raw", "-t", "unsafe", *words, path, cwd=self.work)
         check(done.status == 0, done)
 
     def create(self, target, form="raw", *options):
@@ -393,9 +399,9 @@ def copy_in(command):
     return job
 
 
-def copy_out(command):
+def copy_out(command, load=Run.load):
     def job(run):
-        run.load()
+        load(run)
         run.create(run.local)
         with run.daemon(run.stored("source"), run.file(run.local, "target")) as daemon:
             block_job(daemon, command, device="source", target="target", sync="full")
@@ -443,16 +449,53 @@ def nbdcopy_out(run):
     return run.compare(run.local)
 
 
-def rbd_import(run):
-    """Ceph's own tool, which is a peer of the imports."""
-    words = ["rbd", "-c", run.store.ceph.conf, "import", "--no-progress", run.disk]
-    argv = Tree.get(run.store.ceph.suite).argv(
-        run.work, run.distance, [*words, f"{run.store.pool}/{run.name}"]
-    )
+def load_and_kill(run):
+    """The lock of the image stays with a client that is gone. librbd takes it for block status."""
+    run.load()
+    ceph, image = run.store.ceph, f"{run.store.pool}/{run.name}"
+    run.judge.run("qemu-io", "-f", "raw", "-c", "alloc 0 512", "-c", "sigraise 9", run.url, cwd=run.work)
+    wait_for(lambda: not ceph.rbd_json("status", image)["watchers"], 120, "the end of its watch", 2)
+    check(ceph.rbd_json("lock", "ls", image), "the killed client has left no lock")
+
+
+def within(copy):
+    """`copy` gets the name of a second stored image, which has the disk."""
+
+    def job(run):
+        source = f"{run.name}-source"
+        try:
+            run.prepare("convert", "-f", "raw", "-O", "raw", run.disk, run.store.url(source))
+            copy(run, source)
+        finally:
+            run.store.remove(source)
+        return run.compare(run.url)
+
+    return job
+
+
+# --- Ceph's own tool, which is a peer of `convert` ---
+
+
+def rbd_tool(run, command, *names):
+    ceph = run.store.ceph
+    words = ["rbd", "-c", ceph.conf, command, "--no-progress", *names]
     with run.timed():
-        subprocess.run(argv, check=True)
+        subprocess.run(Tree.get(ceph.suite).argv(run.work, run.distance, words), check=True)
+
+
+def rbd_import(run):
+    rbd_tool(run, "import", run.disk, f"{run.store.pool}/{run.name}")
     return run.compare(run.url)
 
+
+def rbd_export(run):
+    run.load()
+    rbd_tool(run, "export", f"{run.store.pool}/{run.name}", run.local)
+    return run.compare(run.local)
+
+
+convert_within = within(lambda run, name: run.img("convert", "-f", "raw", run.store.url(name), run.url))
+rbd_cp = within(lambda run, name: rbd_tool(run, "cp", *(f"{run.store.pool}/{it}" for it in (name, run.name))))
 
 IMPORTS = {
     "convert-in": convert_in(),

@@ -1,13 +1,17 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Whole jobs: their results, their round trips beside QEMU's driver, and a failure of their last write."""
+"""Whole jobs: their results, their round trips beside QEMU's driver, a failed last write, and outages."""
 
+import concurrent.futures
 import contextlib
+import os
+import signal
 
-from lib import jobs
-from lib.costs import traffic
+from lib import guests, jobs
+from lib.costs import operations, traffic
 from lib.harness import cases, check, check_equal, test, wait_for
+from lib.nbd import Client
 from lib.qmp import Daemon
-from lib.rbd import MIB, POOL, Served, c_cell, fill, make, node, plain, some_bytes, url
+from lib.rbd import MIB, POOL, Served, c_cell, fill, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
 
 from .test_cut_off import configure
@@ -17,6 +21,7 @@ TIB = 1 << 40
 ROUND_TRIP = 0.05
 # The round trips of QEMU's driver, divided by ours.
 GAINS = {"convert-in": 2.5, "convert-in-existing": 2.5, "dd-in": 3}
+GAINS |= {"convert-in-direct": 2.5, "stream-out": 2}
 GAINS |= {"compare": 2, "convert-out-compressed": 1, "dd-out": 1}
 
 
@@ -33,6 +38,40 @@ def is_quick(t, job):
     jobs.draw(t.path("disk"), "aged-small", job)
     theirs, ours = (new_run(t, cell, ROUND_TRIP).cost(jobs.JOBS[job]).rounds for cell in (c_cell(t), t.cell))
     check(theirs >= GAINS[job] * ours, f"{ours} round trips, and {theirs} with the C driver")
+
+
+def guest_is_quick(t, name, disk):
+    jobs.draw(t.path("disk"), disk, name, guests.DISKS)
+    job, _ = guests.GUESTS[name]
+    # An unoptimised build takes long to fill its cache.
+    theirs, ours = (new_run(t, cell, 8 * ROUND_TRIP).cost(job).rounds for cell in (c_cell(t), t.cell))
+    check(ours <= 1.5 * theirs, f"{ours} round trips, and {theirs} with the C driver")
+
+
+def survives(t, job):
+    """All OSDs stall after 2 MiB, and one of them dies with the requests that it has."""
+    jobs.draw(t.path("disk"), "ext4-small", job)
+    ceph = t.clusters.killable()
+    run = jobs.Run(jobs.Pool(ceph, POOL), t.cell, c_cell(t), t.path("disk"), 0.005)
+    pids = [ceph.osd_pid(osd) for osd in range(ceph.osds)]
+
+    def outage():
+        wait_for(lambda: run.moved() > 2 * MIB, 120, "the middle of the job", 0.001)
+        try:
+            for pid in pids:
+                os.kill(pid, signal.SIGSTOP)
+            ceph.kill_osd(0)
+            moved = run.moved()
+            ceph.start_osd(0)
+        finally:
+            ceph.cont_osds()
+        return moved
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        before = pool.submit(outage)
+        moved = run.cost(jobs.JOBS[job]).bytes
+    check(0 < before.result() < moved, f"the outage came after {before.result()} of {moved} bytes")
+    ceph.wait_clean()
 
 
 def fails(t, job):
@@ -55,6 +94,91 @@ cases("rbd/jobs", [(f"{job} copies each byte", is_right, job) for job in jobs.JO
 cases("rbd/jobs", [(f"{job} takes a fraction of the round trips of librbd", is_quick, job) for job in GAINS])
 cases("rbd/jobs", [(f"{job} fails if its last write does", fails, job) for job in jobs.IMPORTS], alone=True)
 cases("rbd/jobs", [(f"{job} fails if its last write does", export_fails, job) for job in jobs.EXPORTS])
+cases(
+    "rbd/jobs",
+    [(f"{job} survives an outage in its middle", survives, job) for job in jobs.IMPORTS | jobs.EXPORTS],
+    alone=True,
+)
+cases(
+    "rbd/jobs",
+    [
+        (f"{name} takes about the round trips of librbd", guest_is_quick, name, disk)
+        for name, disk in (("fstrim-writeback", "ext4-small"), ("first-writes-writeback", "empty"))
+    ],
+    alone=True,
+)
+
+
+@test(alone=True)
+def convert_caches_unless_it_is_synchronous(t):
+    """The source has 64 extents, and the target's object merges those that are cached."""
+    with open(t.path("disk"), "wb") as disk:
+        disk.write((b"d" * 16384 + bytes(16384)) * 64)
+
+    def writes(mode):
+        make(t, mode, 2 * MIB)
+        before = plain(t).counters(0)["op_w"]
+        t.img("convert", "-n", "--target-is-zero", "-t", mode, "-f", "raw", t.path("disk"), url(t, mode))
+        return plain(t).counters(0)["op_w"] - before
+
+    cached, synchronous = writes("none"), writes("directsync")
+    check(cached < 64 <= synchronous, f"{cached} and {synchronous} writes")
+
+
+def backup(t, cell, name, target):
+    with Daemon(cell, t.work) as daemon:
+        daemon.add(node(t, name))
+        daemon.add(jobs.Run.file(target, "target"))
+        jobs.block_job(daemon, "blockdev-backup", device="r", target="target", sync="full")
+        check_equal(daemon.quit(), 0)
+
+
+def convert(t, cell, name, target):
+    done = cell.run("qemu-img", "convert", "-f", "raw", url(t, name), target, cwd=t.work)
+    check(done.status == 0, done)
+
+
+def copies_after_a_kill(t, copy, size):
+    ceph = plain(t)
+
+    def cost(name, cell):
+        make(t, name, size, wanted=DEFAULT)
+        with Daemon(t.cell, t.work) as vm:
+            vm.add(node(t, name, cache={"direct": True}))
+            with Client(t.work, vm.export("r"), "r") as client:
+                client.write(size // 2, b"d")
+                vm.kill()
+        (lock,) = ceph.rbd_json("lock", "ls", spec(t, name))
+        wait_for(lambda: not ceph.rbd_json("status", spec(t, name))["watchers"], 60, "its watch's end", 2)
+        with open(t.path(name), "w+b") as target:
+            target.truncate(size)
+            before = operations(ceph)
+            copy(t, cell, name, target.name)
+            count = operations(ceph) - before
+            check_equal(os.pread(target.fileno(), 2, size // 2), b"d\0")
+        check(
+            cell is not t.cell or ceph.rbd_json("lock", "ls", spec(t, name)) == [lock], "the lock is broken"
+        )
+        return count
+
+    theirs, ours = cost("c", c_cell(t)), cost("a", t.cell)
+    t.note(f"{ours} operations, and {theirs} with the C driver")
+    check(ours <= 2 * theirs, f"{ours} operations, and {theirs} with the C driver")
+
+
+cases(
+    "rbd/jobs",
+    [
+        (
+            f"{copy.__name__} of a killed vm skips its holes, and leaves its lock",
+            copies_after_a_kill,
+            copy,
+            size,
+        )
+        for copy, size in ((backup, jobs.GIB), (convert, TIB))
+    ],
+    alone=True,
+)
 
 
 @test(alone=True)

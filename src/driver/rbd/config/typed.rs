@@ -77,6 +77,12 @@ pub(crate) struct Config {
     pub(crate) stall_threshold: Duration,
 }
 
+/// The default of `rbd_cache_max_dirty`.
+const MAX_DIRTY: u64 = 24 << 20;
+/// What `qemu-img convert` has instead. Its bytes wait for their marks in the object map, and then for their
+/// writes; `rbd import` has 40 MiB in flight.
+const MAX_DIRTY_OF_CONVERT: usize = 64 << 20;
+
 /// The settings of the write cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CacheConfig {
@@ -257,8 +263,14 @@ impl CacheConfig {
         self.max_age <= DIRTY_AGE
     }
 
+    /// The settings of `qemu-img convert`. Any size but the default stays.
+    pub(crate) fn for_convert(self) -> Self {
+        let is_default = self.max_dirty == as_len(MAX_DIRTY);
+        Self { max_dirty: if is_default { MAX_DIRTY_OF_CONVERT } else { self.max_dirty }, ..self }
+    }
+
     fn new(resolver: &mut Resolver<'_>, policy: CachePolicy, is_allowed: bool) -> Self {
-        let max_dirty = resolver.get_at_most(c"rbd_cache_max_dirty", size, 24 << 20, 1 << 30);
+        let max_dirty = resolver.get_at_most(c"rbd_cache_max_dirty", size, MAX_DIRTY, 1 << 30);
         let max_dirty = max_dirty.min(resolver.get(c"rbd_cache_size", size, 32 << 20));
         let max_age = policy.get(resolver, c"rbd_cache_max_dirty_age", seconds, DIRTY_AGE);
         Self {

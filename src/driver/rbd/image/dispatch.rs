@@ -210,8 +210,9 @@ impl Image {
             self.throttle(rq, node, io, &tracked).await?;
         }
         let _sectors = self.lock_sectors(rq, range).await?;
+        self.cache.complete_discards(rq, Some(range)).await?;
         let may_cache = Cell::new(!is_durable && self.cache.is_active());
-        let has_written_back = Cell::new(false);
+        let (has_waited, has_written_back) = (Cell::new(false), Cell::new(false));
         let attempt = async || loop {
             let guard = self.guard_for(rq, range).await?;
             let admission = if may_cache.get() && self.state.owner().may_cache() {
@@ -226,8 +227,12 @@ impl Image {
                     return Ok(());
                 }
                 Admission::NoRoom => {
-                    drop(guard);
-                    self.cache.wait_for_room(rq).await?;
+                    if has_waited.replace(true)
+                        || !Box::pin(WriteBack::make_room_for(&self.cache, rq, &guard, range)).await
+                    {
+                        drop(guard);
+                        self.cache.wait_for_room(rq).await?;
+                    }
                 }
                 // Older bytes must not reach the cluster after these.
                 Admission::WriteThrough if self.cache.overlaps(range) && !has_written_back.replace(true) => {
@@ -254,6 +259,7 @@ impl Image {
         if config.qos.is_limited {
             self.throttle(rq, node, io, &tracked).await?;
         }
+        self.cache.complete_discards(rq, Some(range)).await?;
         let rest = if self.state.owner().is_admitted() { self.cache.skip_hole(range) } else { range };
         if rest.is_empty() && !range.is_empty() && range.end() <= self.state.size() {
             return Ok(());
@@ -276,6 +282,15 @@ impl Image {
         }
         let _sectors = self.lock_sectors(rq, range).await?;
         self.write_back_range(rq, range).await?;
+        let owner = self.state.owner();
+        if self.cache.is_active() && owner.is_admitted() && owner.may_cache() && self.cache.discard(range) {
+            owner.begin_write();
+            // As after a write, another writer may have come just now.
+            if !owner.may_cache() {
+                self.cache.complete_discards(rq, Some(range)).await?;
+            }
+            return Ok(());
+        }
         let attempt = async || {
             self.admit(rq).await?;
             let guard = self.lock.shared(rq, Purpose::Discard).await?;
@@ -390,7 +405,7 @@ impl Image {
     pub(crate) async fn make_durable(&self, rq: &Request) -> Result<(), Error> {
         let failed = self.cache.failed_write_arounds();
         let mut written = self.write_back(rq, None).await;
-        self.cache.wait_for_write_arounds(rq, None).await?;
+        self.cache.wait_for_early_changes(rq, None).await?;
         if written.is_ok() && self.cache.failed_write_arounds() != failed {
             // The bytes of a write-around are dirty now.
             written = self.write_back(rq, None).await;
@@ -400,7 +415,7 @@ impl Image {
 
     /// Waits until nothing that the cache has of a range can be overtaken.
     async fn write_back_range(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
-        self.cache.wait_for_write_arounds(rq, Some(range)).await?;
+        self.cache.wait_for_early_changes(rq, Some(range)).await?;
         self.write_back(rq, Some(range)).await
     }
 
@@ -464,6 +479,7 @@ impl Image {
             let acquired = Box::pin(self.lock.acquire_for_status(rq, self.chain.may_have_valid_map())).await;
             owner.header.ignore("the lock for block status", acquired);
         }
+        self.cache.complete_discards(rq, Some(inside)).await?;
         // The cache comes first, as in a read: it may write its bytes back meanwhile.
         let cached = self.cache.first_cached_set(inside);
         let stored = ByteRange::between(inside.offset(), cached.map_or(inside.end(), ByteRange::offset));

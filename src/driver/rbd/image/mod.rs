@@ -47,7 +47,7 @@ use super::format::records::ParentSpec;
 use super::jobs::Job;
 use super::refusal::Access;
 use crate::backend::rados::Cluster;
-use crate::host::{Mutex, RangeLock, Request};
+use crate::host::{Mutex, RangeLock, Request, qemu};
 use blocklist::Recovery;
 use cache::Cache;
 use chain::Chain;
@@ -153,7 +153,12 @@ impl Image {
 
     /// See [`Cache::set_enabled`].
     pub(crate) fn set_cached(&self, is_cached: bool, needs_no_flush: bool) {
-        self.cache.set_enabled(is_cached, needs_no_flush);
+        // DIVERGES: `qemu-img convert` caches also with `-t none`, as it waits for each write in turn, and
+        // its exit status covers them all. With librbd it doesn't.
+        // Test: `convert_caches_unless_it_is_synchronous`.
+        // With `abort_on_full` it has to fail in a full pool, where the close of a cache would wait.
+        let is_import = qemu::is_convert() && !self.state.config().aborts_on_full;
+        self.cache.set_enabled(is_cached || is_import, needs_no_flush);
         self.state.settings().set_cached((self.state.access() == Access::Write).then_some(is_cached));
     }
 

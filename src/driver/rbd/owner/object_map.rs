@@ -176,6 +176,11 @@ impl LockedMap {
         self.is_valid() && self.states().state(object) == Some(State::Absent)
     }
 
+    /// Whether an update of an object's state would have to wait for another one.
+    pub(crate) fn is_changing(&self, object: u64) -> bool {
+        self.changing.try_lock(object..object.saturating_add(1)).is_none()
+    }
+
     /// Marks objects as existing, before they are written.
     pub(crate) async fn pre_update(
         &self,

@@ -12,11 +12,14 @@
 //!   dirty bytes later.
 //! - *Write-through*: the cache leaves the write to the caller, who waits for the cluster.
 //!
+//! A discard is acknowledged early, too; see [`discards`].
+//!
 //! No read, block status, removal or write may overtake acknowledged bytes, so the dispatcher asks the cache
 //! before each of them.
 //!
 //! A large write, or a write of a whole object, is a write-around. It is copied or written through instead if
-//! it is scattered, touches several objects, is encrypted, may need a copyup, or could time out.
+//! it is scattered, touches several objects, is encrypted, may need a copyup or a mark in the object map, or
+//! could time out.
 //!
 //! The worker starts a write-back when an object, or the cache as a whole, has enough dirty bytes. These
 //! operations are *detached*, like write-arounds: no request waits for them, and each keeps its shared guard
@@ -24,6 +27,7 @@
 //! writes that wait for room, and they are written through until the worker has tried every dirty object.
 
 mod dirty;
+mod discards;
 mod hole;
 mod overlay;
 mod pause;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::dirty::{DirtyObjects, IDLE, Piece, Taken};
+use super::discards::Discards;
 use super::hole::KnownHole;
 use super::overlay::Overlay;
 use super::pause::Pauses;
@@ -21,13 +22,13 @@ use crate::driver::rbd::image::state::{ImageState, SharedGuard};
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::errno::Errno;
 use crate::host::stats::Wait;
-use crate::host::{Mutex, Request};
+use crate::host::{Mutex, Request, qemu};
 use crate::iov::{GuestIov, Span};
 use crate::range::{ByteRange, as_len};
 
 /// A write of this many bytes is large: it is written around the cache, or else only copied while the cluster
-/// has little to do.
-const LARGE: usize = 1 << 20;
+/// has little to do, or if a write-through would take two round trips.
+pub(super) const LARGE: usize = 1 << 20;
 /// The pause before the worker tries a full pool again. With a journal each attempt leaves a tag. A flush
 /// tries at once.
 const FULL_RETRY: Duration = Duration::from_secs(30);
@@ -49,7 +50,7 @@ pub(crate) struct Cache {
     state: Arc<ImageState>,
     objects: Arc<Objects>,
     settings: CacheConfig,
-    /// The node was opened with `cache.direct=off`.
+    /// The node has `cache.direct=off`, or is that of `qemu-img convert`.
     is_enabled: AtomicBool,
     /// A write may be cached although no flush has shown that the node's user flushes.
     needs_no_flush: AtomicBool,
@@ -66,6 +67,7 @@ pub(crate) struct Cache {
     room: Mutex<()>,
     dirty: Arc<DirtyObjects>,
     arounds: Arc<WriteArounds>,
+    discards: Arc<Discards>,
     pauses: Pauses,
     hole: KnownHole,
 }
@@ -73,7 +75,8 @@ pub(crate) struct Cache {
 impl Cache {
     /// An empty cache that is not enabled.
     pub(crate) fn new(state: Arc<ImageState>, objects: Arc<Objects>) -> Self {
-        let settings = state.config().cache;
+        let settings =
+            if qemu::is_convert() { state.config().cache.for_convert() } else { state.config().cache };
         Self {
             state,
             objects,
@@ -88,6 +91,7 @@ impl Cache {
             room: Mutex::new(()),
             dirty: Arc::default(),
             arounds: Arc::default(),
+            discards: Arc::default(),
             pauses: Pauses::default(),
             hole: KnownHole::default(),
         }
@@ -133,10 +137,46 @@ impl Cache {
         }
         let is_idle = || self.bytes().saturating_add(range.len()) <= self.settings.max_dirty / 4;
         // A part of a sector can't be encrypted without the rest.
-        let may_copy = (range.len() < LARGE || is_idle() || self.is_copied_anyway(guard, range))
+        let is_worth_it = || is_idle() || self.is_copied_anyway(guard, range) || self.is_late(guard, range);
+        let may_copy = (range.len() < LARGE || is_worth_it())
             && self.state.data().is_aligned(range)
             && !self.arounds.overlaps(self.state.layout().objects(range));
         if may_copy { self.copy(guard, iov, range) } else { Admission::WriteThrough }
+    }
+
+    /// Whether a write-through would first wait for the object map, or for a write-back.
+    fn is_late(&self, guard: &SharedGuard<'_>, range: ByteRange) -> bool {
+        let is_late = |object| guard.needs_pre_update(object) || self.dirty.has(object);
+        self.state.layout().objects(range).any(|range| is_late(range.object))
+    }
+
+    /// Takes a discard that may be acknowledged. False if the caller has to run the discard. The cache is
+    /// active, and has no bytes of the range. Does not wait.
+    // DIVERGES: a discard that fails after its acknowledgement is logged. With librbd the next flush fails.
+    // Test: `rbd_early_discard_that_fails_is_logged_and_fails_no_flush`.
+    pub(crate) fn discard(&self, range: ByteRange) -> bool {
+        // A failure abandons a journal. And an OSD could execute a discard that has timed out at any time.
+        let may_be_early = |guard: &SharedGuard<'_>| {
+            !self.objects.object_needs(guard, 0).journal
+                && self.state.data().pool.cluster().op_timeout().is_none()
+        };
+        let guard = self.state.try_shared().filter(may_be_early);
+        guard.is_some_and(|guard| self.discards.queue(&self.state, &self.objects, &guard, range))
+    }
+
+    /// Returns when the acknowledged discards of a range have ended; without a range, all.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(crate) async fn complete_discards(
+        &self,
+        rq: &Request,
+        range: Option<ByteRange>,
+    ) -> Result<(), Errno> {
+        if !self.discards.is_empty() {
+            Box::pin(self.discards.complete(rq, range)).await?;
+        }
+        Ok(())
     }
 
     /// Whether a write-through would copy the bytes, too.
@@ -216,9 +256,12 @@ impl Cache {
     fn copy(&self, guard: &SharedGuard<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Admission {
         // A quarter of the cache, in whole MiB, is reserved for write-arounds.
         let reserved = (self.settings.max_dirty / 4) >> 20 << 20;
+        // Such a write takes the place of a write-around.
+        let is_late = range.len() >= LARGE && self.is_late(guard, range);
         let room = self.room.lock();
         let around = self.arounds.bytes();
-        let limit = self.settings.max_dirty.saturating_sub(around.max(reserved));
+        let limit =
+            self.settings.max_dirty.saturating_sub(if is_late { around } else { around.max(reserved) });
         let taken =
             self.dirty.take(limit, pieces(self.state.layout(), range), |from, to| iov.copy_to(from, to));
         drop(room);
@@ -242,7 +285,8 @@ impl Cache {
             Taken::No
                 if !self.is_copied_anyway(guard, range)
                     && self.as_one_operation(iov, range).is_some()
-                    && !self.overlaps(range) =>
+                    && !self.overlaps(range)
+                    && !is_late =>
             {
                 Admission::WriteThrough
             }
@@ -355,10 +399,10 @@ impl Cache {
         self.dirty.failed_write_arounds()
     }
 
-    /// Whether all acknowledged bytes are durable.
+    /// Whether all acknowledged changes are durable.
     pub(crate) fn is_clean(&self) -> bool {
         // In this order, as the bytes of a failed write-around become dirty.
-        !self.arounds.is_unsettled() && !self.is_dirty()
+        !self.arounds.is_unsettled() && !self.is_dirty() && self.discards.is_empty()
     }
 
     /// The dirty bytes and those of write-arounds in flight.
@@ -395,15 +439,16 @@ impl Cache {
         self.hole.fill(range);
     }
 
-    /// Waits for the write-arounds to the objects of a range; without a range, for all.
+    /// Waits for the discards of a range, and for the write-arounds to its objects; without a range, for all.
     ///
     /// # Errors
     /// `ENOMEM`.
-    pub(crate) async fn wait_for_write_arounds(
+    pub(crate) async fn wait_for_early_changes(
         &self,
         rq: &Request,
         range: Option<ByteRange>,
     ) -> Result<(), Errno> {
+        self.complete_discards(rq, range).await?;
         self.arounds.wait(rq, |object| self.touches(range, object)).await
     }
 
@@ -419,8 +464,8 @@ impl Cache {
     /// # Errors
     /// That of a lost write-around in the range; `ENOMEM`.
     pub(crate) async fn read(&self, rq: &Request, range: ByteRange) -> Result<Overlay, Errno> {
-        if self.arounds.bytes() > 0 {
-            self.wait_for_write_arounds(rq, Some(range)).await?;
+        if self.arounds.bytes() > 0 || !self.discards.is_empty() {
+            self.wait_for_early_changes(rq, Some(range)).await?;
         }
         self.arounds.check(|| self.state.layout().objects(range))?;
         let mut overlay = Overlay::default();
@@ -483,7 +528,7 @@ impl Cache {
             ));
         }
         // Only a lack of memory fails the wait, and the connection must outlive the operations.
-        while self.wait_for_write_arounds(rq, None).await.is_err() {
+        while self.wait_for_early_changes(rq, None).await.is_err() {
             std::thread::yield_now();
         }
         self.dirty.forget();

@@ -15,7 +15,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use super::dirty::{MAX_DETACHED_OPS, Next, Sending};
-use super::store::Cache;
+use super::store::{Cache, LARGE};
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -183,17 +183,33 @@ impl<'a> WriteBack<'a> {
         };
         let mut due = cache.dirty().due();
         due.retain(|object| cache.objects().object_needs(&guard, *object).may_detach());
-        due.sort_unstable();
         if !due.is_empty() {
             cache.dirty().record_progress();
         }
-        cache.objects().pre_update(rq, &guard, due.iter().copied()).await.is_ok()
-            && cache
-                .dirty()
-                .take_detached(&due, u64::MAX, || guard.share())
-                .into_iter()
-                .all(|sending| send_detached(cache, &guard, sending).is_ok())
-            && cache.dirty().has_detached()
+        start(cache, rq, &guard, due).await && cache.dirty().has_detached()
+    }
+
+    /// For a large write that has found no room, and has to wait for the object map anyway: marks its objects
+    /// together with those that are due, and starts to write the latter. The worker may be a round trip away
+    /// from that. False if the write is of another kind, or after a failure.
+    pub(crate) async fn make_room_for(
+        cache: &Cache,
+        rq: &Request,
+        guard: &SharedGuard<'_>,
+        range: ByteRange,
+    ) -> bool {
+        let is_ready = |object: &u64| {
+            cache.objects().object_needs(guard, *object).may_detach()
+                && !guard.map.as_ref().is_some_and(|map| map.is_changing(*object))
+        };
+        let own = cache.state().layout().objects(range).map(|range| range.object);
+        let mut objects: Vec<u64> =
+            own.filter(|object| guard.needs_pre_update(*object)).filter(is_ready).collect();
+        if range.len() < LARGE || objects.is_empty() {
+            return false;
+        }
+        objects.extend(cache.dirty().due().into_iter().filter(is_ready));
+        start(cache, rq, guard, objects).await
     }
 
     /// Whether a detached write-back is in flight.
@@ -216,6 +232,18 @@ impl<'a> WriteBack<'a> {
             cache.report("can't be written while this client is blocklisted");
         }
     }
+}
+
+/// Marks objects, and starts detached operations for their dirty bytes. False after a failure.
+async fn start(cache: &Cache, rq: &Request, guard: &SharedGuard<'_>, mut objects: Vec<u64>) -> bool {
+    objects.sort_unstable();
+    objects.dedup();
+    cache.objects().pre_update(rq, guard, objects.iter().copied()).await.is_ok()
+        && cache
+            .dirty()
+            .take_detached(&objects, u64::MAX, || guard.share())
+            .into_iter()
+            .all(|sending| send_detached(cache, guard, sending).is_ok())
 }
 
 /// One sub-request of [`WriteBack::write`].

@@ -14,6 +14,7 @@
 //! | bytes of an object: read-ahead, parent cache | always, as only *final* objects are fetched: no deep copy can change them | `Source::final_object`, the only source of a cache key |
 //! | that a parent lacks an object: its map, or a hole that a read has found | as long as the same parents are open: they have the data of any object that is created later | `Parents` owns both, and is replaced as a whole |
 //! | the map of the open snapshot | in the same way, and until another client notifies a change | `Chain::set_ancestry` and `Refresh::lock_changed` drop it |
+//! | a hole in the map of another owner | for a second, and only for a backup or `qemu-img` that has begun before the map was loaded | `Chain::set_copied` |
 //! | that an object of a clone was missing | never: it is a hint, and the object is still read | `ExistenceCache` |
 
 mod caches;
@@ -75,6 +76,8 @@ pub(super) struct Chain {
     refused: Arc<Refused>,
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
+    /// See [`Chain::set_copied`].
+    is_copied: AtomicBool,
     caches: ReadCaches,
     scan: Scan,
     /// Bounce buffers of reads. A request takes them last: while it has one it only waits for the cluster.
@@ -134,6 +137,7 @@ impl Chain {
             refused: Arc::default(),
             existence: ExistenceCache::default(),
             unlocked_map: UnlockedMap::default(),
+            is_copied: AtomicBool::new(false),
             scan: Scan::default(),
             buffers: Pool::default(),
         }
@@ -407,7 +411,7 @@ impl Chain {
         if let Some(recent) = self.unlocked_map.recent() {
             let found = find(&|part| Some(by_map(&recent.map, part))).await?;
             // Only zeroes need a current map.
-            if !found.0.zero {
+            if !found.0.zero || self.is_copied.load(Ordering::Acquire) {
                 return Ok(found);
             }
             // A stat costs less than the map of an owner.
@@ -520,6 +524,16 @@ impl Chain {
     /// blocklisting.
     pub(super) async fn load_unlocked_map(&self, rq: &Request) -> Result<Option<Arc<ObjectMap>>, Error> {
         self.unlocked_map.current(rq, &self.state, None).await
+    }
+
+    /// Says whether the node's only user is a copy that has just begun, and that doesn't write to the node. A
+    /// copy promises no later state than that of its beginning, so a map that is loaded from now on is new
+    /// enough for its holes. Otherwise each hole would take an operation while another client has the lock.
+    pub(super) fn set_copied(&self, is_copied: bool) {
+        if is_copied && self.state.data().snapshot.is_none() {
+            self.unlocked_map.clear();
+        }
+        self.is_copied.store(is_copied, Ordering::Release);
     }
 
     /// Drops the map that was loaded without the lock, as another client may have changed it.

@@ -97,10 +97,8 @@ impl Journaled<'_> {
     /// # Errors
     /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn discard(self, range: ByteRange) -> Result<(), Error> {
-        let state = self.objects.state();
-        // The rest of an encrypted sector could not be decrypted.
-        let range = state.data().inner_sectors(range.truncate(state.size().saturating_sub(range.offset())));
-        self.unmap(Purpose::Discard, range, state.config().discard_granularity).await
+        let (range, granularity) = self.objects.discardable(range);
+        self.unmap(Purpose::Discard, range, granularity).await
     }
 
     /// Zeroes the whole blocks of `granularity` bytes in a range of the image; with 0, all of the range.
@@ -169,6 +167,26 @@ impl Journaled<'_> {
             return apply(rq, stored).await;
         }
         join_each(rq, JOURNALED_WINDOWS, stored.chunks(WINDOW), apply).await
+    }
+}
+
+impl Objects {
+    /// The part of a range that a discard may free, and the size of its blocks in bytes.
+    fn discardable(&self, range: ByteRange) -> (ByteRange, u64) {
+        let state = self.state();
+        // The rest of an encrypted sector could not be decrypted.
+        let range = state.data().inner_sectors(range.truncate(state.size().saturating_sub(range.offset())));
+        (range, state.config().discard_granularity)
+    }
+
+    /// The objects for which a discard needs an operation.
+    pub(crate) fn discarded(&self, context: &WriteContext, range: ByteRange) -> impl Iterator<Item = u64> {
+        let (layout, (range, granularity)) = (self.state().layout(), self.discardable(range));
+        layout
+            .objects(range)
+            .filter_map(move |range| whole_blocks(range, layout.object_size(), granularity))
+            .map(|range| range.object)
+            .filter(|object| !context.is_absent(*object) || self.chain().has_parent_data(*object))
     }
 }
 

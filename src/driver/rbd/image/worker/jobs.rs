@@ -294,7 +294,7 @@ impl Worker {
         // An operation for another client ends at its next step, and must not keep the guard from this job.
         state.owner().requests.wait_for_operations();
         let _gate = state.block_background(rq).await;
-        let is_settled = cache.wait_for_write_arounds(rq, None).await.is_ok()
+        let is_settled = cache.wait_for_early_changes(rq, None).await.is_ok()
             && cache.check_not_lost().is_ok()
             && WriteBack::wait_for_detached(cache, rq).await.is_ok();
         if !is_settled {

@@ -18,6 +18,7 @@
 //! | `qbr-rbd-request` | a request of another client | the requester does the work; if that needs the key, it gets `EAGAIN` |
 //! | `qbr-rbd-lookup` | asks a monitor for the OSDs of slow objects, or for the other monitors; asks for the lock of a suspended connection. No close waits for it | the OSDs are not named; the connection is not suspended |
 //! | `qbr-rbd-job` | a background job: a new writer's look at the other clients, the notification of an acquired lock, copy-on-read, timestamps, the journal's commit and trim, the pool's settings, the removal of a parent's snapshot from the trash; the probe of the header at an activation | copy-on-read and timestamps wait; the worker runs the other jobs, and refreshes without a probe |
+//! | `qbr-rbd-discard` | acknowledged discards | the discard is acknowledged when it has ended |
 //! | `qbr-blocking` | a library call that blocks; an access to the parent cache | the caller makes the call; the cluster serves the read |
 
 mod background;
@@ -141,6 +142,7 @@ impl Image {
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
     pub(crate) fn set_perm(&self, users: Users) {
         self.state.owner().policy().commit_writer(users);
+        self.chain.set_copied(users.is_copied && users.writing == Writing::None);
         // A device may be without its permission for a moment, which must not end its claim.
         if users.writing != Writing::None {
             claim::poll(self);
