@@ -36,8 +36,18 @@ from lib.gluster import Gluster
 from stats import publish, summary
 
 NEAR, FAR = 0.001, 0.02
-# The jobs whose peer is also `rbd import`.
-RBD_IMPORT = jobs.JOBS["convert-in"], jobs.JOBS["convert-in-direct"]
+# The jobs whose peer is also a command of `rbd`.
+RBD_PEERS = {
+    jobs.JOBS["convert-in"]: ("rbd import", jobs.rbd_import),
+    jobs.JOBS["convert-in-direct"]: ("rbd import", jobs.rbd_import),
+    jobs.JOBS["convert-out"]: ("rbd export", jobs.rbd_export),
+    jobs.convert_within: ("rbd cp", jobs.rbd_cp),
+}
+# The jobs that only rbd has, and their disks.
+RBD_JOBS = {
+    "job-convert-within": (jobs.convert_within, jobs.DISKS),
+    "job-backup-after-kill": (jobs.copy_out("blockdev-backup", jobs.load_and_kill), ["fresh-small"]),
+}
 # The ends of the names of the rows, for each store.
 STORES = {"rbd": ("",), "gluster": ("", "-virt")}
 Sample = dict[str, float]
@@ -89,8 +99,9 @@ def main() -> None:
     parser.add_argument("--only", default="")
     args = parser.parse_args()
 
-    work_by_name = {f"job-{name}": (job, jobs.DISKS) for name, job in jobs.JOBS.items()}
+    work_by_name: dict[str, Any] = {f"job-{name}": (job, jobs.DISKS) for name, job in jobs.JOBS.items()}
     work_by_name |= {f"job-guest-{name}": row for name, row in guests.GUESTS.items()}
+    work_by_name |= RBD_JOBS if args.driver == "rbd" else {}
     names = {
         f"{name}-{disk}{end}": (disk, job, end)
         for name, (job, disks) in work_by_name.items()
@@ -111,15 +122,16 @@ def main() -> None:
             if not os.path.exists(path):
                 jobs.draw(path, disk, args.seed, guests.DISKS)
             subjects = {"c": (theirs, job), "rust": (ours, job)}
-            if args.driver == "rbd" and job in RBD_IMPORT:
-                subjects["rbd import"] = (theirs, jobs.rbd_import)
+            if args.driver == "rbd" and job in RBD_PEERS:
+                command, peer = RBD_PEERS[job]
+                subjects[command] = (theirs, peer)
             # QEMU's gluster driver waits for seconds at each exit.
             judge = theirs if args.driver == "rbd" else ours
             results[name] = {
                 key: [sample(stores[end], cell, judge, path, run)] for key, (cell, run) in subjects.items()
             }
             print("    " + "  ".join(row(name, results[name])), file=sys.stderr, flush=True)
-    head = [f"seed {args.seed}; c/rust[/rbd import]", "round trips", "ratio", "seconds", "ratio", "MiB moved"]
+    head = [f"seed {args.seed}; c/rust[/rbd]", "round trips", "ratio", "seconds", "ratio", "MiB moved"]
     text = summary([*head, "MiB allocated"], itertools.starmap(row, results.items()), results)
     publish(args.out, "jobs", results, text)
 
