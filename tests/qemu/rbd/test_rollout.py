@@ -221,7 +221,7 @@ cases(
 
 
 @test()
-def paused_vm_without_the_setting_continues_after_its_migration_beside_a_newcomer(t):
+def paused_vm_without_the_setting_continues_after_its_migration_when_a_newcomer_has_gone(t):
     make_larger(t)
     with (
         host(t, PLAIN) as source,
@@ -232,7 +232,10 @@ def paused_vm_without_the_setting_continues_after_its_migration_beside_a_newcome
         source.command("stop")
         Move(source, target).finish()
         target.take_over(source)
-        refusal(second.start)
+        # Some versions of QEMU leave the disks of a paused target inactive.
+        if not refusal(second.start):
+            check("is in use by" in (refusal(lambda: target.command("cont")) or ""), "both VMs run")
+            check_equal(second.quit(), 0)
         target.command("cont")
         target.works()
 
