@@ -223,7 +223,7 @@ struct Claim {
     is_settled: bool,
     /// See [`Event::Company`].
     has_company: bool,
-    /// The last change from before the present claim.
+    /// The last change that the present claim gives no right to restore.
     since: Position,
     /// How often the locks are still to be taken again.
     renewals: u8,
@@ -368,8 +368,11 @@ impl Ledger {
         if has_nothing_to_recover && self.is_current(mark) && self.phase != Phase::Ended {
             self.phase = Phase::Ready;
         }
-        let Claim { granted, wanted, .. } = self.claim;
-        let (wanted, since) = (wanted.max(held), self.changed);
+        let Claim { granted, wanted, since, has_company, .. } = self.claim;
+        // A recovery that is under way may still restore what it could before.
+        let may_restore = self.is_claim_in_doubt() && !has_company;
+        let since = if may_restore { since.max(self.confirmed) } else { self.changed };
+        let wanted = wanted.max(held);
         self.claim = Claim { granted, wanted, held, since, has_past: true, ..Claim::default() };
         self.timers = Timers { until_renewal: RENEWAL_TICKS, ..Timers::default() };
     }
@@ -509,6 +512,11 @@ impl Ledger {
     pub(super) fn check(&self, writing: Writing) -> Step {
         let is_new = writing > self.claim.granted.max(self.claim.held);
         if is_new && self.phase != Phase::Ended { Step::Claim(writing) } else { Step::Go }
+    }
+
+    /// Whether the node has a claim, and hasn't recovered since a fault.
+    pub(super) fn is_claim_in_doubt(&self) -> bool {
+        self.claim.held != Writing::None && !matches!(self.phase, Phase::Ready | Phase::Ended)
     }
 
     /// Whether a claim that the bricks haven't answered counts as one whose locks an outage has ended. QEMU

@@ -71,7 +71,7 @@ async fn blocking<T: Send + 'static>(
 
 // The claim. These functions block.
 
-/// Widens the claim.
+/// Widens the claim, or ends the node if a rival has taken the present one.
 ///
 /// # Errors
 /// Those of [`Claim::take`].
@@ -80,6 +80,14 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
     // A fault from here on may end the locks.
     let ledger = image.wait_and_look().map_err(|errno| gfapi::Error { op: "glfs_init", errno })?;
     if ledger.held() < writing {
+        if ledger.is_claim_in_doubt() {
+            // The wider claim would take any token for that of an earlier writer.
+            let (others, _) = claim.renew(&image.file, ledger.held())?;
+            record(image, others);
+            if others == Others::Rival {
+                return Ok(());
+            }
+        }
         if image.sessions().is_some_and(|sessions| sessions.is_distributed()) {
             // After a rebalance the locks would go to the old copy. Unlike them, an fstat follows the file.
             image.file.length()?;

@@ -277,6 +277,35 @@ TEST(node_gets_its_permissions_back_during_an_outage_and_asks_the_bricks_before_
     }
 }
 
+/* A commit job shares a raw base. At the job's end the guest takes it, and QEMU aborts at a refusal. */
+static void check_wider_claim_after_takeover(bool has_successor_left)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, true);
+    fake_outage(false, true);
+    clock_pass(3);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    if (has_successor_left) {
+        fake_other_ends();
+    }
+    fake_reconnect();
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(write_sector(&bs), -ENOMEDIUM);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 0);
+    gluster.close(&bs);
+}
+
+TEST(wider_claim_before_the_recovery_sees_a_successor_that_has_left)
+{
+    check_wider_claim_after_takeover(true);
+}
+
+TEST(wider_claim_before_the_recovery_ends_the_node_beside_a_successor)
+{
+    check_wider_claim_after_takeover(false);
+}
+
 TEST(first_claim_fails_during_an_outage)
 {
     BlockDriverState bs = { 0 };

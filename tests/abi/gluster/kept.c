@@ -317,6 +317,43 @@ TEST(shared_node_without_company_sends_what_its_client_has_held_back)
     CHECK_INT(fake_image_bytes(IMAGE, NULL)[LENGTH - 1], 'h');
 }
 
+/* A guest gets a raw image that an export has written to. */
+TEST(wider_claim_in_an_outage_still_sends_what_the_client_has_held_back)
+{
+    for (int is_back = 0; is_back < 2; is_back++) {
+        BlockDriverState bs = { 0 };
+
+        open_as(&bs, true);
+        clock_pass(1);
+        fake_outage(true, true);
+        write_byte(&bs, LENGTH - 512, 512, 'h' + is_back, 0);
+        clock_pass(3);
+        if (is_back) {
+            fake_reconnect();
+        }
+        CHECK_INT(node_writes(&bs, false), 0);
+        reconnect();
+        check_goes_on(&bs);
+        CHECK_INT(fake_image_bytes(IMAGE, NULL)[LENGTH - 1], 'h' + is_back);
+    }
+}
+
+TEST(wider_claim_in_an_outage_replaces_nothing_of_a_sharer)
+{
+    BlockDriverState bs = { 0 };
+
+    open_as(&bs, true);
+    clock_pass(1);
+    fake_outage(true, true);
+    write_byte(&bs, LENGTH - 512, 512, 'h', 0);
+    clock_pass(3);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_other_ends();
+    fake_reconnect();
+    CHECK_INT(node_writes(&bs, false), 0);
+    check_sends_nothing(&bs);
+}
+
 TEST(shared_node_with_company_replaces_nothing)
 {
     BlockDriverState bs = { 0 };
