@@ -135,6 +135,16 @@ impl Claim {
         Ok(self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared))
     }
 
+    /// Whether the locks in the way are those of the node's own earlier connection. The bricks report one
+    /// lock of a byte, so only the token shows a writer behind it.
+    pub(super) fn is_in_own_way(&self, file: &File) -> Result<bool, Error> {
+        if self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared) != Others::None {
+            return Ok(false);
+        }
+        let holders: Vec<_> = [file.holder(WRITES)?, file.holder(EXCLUDES)?].into_iter().flatten().collect();
+        Ok(!holders.is_empty() && holders.iter().all(|holder| *holder == self.holder()))
+    }
+
     /// Who the token stands for.
     fn judge(&self, token: Option<&[u8]>, writing: Writing) -> Others {
         let text = String::from_utf8_lossy(token.unwrap_or_default());

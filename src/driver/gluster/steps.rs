@@ -100,7 +100,8 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
 }
 
 /// Lets a claim that has failed with `error` count, if the ledger allows that. The recovery then reads the
-/// token and takes the locks, before any request.
+/// token and takes the locks, before any request. Unlike a new claim, it passes the locks that a brick keeps
+/// for the node's earlier connection.
 ///
 /// # Errors
 /// Otherwise `error`.
@@ -109,13 +110,22 @@ pub(super) fn presume_claim(
     writing: Writing,
     error: gfapi::Error,
 ) -> Result<(), gfapi::Error> {
-    let _claim = image.claim.lock();
+    let claim = image.claim.lock();
     let ledger = image.ledger();
-    if error.errno == Errno::EAGAIN || !ledger.may_presume(writing) {
+    let is_in_own_way = || {
+        claim.is_in_own_way(&image.file).unwrap_or_else(|_| {
+            // A search that fails can remove a lock.
+            image.apply(Event::LocksUnsure);
+            false
+        })
+    };
+    if !ledger.may_presume(writing) || error.errno == Errno::EAGAIN && !is_in_own_way() {
         return Err(error);
     }
-    image.apply(Event::Fault(Fault::Outage, error.errno));
+    let errno = if error.errno == Errno::EAGAIN { Errno::EIO } else { error.errno };
+    image.apply(Event::Fault(Fault::Outage, errno));
     image.apply(Event::Claimed(ledger.mark(), writing));
+    drop(claim);
     Ok(())
 }
 

@@ -306,6 +306,37 @@ TEST(wider_claim_before_the_recovery_ends_the_node_beside_a_successor)
     check_wider_claim_after_takeover(false);
 }
 
+static void open_beside_old_connection(BlockDriverState *bs)
+{
+    open_writer(bs, true);
+    fake_outage(false, false);
+    clock_pass(3);
+    fake_reconnect();
+    clock_pass(3);
+}
+
+TEST(wider_claim_is_not_refused_for_the_locks_of_its_old_connection)
+{
+    BlockDriverState bs = { 0 };
+
+    open_beside_old_connection(&bs);
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(write_sector(&bs), 0);
+    CHECK_TEXT(fake_locks(IMAGE), ALONE);
+    gluster.close(&bs);
+}
+
+TEST(wider_claim_is_refused_for_a_sharer_behind_the_locks_of_its_old_connection)
+{
+    BlockDriverState bs = { 0 };
+
+    open_beside_old_connection(&bs);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    CHECK_INT(node_writes(&bs, false), -EAGAIN);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
 TEST(first_claim_fails_during_an_outage)
 {
     BlockDriverState bs = { 0 };

@@ -61,7 +61,7 @@ class Link:
         table, mark = f"ip link{self._group}", self._group
         self._nft(
             f"table {table} {{ chain output {{ type filter hook output priority filter; "
-            f"meta skgid {mark} ct mark set {mark}; ct mark {mark} drop; }}; }}"
+            f"meta skgid {mark} ct mark set {mark}; ct mark {mark} drop; meta skgid {mark} drop; }}; }}"
         )
         try:
             yield

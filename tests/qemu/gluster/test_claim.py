@@ -13,9 +13,19 @@ from lib.nbd import TRIM, WRITE, Client
 from lib.qmp import Daemon, QmpError, migrate
 from lib.virtio import Disk
 
-from .machines import BLOCK, VOLUMES, Vm, locks, usual_volume, wait_for_locks
+from .machines import (
+    BLOCK,
+    SHORT_TIMEOUTS,
+    VOLUMES,
+    Link,
+    Vm,
+    locks,
+    reset_connections,
+    usual_volume,
+    wait_for_locks,
+)
 from .test_reboots import SIZE, Volume
-from .test_returns import far_away
+from .test_returns import configure, far_away
 from .test_survival import bricks_restart, disconnecting, wait_for_bricks
 
 IN_USE = "another process is using the image"
@@ -377,12 +387,13 @@ def mirror_job_of_a_disk_that_has_ended_can_be_cancelled(t):
             wait_for(lambda: not vm.guest.command("query-jobs"), 60, "the end of the job")
 
 
-@test(alone=True)
-def commit_into_a_raw_image_is_completed_during_an_outage(t):
+@contextlib.contextmanager
+def commit_into_a_raw_image(t, settings, cell=None):
     """The job shares the image, and the guest doesn't. QEMU aborts unless the guest gets its permissions."""
     with Volume(t, "plain") as volume:
+        configure(t, volume, settings)
         volume.create()
-        with Vm(t, volume, "a.img").start() as vm:
+        with Vm(t, volume, "a.img", cell=cell).start() as vm:
             t.img("create", "-q", "-f", "qcow2", t.path("top"), str(SIZE))
             top = {"driver": "file", "filename": t.path("top")}
             vm.guest.add({"driver": "qcow2", "node-name": "top", "file": top, "backing": None})
@@ -391,15 +402,37 @@ def commit_into_a_raw_image_is_completed_during_an_outage(t):
             wait_for_locks(t, volume, expected=())
             vm.guest.command("block-commit", job_id="j", device="top")
             vm.guest.wait_event("BLOCK_JOB_READY")
-            wait = disconnecting([vm], 1)
-            volume.kill(0)
-            wait()
-            vm.guest.command("job-complete", id="j")
-            check("error" not in vm.guest.wait_event("BLOCK_JOB_COMPLETED"), vm.guest.output())
-            t.gluster.restart_bricks(volume.name)
+            yield volume, vm
             wait_for_locks(t, volume)
             vm.write(2, flush=True)
             vm.check_image()
+
+
+def complete(vm):
+    vm.guest.command("job-complete", id="j")
+    check("error" not in vm.guest.wait_event("BLOCK_JOB_COMPLETED"), vm.guest.output())
+
+
+@test(alone=True)
+def commit_into_a_raw_image_is_completed_during_an_outage(t):
+    with commit_into_a_raw_image(t, SHORT_TIMEOUTS) as (volume, vm):
+        wait = disconnecting([vm], 1)
+        volume.kill(0)
+        wait()
+        complete(vm)
+        t.gluster.restart_bricks(volume.name)
+
+
+@test(alone=True)
+def commit_into_a_raw_image_is_completed_beside_the_lock_of_an_old_connection(t):
+    link = Link(t, t.cell)
+    with commit_into_a_raw_image(t, {"server.keepalive-time": "600"}, link.cell) as (_, vm):
+        wait, connections = disconnecting([vm], 1), vm.logged("Connected, attached")
+        with link.broken():
+            reset_connections([vm])
+            wait()
+        wait_for(lambda: vm.logged("Connected, attached") > connections, 90, "the reconnection", LONG_PAUSE)
+        complete(vm)
 
 
 def empty_the_brick_of_the_image(t, volume):
