@@ -252,6 +252,28 @@ TEST(rbd_base_of_a_running_vm_refuses_a_writer)
     close_two(&base, &vm);
 }
 
+TEST(rbd_export_caches_nothing_beside_one_that_was_silent_at_its_roll_call)
+{
+    BlockDriverState first = { 0 }, second = { 0 }, tool = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_export(&first, WRITE_THROUGH);
+    rbd_open_ok(&tool, IMAGE_OPTIONS, WRITE_THROUGH);
+    rbd_become_writer(&tool);
+    clock_pass(0);
+    ceph_freeze(client);
+    rbd_set_dirty_age("1000");
+    start_export(&second, CACHED);
+    clock_pass(5);
+    ceph_return(client);
+    clock_pass(12);
+    rbd.close(&tool);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 2), 0);
+    check_image(&first, 0, BLOCK, 2);
+    close_two(&first, &second);
+}
+
 TEST(rbd_base_that_is_a_snapshot_refuses_no_writer_of_its_image)
 {
     BlockDriverState base = { .devices = QBR_DEVICE_HAS_OVERLAY }, vm = { 0 };

@@ -293,7 +293,8 @@ impl Policy {
         verdict
     }
 
-    /// A client with librbd doesn't say whether it writes. With a lock it does so as the owner.
+    /// A client with librbd doesn't say whether it writes. With a lock it does so as the owner. A silent
+    /// client may be a frozen writer, which doesn't call again when it continues.
     fn note_writers(&mut self, roll: &Roll) {
         let may_write = |client| {
             self.facts.state == State::Disabled || roll.is_owner(client) || self.promised_to == Some(client)
@@ -304,7 +305,7 @@ impl Policy {
             Role::Idle | Role::Writer | Role::Alone | Role::Keeper => true,
         };
         let writers = || roll.answers.iter().filter(writes);
-        let has_writer = writers().next().is_some() || roll.silent.iter().copied().any(may_write);
+        let has_writer = writers().next().is_some() || !roll.silent.is_empty();
         let has_local_writer = writers().any(|answer| answer.is_local);
         let is_outdated = roll.heard != self.others.heard;
         self.others.has_writer = has_writer || is_outdated && self.others.has_writer;
