@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 43u
+#define QBR_HOST_VERSION 44u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -471,6 +471,11 @@ QBR_HOST_API bool qbr_host_child_disconnect(BdrvChild *child);
  * other operation that could make it reconnect.
  */
 QBR_HOST_API bool qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms);
+/*
+ * Resets the TCP connection of an NBD child if its server has stopped reading, which discards what the server
+ * has not received. The node may connect again. In a request that has an operation in flight on the child.
+ */
+QBR_HOST_API void qbr_host_child_reset_if_stalled(BdrvChild *child);
 /* The absolute file name, or the URI, of the child's image; never NULL. Main loop. */
 QBR_HOST_API char *qbr_host_child_filename(BdrvChild *child);
 

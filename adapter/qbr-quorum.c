@@ -679,16 +679,21 @@ static int GRAPH_RDLOCK qbr_nbd_socket(BdrvChild *child)
     return object_dynamic_cast(channel, TYPE_QIO_CHANNEL_SOCKET) ? ((QIOChannelSocket *) channel)->fd : -1;
 }
 
+static bool qbr_has_unsent_data(int fd)
+{
+    int unsent;
+
+    return ioctl(fd, SIOCOUTQNSD, &unsent) == 0 && unsent;
+}
+
 /* Whether data wait although the other host has acknowledged each packet and each probe of its window. */
 static bool qbr_is_window_closed(int fd)
 {
     struct tcp_info info;
     socklen_t length = sizeof(info);
-    int unsent;
 
-    return ioctl(fd, SIOCOUTQNSD, &unsent) == 0 && unsent &&
-           getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &length) == 0 && !info.tcpi_unacked &&
-           !info.tcpi_probes;
+    return qbr_has_unsent_data(fd) && getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &length) == 0 &&
+           !info.tcpi_unacked && !info.tcpi_probes;
 }
 
 bool GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms)
@@ -723,13 +728,26 @@ bool GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child, uint32_t t
     return true;
 }
 
-/*
- * After a yank TCP would still retransmit. This resets the connection; a Unix socket refuses it, and holds
- * nothing back.
- */
-static void coroutine_fn qbr_reset_entry(void *opaque)
+/* A Unix socket refuses the reset, and holds nothing back. */
+static void qbr_reset_socket(int fd)
 {
     const struct sockaddr nowhere = { .sa_family = AF_UNSPEC };
+
+    (void) connect(fd, &nowhere, sizeof(nowhere));
+}
+
+void GRAPH_RDLOCK qbr_host_child_reset_if_stalled(BdrvChild *child)
+{
+    int fd = qbr_nbd_socket(child);
+
+    if (fd >= 0 && qbr_has_unsent_data(fd)) {
+        qbr_reset_socket(fd);
+    }
+}
+
+/* After a yank TCP would still retransmit. */
+static void coroutine_fn qbr_reset_entry(void *opaque)
+{
     BdrvChild *child = opaque;
     BlockDriverState *bs;
     int fd;
@@ -748,7 +766,7 @@ static void coroutine_fn qbr_reset_entry(void *opaque)
     }
     fd = qbr_nbd_socket(child);
     if (fd >= 0) {
-        (void) connect(fd, &nowhere, sizeof(nowhere));
+        qbr_reset_socket(fd);
     }
     qbr_end_request(child->opaque);
 }

@@ -150,6 +150,7 @@ absent! {
     qbr_host_child_has_remote_format(child: *mut BdrvChild) -> bool;
     qbr_host_child_is_on_gluster(child: *mut BdrvChild) -> bool;
     qbr_host_child_disconnect(child: *mut BdrvChild) -> bool;
+    qbr_host_child_reset_if_stalled(child: *mut BdrvChild);
     qbr_host_child_set_socket_options(child: *mut BdrvChild, timeout_ms: u32) -> bool;
     qbr_host_child_ignores_flushes(child: *mut BdrvChild) -> bool;
     qbr_host_child_allow_flushes(child: *mut BdrvChild);

@@ -222,6 +222,13 @@ impl Child {
         unsafe { raw::qbr_host_child_set_socket_options(self.as_raw(), milliseconds) }
     }
 
+    /// Ends the connection of an NBD child whose server has stopped reading, and discards what the server has
+    /// not received. In a request that has an operation in flight on the child.
+    pub fn reset_if_stalled(self) {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_reset_if_stalled(self.as_raw()) }
+    }
+
     /// Whether the child's node, or a node below it, has `cache.no-flush`.
     #[must_use]
     pub fn ignores_flushes(self) -> bool {

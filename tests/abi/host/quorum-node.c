@@ -207,6 +207,12 @@ bool qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms)
     return child_disk(child)->is_nbd;
 }
 
+/* No disk here has a socket that could be full. */
+void qbr_host_child_reset_if_stalled(BdrvChild *child)
+{
+    CHECK(qbr_host_in_coroutine() && child_disk(child));
+}
+
 bool qbr_host_child_yank(BdrvChild *child)
 {
     struct disk *disk = child_disk(child);

@@ -71,6 +71,10 @@ class LossyLink(Proxy):
         self._cut[client] = client.getpeername()[1]
         client.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(DROP)))
 
+    def refuse(self):
+        """Takes no new connection."""
+        self._listener.shutdown(socket.SHUT_RDWR)
+
     def mend(self):
         for client in self._cut:
             client.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)

@@ -134,15 +134,20 @@ def stalled_server_with_a_full_socket_is_not_resynced_before_it_has_answered_its
             check_healed(daemon, (a, b, c), NEW)
 
 
+def stall(guest, server, link):
+    """The server stops, and a write closes its window."""
+    link.narrow()
+    for at in range(0, SIZE, MIB):
+        guest.write(at, OLD[:PAGE])
+    server.stop()
+    guest.submit(WRITE, 0, data=NEW)
+
+
 def cut_after_a_stall(t, has_stall_ended):
     with members(t, "abc", 2) as (daemon, a, b, c), LossyLink(b) as link:
         daemon.add(quorum_node(nodes_of((a, link, c)), 2))
         with guest_of(t, daemon) as guest:
-            link.narrow()
-            for at in range(0, SIZE, MIB):
-                guest.write(at, OLD[:PAGE])
-            b.stop()
-            guest.submit(WRITE, 0, data=NEW)
+            stall(guest, b, link)
             check(not guest.has_reply(4), "the connection has timed out")
             if has_stall_ended:
                 b.go_on()
@@ -168,6 +173,40 @@ cases(
         ("connection times out in a cut after a stall", cut_after_a_stall, True),
     ],
 )
+
+
+@test()
+def host_that_is_cut_off_after_a_long_stall_gives_its_writes_up_before_a_takeover(t):
+    """By then TCP probes the stalled server only every 13 s, and wouldn't notice the cut."""
+    with (
+        members(t, "abc", 2) as (daemon, a, b, c),
+        LossyLink(a) as to_a,
+        LossyLink(b) as to_b,
+        LossyLink(c) as to_c,
+    ):
+        daemon.add(quorum_node(nodes_of(links := (to_a, to_b, to_c)), 2))
+        with guest_of(t, daemon) as guest:
+            stall(guest, b, to_b)
+            check(not guest.has_reply(14), "the connection has timed out")
+            for link in links:
+                link.refuse()
+                link.cut()
+            check(to_b.unsent_bytes(), "the window was open")
+            wait_for(lambda: not to_b.send_queues(), 6, "the end of the connection")
+
+
+@test()
+def stalled_server_keeps_its_connection_without_a_timeout(t):
+    with (
+        members(t, "abc", 2, variables={"QBR_QUORUM_TIMEOUT": "0"}) as (daemon, a, b, c),
+        LossyLink(b) as link,
+    ):
+        daemon.add(quorum_node(nodes_of((a, link, c)), 2))
+        with guest_of(t, daemon) as guest:
+            stall(guest, b, link)
+            check(not guest.has_reply(6), "the connection has timed out")
+            b.go_on()
+            check_equal((guest.receive()[1], states(daemon)["b"]), (0, "in-sync"))
 
 
 # --- QEMU's driver ------------------------------------------------------------------------------------------

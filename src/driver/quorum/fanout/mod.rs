@@ -188,7 +188,7 @@ impl Fanout {
             Some(replica) => refusal(replica).map_or(Target::Chosen(replica.row), Target::Refused),
         };
         // A request that waits for all children anyway runs the last operation in its own coroutine.
-        let needs_all = !self.is_watched();
+        let needs_all = !self.is_watched() && heartbeat.is_none();
         operations.report_to(self.mirror.failures(), self.mirror.stats());
         let mut running =
             operations.start(rq, self.mirror.children().get().list(), job, needs_all, target)?;
@@ -203,7 +203,11 @@ impl Fanout {
         };
         while !running.has_ended() {
             running.wait(&self.watch.waiting, schedule_tick).await;
-            let timeout = self.settings.timeout.filter(|_| !running.has_ended() && self.has_timeout());
+            if running.has_ended() {
+                break;
+            }
+            silence.tend_connection(&self.mirror);
+            let timeout = self.settings.timeout.filter(|_| self.has_timeout());
             if timeout.is_some_and(|timeout| silence.tick(&self.mirror, &running, job.event, timeout))
                 && let Some(operations) = running.abandon(Errno::ETIMEDOUT)
             {

@@ -17,6 +17,7 @@ use super::watch::{TICK, TICKS_PER_SECOND};
 use crate::driver::quorum::ledger::{ChildId, Event, Health};
 use crate::driver::quorum::mirror::{Delay, Mirror, Replica, SEND_TIMEOUT};
 use crate::errno::Errno;
+use crate::host::clock;
 use crate::host::graph::{QuorumEvent, Running};
 
 /// Follows the operations of one job that are still in flight.
@@ -31,6 +32,8 @@ pub(super) struct Silence<'a> {
     /// Show other jobs, and the status, which members this job has waited long for.
     delays: Vec<Delay<'a>>,
     heartbeat: Option<(&'a Replica, Delay<'a>)>,
+    /// The ticks since the heartbeat began, which also count without a timeout.
+    heartbeat_age: u32,
 }
 
 impl<'a> Silence<'a> {
@@ -59,10 +62,6 @@ impl<'a> Silence<'a> {
                 self.timed_out.retain(|(other, _)| other != index);
                 mirror.apply(Event::Answered(replica.id));
             }
-        }
-        if let Some((replica, _)) = self.heartbeat {
-            // A server that is only stalled keeps its connection.
-            replica.child.set_socket_options(SEND_TIMEOUT);
         }
         self.show_delays(&pending, timeout);
         mirror.catch_up();
@@ -98,6 +97,24 @@ impl<'a> Silence<'a> {
             }
         }
         !late.is_empty() && self.timed_out.len() == late.len() && self.heartbeat.is_none()
+    }
+
+    /// At each tick of a heartbeat, keeps the connection to a server that is only stalled, unless another
+    /// host may have the set. TCP probes such a server so rarely that it could miss a whole cut, and then
+    /// deliver old writes.
+    #[cold]
+    pub(super) fn tend_connection(&mut self, mirror: &Mirror) {
+        let Some((replica, _)) = self.heartbeat else { return };
+        let (waited, now) = (TICK.saturating_mul(self.heartbeat_age), clock::since_boot());
+        self.heartbeat_age = self.heartbeat_age.saturating_add(1);
+        mirror.catch_up();
+        let others = || mirror.replicas().iter().filter(|other| other.id != replica.id);
+        let is_cut_off = others().any(|other| other.link.was_cut_within(now, waited))
+            && others().filter(|other| other.works()).count() < mirror.options().threshold;
+        replica.child.set_socket_options(SEND_TIMEOUT);
+        if (is_cut_off && waited >= SEND_TIMEOUT) || mirror.is_superseded() {
+            replica.child.reset_if_stalled();
+        }
     }
 
     /// Ends a job whose operations have completed, or were abandoned.

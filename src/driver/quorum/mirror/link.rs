@@ -71,8 +71,12 @@ impl Link {
 
     /// Whether a request that needs the member should wait for the network.
     pub(crate) fn is_cut(&self, now: u64, is_draining: bool) -> bool {
-        let patience = if is_draining { PATIENCE_IN_DRAIN } else { PATIENCE };
-        matches!(*self.0.lock(), State::Cut(time) if between(time, now) < patience)
+        self.was_cut_within(now, if is_draining { PATIENCE_IN_DRAIN } else { PATIENCE })
+    }
+
+    /// Whether the connection has timed out within the last `period`, and has not returned.
+    pub(crate) fn was_cut_within(&self, now: u64, period: Duration) -> bool {
+        matches!(*self.0.lock(), State::Cut(time) if between(time, now) < period)
     }
 }
 
