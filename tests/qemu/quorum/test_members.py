@@ -435,10 +435,19 @@ def first_member_dies(t, names, threshold, options):
     with members(t, names, threshold) as (daemon, *servers):
         kill_with_marks(t, daemon, node := quorum_node(nodes_of(servers), threshold, **options))
         with Daemon(t.cell, t.work) as later:
-            later.add(node)
+            # The resync begins with the open, so only a slow member keeps it from ending at once.
+            later.command("object-add", qom_type="throttle-group", id="slow", limits={"bps-read": MIB // 4})
+            *others, last = node["children"]
+            later.add(
+                node | {"children": [*others, {"driver": "throttle", "throttle-group": "slow", "file": last}]}
+            )
             set_speed(later, 65536)
             servers[0].kill()
-            check(children(later)["b"]["missing-bytes"] > 0, "the resync has ended already")
+            check(
+                any(child["missing-bytes"] for child in list(children(later).values())[1:]),
+                "the resync has ended",
+            )
+            later.command("qom-set", path="slow", property="limits", value={"bps-read": 0})
             check_reads(t, later, OLD)
             write(t, later, NEW[:4096])
             later.kill()
