@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from lib import rbd
 from lib.cell import TOP
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
-from lib.nbd import Client
+from lib.nbd import WRITE, Client
 from lib.nbd_server import Server
 from lib.qmp import Daemon, connect_unix
 from lib.quorum import is_self
@@ -269,6 +269,40 @@ def second_client_is_refused_with_a_message_until_the_first_has_left(t):
         t.ok(*words)
 
 
+def idle_client_keeps_its_set(t, returns):
+    with served(t) as (host, *_):
+        words = "qemu-io", "-f", "raw", "-c", "read 0 512", f"nbd+unix:///vm?socket={host.top}/vm/nbd.sock"
+        with host.guest() as guest:
+            guest.write(0, page(1))
+            wait_for((host.top / "vm@client").read_bytes, 30, "the record of the client")
+            for number in (signal.SIGKILL, signal.SIGTERM):
+                host.stop(number)
+                check(host.start(), host.messages())
+                done = t.cell.run(*words, cwd=t.work, timeout=30)
+                check(done.status and "the set vm is in use" in done.err, done)
+            if returns:
+                check(guest.read(0, PAGE) == page(1), "the guest reads other data")
+        t.ok(*words)
+
+
+cases(
+    "quorum/served",
+    [
+        ("idle client keeps its set over restarts, and returns", idle_client_keeps_its_set, True),
+        ("idle client keeps its set over restarts, until it ends", idle_client_keeps_its_set, False),
+    ],
+)
+
+
+@test()
+def next_client_waits_while_the_daemon_ends_the_requests_of_a_dead_one(t):
+    with served(t) as (host, _, _, c):
+        with Client(host.top / "vm", "nbd.sock", "vm") as first:
+            c.stop()
+            first.submit(WRITE, 0, data=page(1))
+        t.ok("qemu-io", "-f", "raw", "-c", "read 0 512", f"nbd+unix:///vm?socket={host.top}/vm/nbd.sock")
+
+
 @test()
 def set_is_served_while_the_server_of_a_member_in_json_hangs(t):
     with served(t) as (host, _, _, c):
@@ -276,6 +310,7 @@ def set_is_served_while_the_server_of_a_member_in_json_hangs(t):
         node = {key: c.node()[key] for key in ("driver", "server", "export") if key in c.node()}
         host.definition.write_text(host.definition.read_text().replace(c.uri(), f"json:{json.dumps(node)}"))
         c.stop()
+        check("unreadable" in host.run("examine", "vm", status=3).out, "the member was opened")
         check("left out" in host.serve("serve", "vm").err, "the member was opened")
         host.states(3)
         c.go_on()

@@ -69,6 +69,19 @@ def examine(qemu: Qemu, images: list[Image], is_shared: bool = False) -> Finding
     )
 
 
+def open_error(qemu: Qemu, image: Image) -> str | None:
+    """Why the image can't be opened. Doesn't wait for a server that hangs, if a definition could have the
+    image."""
+    with contextlib.suppress(Failure):
+        if not image.is_local():
+            image = Image(f"json:{json.dumps(node_of(image))}")
+    try:
+        examine(qemu.with_variables(**open_variables()), [image], is_shared=True)
+    except Failure as failure:
+        return str(failure).removeprefix(f"{image}: ")
+    return None
+
+
 def check_driver(qemu: Qemu) -> None:
     try:
         examine(qemu, [Image('json:{"driver": "null-co", "read-zeroes": true}')])
@@ -478,10 +491,8 @@ def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
 def run_examine(qemu: Qemu, arguments: argparse.Namespace) -> int:
     errors = {}
     for image in arguments.images:
-        try:
-            examine(qemu, [image], is_shared=True)
-        except Failure as failure:
-            errors[image] = str(failure).removeprefix(f"{image}: ")
+        if (error := open_error(qemu, image)) is not None:
+            errors[image] = error
     readable = [image for image in arguments.images if image not in errors]
     found = (
         examine(qemu, readable, is_shared=True) if readable else Findings([], [], {"verdict": "plain"}, {})
@@ -642,12 +653,8 @@ def reachable_of(qemu: Qemu, images: list[Image]) -> list[Image]:
     """Those of a definition's images that the daemon could open."""
     reachable = []
     for image in images:
-        # This node doesn't wait for a server that hangs.
-        node = Image(f"json:{json.dumps(node_of(image))}")
-        try:
-            examine(qemu.with_variables(**open_variables()), [node], is_shared=True)
-        except Failure as failure:
-            say(f"left out for now: {image}{str(failure).removeprefix(node.name)}", sys.stderr)
+        if (error := open_error(qemu, image)) is not None:
+            say(f"left out for now: {image}: {error}", sys.stderr)
         else:
             reachable.append(image)
     return reachable

@@ -150,16 +150,20 @@ def run_daemon(name: str) -> NoReturn:
         raise Failure(f"{name} is served already")
     disk, monitor = _listen(directory / DISK_SOCKET, uid), _listen(directory / MONITOR_SOCKET, 0)
     words = daemon_words(found, disk, monitor)
+    # The set's directory ends with each daemon. No name of a set has an @.
+    memory = os.open(directory.with_name(f"{name}@client"), os.O_RDWR | os.O_CREAT, 0o600)
+    placeholder = refusal.keep_place(str(directory / DISK_SOCKET), name, memory)
     daemon = os.pidfd_open(os.getpid())
     if (child := os.fork()) == 0:
         try:
             # The daemon would never reap a child of its own.
             if os.fork() == 0:
-                privileges.close_all_but(disk, daemon)
+                held = [placeholder.connection.fileno()] if placeholder else []
+                privileges.close_all_but(disk, daemon, memory, *held)
                 _announce(name)
                 privileges.become(privileges.STRANGER)
                 reason = f"the set {name} is in use by another VM or program"
-                refusal.refuse_others(socket.socket(fileno=disk), daemon, reason)
+                refusal.refuse_others(socket.socket(fileno=disk), daemon, reason, memory, placeholder)
         finally:
             os._exit(0)
     os.waitpid(child, 0)
