@@ -221,6 +221,53 @@ TEST(requests_to_a_marked_chunk_cost_no_further_operation)
     finish(&voters);
 }
 
+/* The records that first writes to 256 chunks take, in a scattered order. */
+static unsigned records_of_a_burst(double pause, bool flushes)
+{
+    struct voters voters;
+    unsigned writes;
+
+    create_of_length(&voters, 2, ONE, 256 * CHUNK);
+    writes = voters.disk[0]->calls[QBR_CHILD_WRITE];
+    for (unsigned i = 0; i < (flushes || pause > 0.1 ? 10 : 256); i++, writes++) {
+        CHECK_INT(quorum_write_news(&voters.bs, i * 101 % 256 * CHUNK, BYTES), 0);
+        CHECK_INT(flushes ? quorum_flush(&voters.bs) : 0, 0);
+        clock_pass(pause);
+    }
+    writes = voters.disk[0]->calls[QBR_CHILD_WRITE] - writes;
+    finish(&voters);
+    return writes;
+}
+
+TEST(burst_of_first_writes_gets_wider_marks_unless_the_guest_flushes_or_pauses)
+{
+    CHECK_INT(records_of_a_burst(0.001, false), 5);
+    CHECK_INT(records_of_a_burst(0.001, true), 10);
+    CHECK_INT(records_of_a_burst(0.11, false), 10);
+}
+
+TEST(members_that_differ_under_a_wide_mark_become_equal_after_a_crash_and_a_sweep_clears_it)
+{
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    for (unsigned crashes = 0; crashes < 2; crashes++) {
+        for (unsigned i = 0; i < 4; i++) {
+            CHECK_INT(quorum_write_news(&voters.bs, i * 2 * CHUNK + crashes * BYTES, BYTES), 0);
+        }
+        if (crashes) {
+            heal(&voters);
+        }
+        /* Only the first member's cache reaches its disk. */
+        memcpy(voters.disk[0]->durable, voters.disk[0]->content, voters.disk[0]->length);
+        crash(&voters);
+        OPEN(&voters, ABC TWO);
+        CHECK_INT(!strstr(states(&voters), "resync"), crashes);
+        heal(&voters);
+    }
+    finish(&voters);
+}
+
 TEST(write_whose_mark_is_not_stored_reaches_no_member)
 {
     struct voters voters;

@@ -79,6 +79,8 @@ pub enum SetAction {
     /// Likewise, with the operator's word that this child wins.
     Choose(usize, Set),
     Write(usize),
+    /// A write of a burst, whose record marks all sectors.
+    WideWrite(usize),
     Reconcile(usize),
     Flush,
     /// The upkeep clears the marks that it can.
@@ -140,6 +142,7 @@ impl World<'_> {
                 SetAction::Sweep,
                 SetAction::Close,
             ]));
+            with_records.extend((self.setup.sectors > 1).then_some(SetAction::WideWrite(0)));
             others
                 .extend(children.clone().flat_map(|child| [SetAction::Add(child), SetAction::Resync(child)]));
         }
@@ -174,6 +177,11 @@ impl World<'_> {
             SetAction::Open(present) => self.open(present, None)?,
             SetAction::Choose(winner, present) => self.open(present, Some(winner))?,
             SetAction::Write(sector) => drop(self.run(Request::Write { sector }, Fate::default())),
+            SetAction::WideWrite(sector) => {
+                require(self.ask(|set, _| set.is_marked(range(sector))) == Some(false))?;
+                self.change_set(|set, _| set.widen_marks(4));
+                self.run(Request::Write { sector }, Fate::default());
+            }
             SetAction::Reconcile(sector) => self.run(Request::Reconcile { sector }, Fate::default())?,
             SetAction::Flush => self.run(Request::Flush, Fate::default())?,
             SetAction::Sweep | SetAction::Close => {

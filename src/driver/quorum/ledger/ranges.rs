@@ -156,9 +156,10 @@ impl Extend<ByteRange> for Ranges {
 
 impl FromIterator<ByteRange> for Ranges {
     fn from_iter<I: IntoIterator<Item = ByteRange>>(ranges: I) -> Self {
-        let mut set = Self::default();
-        set.extend(ranges);
-        set
+        // A map is built much faster from sorted entries than by insertions.
+        let merged = ByteRange::merge(ranges.into_iter().filter(|range| !range.is_empty()));
+        let bytes = merged.iter().map(|range| range.bytes()).sum();
+        Self(merged.into_iter().map(|range| (range.offset(), range.end())).collect(), bytes)
     }
 }
 

@@ -5,6 +5,7 @@
 //! identification of children, and their reconciliation after a crash. On plain children most of it does
 //! nothing.
 
+mod burst;
 mod header;
 mod kept;
 mod lease;

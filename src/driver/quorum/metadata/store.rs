@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use super::burst::Burst;
 use super::header;
 use super::kept::{Content, repetition};
 use super::lease::Lease;
@@ -67,6 +68,7 @@ struct State {
     removed: BTreeMap<ChildId, (String, String)>,
     /// The members that this session has claimed.
     claimed: BTreeSet<Uuid>,
+    burst: Burst,
     since_sweep: Duration,
     /// Whether a warning has said that records can't be committed.
     is_stuck: bool,
@@ -167,16 +169,36 @@ impl Metadata {
         let mut retries = Retries::default();
         loop {
             let began = self.mirror().now();
-            // A shrink ends the wait, as no record marks anything beyond the end.
-            match self
-                .update_until(rq, |set, _| {
-                    set.is_marked(range.truncate(set.whole().end().saturating_sub(range.offset())))
-                })
-                .await
-            {
+            match self.update_marks(rq, range).await {
                 Err(_) if self.has_stand_in(rq, began, &mut retries).await => {}
                 result => return result,
             }
+        }
+    }
+
+    async fn update_marks(&self, rq: &Request, range: ByteRange) -> Result<(), Errno> {
+        // A shrink ends the wait, as no record marks anything beyond the end.
+        let is_marked = |set: &mut Membership| {
+            set.is_marked(range.truncate(set.whole().end().saturating_sub(range.offset())))
+        };
+        while self.with_set(is_marked) == Some(false) {
+            let _updating = self.updates.write(rq).await?;
+            // The holder before this one has marked all writes that were waiting.
+            if self.with_set(is_marked) == Some(false) {
+                let width = self.state.lock().burst.width(clock::now());
+                self.with_set(|set| set.widen_marks(width));
+                self.update(rq).await?;
+                self.state.lock().burst.note_record(width, clock::now());
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a burst of writes, unless the flush is the node's own, for the memory of the kept writes.
+    #[inline]
+    pub(crate) fn note_flush(&self) {
+        if self.mirror().has_superblocks() && !self.kept.is_flush_due() {
+            self.state.lock().burst.note_flush();
         }
     }
 
@@ -366,28 +388,19 @@ impl Metadata {
 
     /// Writes records until they say all that the ledger knows.
     pub(super) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
-        self.update_until(rq, Membership::is_settled).await
+        while self.ask(Membership::is_settled) == Some(false) {
+            let _updating = self.updates.write(rq).await?;
+            if self.ask(Membership::is_settled) == Some(false) {
+                self.update(rq).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Like [`Metadata::settle`], for a caller that holds `updates`.
     pub(super) async fn settle_alone(&self, rq: &Request) -> Result<(), Errno> {
         while self.ask(Membership::is_settled) == Some(false) {
             self.update(rq).await?;
-        }
-        Ok(())
-    }
-
-    async fn update_until(
-        &self,
-        rq: &Request,
-        goal: impl Fn(&Membership, &Ledger) -> bool,
-    ) -> Result<(), Errno> {
-        while self.ask(&goal) == Some(false) {
-            let _updating = self.updates.write(rq).await?;
-            // The holder before this one has marked all writes that were waiting.
-            if self.ask(&goal) == Some(false) {
-                self.update(rq).await?;
-            }
         }
         Ok(())
     }

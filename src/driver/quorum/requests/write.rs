@@ -113,6 +113,7 @@ impl Requests {
     // DIVERGES: children are flushed at the same time; the C driver flushes one after the other.
     // Test: `changes_are_started_on_all_children_before_the_first_one_ends`.
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
+        self.metadata.note_flush();
         self.flush_unless(rq, || false).await
     }
 

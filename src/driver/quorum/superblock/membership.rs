@@ -19,7 +19,9 @@
 
 use super::assembly::{Assembly, Candidate, needs_all_voters};
 use super::format::Damage;
-use super::record::{Entry, Foreign, Label, MAX_MEMBERS, Point, Record, Standing, Uuid, Voters};
+use super::record::{
+    BITS, Entry, Foreign, Label, MAX_MEMBERS, MAX_SIZE, Point, Record, Standing, Uuid, Voters,
+};
 use crate::driver::quorum::ledger::{ChildId, Event, Ledger, Ranges};
 use crate::range::ByteRange;
 
@@ -64,6 +66,8 @@ pub(crate) struct Membership {
     seats: Vec<Seat>,
     /// The writes that wait for their marks, or are in flight.
     writes: Vec<ByteRange>,
+    /// How many chunks the next record marks around each write that waits.
+    width: i64,
     /// The chunks that were written since the last sweep. They keep their marks.
     touched: Ranges,
     /// Whether the next record takes its bitmaps from the ledger, and doesn't only add marks.
@@ -169,6 +173,7 @@ impl Membership {
             size,
             seats,
             writes: Vec::new(),
+            width: 1,
             touched,
             needs_review: true,
             is_closing: false,
@@ -303,6 +308,12 @@ impl Membership {
         if !self.touched.covers(range) {
             self.touched.add(range.widen_to(self.record.chunk));
         }
+    }
+
+    /// Lets the next record mark `width` chunks, a power of two, around each write that waits. A sweep clears
+    /// those that were not written.
+    pub(crate) fn widen_marks(&mut self, width: i64) {
+        self.width = width.min(BITS);
     }
 
     /// Whether a registered write may reach the children.
@@ -468,7 +479,8 @@ impl Membership {
             let has_same_roles =
                 next.entries.iter().all(|entry| entry.is_current == self.record.is_current(entry.member));
             let has_suspects = self.seat(|seat| seat.trust == Trust::Suspect).is_some();
-            if std::mem::take(&mut self.needs_review) || !has_same_roles || has_suspects {
+            let is_reviewed = std::mem::take(&mut self.needs_review) || !has_same_roles || has_suspects;
+            if is_reviewed {
                 next.intent = next.intent.intersection(&self.touched);
                 next.intent.extend(self.doubts(ledger, &next.entries, true).iter());
                 next.missed = self.doubts(ledger, &next.entries, false);
@@ -480,8 +492,16 @@ impl Membership {
                     seat.trust = Trust::Declared;
                 }
             }
-            next.intent.extend(self.writes.iter().copied());
-            next.resize(self.size);
+            let unit = next.chunk.saturating_mul(std::mem::replace(&mut self.width, 1)).min(MAX_SIZE);
+            let marks = |write: &ByteRange| {
+                let wide = write.widen_to(if self.marked.covers(*write) { next.chunk } else { unit });
+                wide.truncate(self.size.saturating_sub(wide.offset()))
+            };
+            next.intent.extend(self.writes.iter().map(marks));
+            // This takes a pass over all marks.
+            if is_reviewed || next.size != self.size {
+                next.resize(self.size);
+            }
             let unreconciled = ledger.unreconciled().widened(next.chunk, self.whole());
             next.is_closed = std::mem::take(&mut self.is_closing)
                 && next.intent.iter().eq(Ranges::from_iter(unreconciled).iter());
