@@ -35,6 +35,7 @@ static BlockDriver qbr_quorum = {
     .bdrv_co_preadv = qbr_quorum_co_preadv,
     .bdrv_co_pwritev = qbr_quorum_co_pwritev,
     .bdrv_co_pwrite_zeroes = qbr_quorum_co_pwrite_zeroes,
+    .bdrv_co_pdiscard = qbr_quorum_co_pdiscard,
     .bdrv_co_flush = qbr_quorum_co_flush,
     .bdrv_co_block_status = QBR_CO_BLOCK_STATUS(quorum),
     .bdrv_inactivate = qbr_quorum_inactivate,

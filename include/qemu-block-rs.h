@@ -507,6 +507,16 @@ int qbr_quorum_co_pwrite_zeroes(BlockDriverState *bs,
                                 unsigned int flags);
 
 /*
+ `.bdrv_co_pdiscard`. Frees the range on members, and ignores it on plain children. Coroutine. 0 or -errno.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+int qbr_quorum_co_pdiscard(BlockDriverState *bs,
+                           int64_t offset,
+                           int64_t bytes);
+
+/*
  `.bdrv_co_flush`. Flushes all children. Coroutine. 0 or -errno.
 
  # Safety

@@ -271,6 +271,19 @@ pub unsafe extern "C" fn qbr_quorum_co_pwrite_zeroes(
     unsafe { guard::io(c"qbr_quorum_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
+/// `.bdrv_co_pdiscard`. Frees the range on members, and ignores it on plain children. Coroutine. 0 or -errno.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_co_pdiscard(bs: *mut BlockDriverState, offset: i64, bytes: i64) -> c_int {
+    let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
+        quorum.discard(rq, ByteRange::new(offset, bytes)?).await.map(|()| 0)
+    };
+    // SAFETY: the block layer passes a valid node.
+    unsafe { guard::io(c"qbr_quorum_co_pdiscard", bs, (RequestKind::Discard, bytes), body) }
+}
+
 /// `.bdrv_co_flush`. Flushes all children. Coroutine. 0 or -errno.
 ///
 /// # Safety

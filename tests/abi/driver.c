@@ -36,6 +36,7 @@ const struct quorum_driver quorum = {
     .co_preadv = qbr_quorum_co_preadv,
     .co_pwritev = qbr_quorum_co_pwritev,
     .co_pwrite_zeroes = qbr_quorum_co_pwrite_zeroes,
+    .co_pdiscard = qbr_quorum_co_pdiscard,
     .co_flush = qbr_quorum_co_flush,
     .co_block_status = qbr_quorum_co_block_status,
     .add_child = qbr_quorum_add_child,

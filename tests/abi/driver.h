@@ -51,6 +51,7 @@ struct quorum_driver {
     int (*co_pwritev)(BlockDriverState *bs, int64_t offset, int64_t bytes, QEMUIOVector *qiov,
                       unsigned flags);
     int (*co_pwrite_zeroes)(BlockDriverState *bs, int64_t offset, int64_t bytes, unsigned flags);
+    int (*co_pdiscard)(BlockDriverState *bs, int64_t offset, int64_t bytes);
     int (*co_flush)(BlockDriverState *bs);
     int (*co_block_status)(BlockDriverState *bs, unsigned mode, int64_t offset, int64_t bytes, int64_t *pnum,
                            int64_t *map, BlockDriverState **file);

@@ -27,7 +27,7 @@
 //! These are as in the C driver on purpose: the last version wins a tie, and so does the last error; a lost
 //! vote is `EIO` without a report on single children; `blkverify` exits the process; in `fifo` mode
 //! `blkverify` and `rewrite-corrupted` are allowed and do nothing; the messages that QEMU's own tests look
-//! for; gaps in the numbers of the children; ignored discards; no reopen and no create.
+//! for; gaps in the numbers of the children; plain children get no discards; no reopen and no create.
 
 pub mod options;
 pub mod superblock;

@@ -12,7 +12,7 @@ use super::mirror::{Children, Mirror, Removed, Replica};
 use super::options::{Action, Options, OptionsError, ReadPattern};
 use super::probe::{self, Probes};
 use super::report::{self, Report};
-use super::requests::{BlockStatus, Requests};
+use super::requests::{self, BlockStatus, Requests};
 use super::resync::Resync;
 use super::roster::{Kind, Role};
 use super::settings::Settings;
@@ -268,6 +268,19 @@ impl Quorum {
         self.enter(rq).await.write_zeroes(rq, range, flags).await
     }
 
+    /// Frees a range of members. Plain children ignore that, as nothing would make them equal after a crash.
+    ///
+    /// # Errors
+    /// As for [`Quorum::write`].
+    pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+        if !self.mirror().has_superblocks() {
+            return Ok(());
+        }
+        self.resync.note_guest();
+        self.start.before_change(rq, self.metadata()).await?;
+        requests::discard(&self.requests, rq, range).await
+    }
+
     /// Makes everything that was acknowledged durable.
     ///
     /// # Errors
@@ -423,8 +436,12 @@ impl Quorum {
         }
     }
 
-    /// Probes the members. A probe that `is_periodic` schedules the next one. In a coroutine.
+    /// Probes the members, or compares what reads have left out. A probe that `is_periodic` schedules the
+    /// next one. In a coroutine.
     pub async fn probe(&self, rq: &Request, is_periodic: bool) {
+        if !is_periodic && self.requests.work_off_backlog(rq).await {
+            return;
+        }
         if is_periodic {
             self.mirror().node().schedule_probe(probe::INTERVAL);
             self.start.poll(rq, self.metadata()).await;

@@ -94,6 +94,8 @@ struct Slot {
     result: AtomicI64,
     /// For how many bytes a block status holds.
     reach: AtomicI64,
+    /// How long the last operation that reached the child took, in nanoseconds.
+    latency: AtomicU64,
     /// See [`Target::Chosen`].
     row: AtomicUsize,
     /// Valid while the operation is in flight.
@@ -214,6 +216,14 @@ impl ChildOperations {
     pub fn reach(&self, slot: usize) -> i64 {
         let slot = self.0.as_ref().and_then(|inner| inner.slots.get(slot));
         slot.map_or(0, |slot| slot.reach.load(Ordering::Relaxed))
+    }
+
+    /// How long a slot's operation took, in nanoseconds; `None` if it has failed.
+    #[inline]
+    #[must_use]
+    pub fn latency(&self, slot: usize) -> Option<u64> {
+        let slot = self.0.as_ref()?.slots.get(slot)?;
+        (slot.result.load(Ordering::Relaxed) >= 0).then(|| slot.latency.load(Ordering::Relaxed))
     }
 
     /// Copies guest memory to a slot's buffer.
@@ -402,6 +412,7 @@ impl Group {
     #[inline]
     fn end(&self, slot: &Slot, result: i64) {
         let latency = clock::now().saturating_sub(self.begun.load(Ordering::Relaxed));
+        slot.latency.store(latency, Ordering::Relaxed);
         self.stats.child_answered(slot.row.load(Ordering::Relaxed), latency);
         match Errno::check(result) {
             Ok(_) => slot.result.store(result, Ordering::Release),
@@ -508,6 +519,7 @@ impl Running<'_> {
             if outcome.is_err() {
                 continue;
             }
+            to.latency.store(from.latency.load(Ordering::Relaxed), Ordering::Relaxed);
             to.reach.store(from.reach.load(Ordering::Relaxed), Ordering::Relaxed);
             if matches!(self.job.op, Op::Read) {
                 // SAFETY: `start` has checked that the range fits in a buffer, and this slot's read has

@@ -763,7 +763,7 @@ TEST(source_that_is_down_is_not_asked_for_each_sector)
     CHECK_TEXT(voters_resync(&voters, "disk1"), "");
     disk_crash(voters.disk[0], false);
     quorum_rounds(&voters.bs, 10);
-    CHECK_INT(voters.disk[0]->calls[QBR_CHILD_READ], 2);
+    CHECK_INT(voters.disk[0]->calls[QBR_CHILD_READ] + voters.disk[0]->calls[QBR_CHILD_BLOCK_STATUS], 1);
     disk_restart(voters.disk[0]);
     heal_and_end(&voters);
 }

@@ -13,6 +13,9 @@
  * two operations, and is opened again. The open must succeed, and show all flushed data. Faults may come
  * before the members were reconciled. The guest changes the buffers of its writes in flight.
  *
+ * Many disks have holes, which the resync doesn't read, and the guest discards. In some trials one child is
+ * always the last to answer, so that reads leave it out.
+ *
  * The trials `quorum_progress` have members and the default timeout, and check the rule of progress. At a
  * random moment the faults stop for as many members as the threshold, one of which is current. The other
  * members stay as they are for ever. Each request must then end within DEADLINE, and after that all requests
@@ -23,6 +26,7 @@
  */
 
 #include "../chaos.h"
+#include "../host/clock.h"
 #include "../versions.h"
 #include "quorum.h"
 
@@ -99,6 +103,8 @@ static struct trial {
     uint32_t last_version;
     struct job jobs[MAX_JOBS];
     struct quorum_request *round;
+    /* The child that lags, or NULL. */
+    struct member *slow;
     /*
      * Ticks since all operations of working children had ended. Fewer than the timeout, so none of these
      * children seems silent.
@@ -115,7 +121,7 @@ static struct trial {
 
 static bool is_change(enum quorum_op op)
 {
-    return op == Q_WRITE || op == Q_ZERO;
+    return op == Q_WRITE || op == Q_ZERO || op == Q_DISCARD;
 }
 
 static unsigned char *memory_of(const struct job *job, unsigned sector)
@@ -232,7 +238,8 @@ static void end_job(struct job *job)
                   job->count, (int)job->rq->ret, quorum_query(&t.bs)->text);
     }
     for (i = 0; i < job->count; i++) {
-        if (is_change(job->rq->op) && job->rq->ret == 0) {
+        /* A discard may leave the old data. */
+        if (is_change(job->rq->op) && job->rq->op != Q_DISCARD && job->rq->ret == 0) {
             versions_set(&t.sectors[job->begin + i].readable, job->version);
             if (job->changed) {
                 versions_add(&t.sectors[job->begin + i].readable, job->changed);
@@ -278,12 +285,30 @@ static bool turn(void)
     return is_busy;
 }
 
+/* Like disks_step(). The slow child answers last, and its reads take 10 ms. */
+static bool step_a_disk(void)
+{
+    struct disk *slow = t.slow ? t.slow->disk : NULL;
+    bool has_stepped;
+
+    if (!slow || slow->is_stuck) {
+        return disks_step();
+    }
+    slow->is_stuck = true;
+    has_stepped = disks_step();
+    slow->is_stuck = false;
+    if (!has_stepped && slow->calls[QBR_CHILD_READ] > slow->ended[QBR_CHILD_READ]) {
+        clock_pass(0.01);
+    }
+    return has_stepped || disks_step();
+}
+
 /*
  * Ends one operation of a child, or lets time pass if there is none to end. Returns whether time has passed.
  */
 static bool step(void)
 {
-    bool is_idle = !disks_step();
+    bool is_idle = !step_a_disk();
 
     t.early_ticks = is_idle ? 0 : t.early_ticks;
     if (is_idle || (chaos_one_in(10) && t.early_ticks++ < 2)) {
@@ -433,6 +458,7 @@ static void new_disk(struct member *member, bool is_blank)
 {
     struct disk *disk;
     unsigned sector;
+    uint32_t blank = chaos_one_in(2) ? 0 : ~1u;
 
     *member = (struct member) { 0 };
     snprintf(member->name, sizeof(member->name), "disk%u", t.disks++);
@@ -441,8 +467,9 @@ static void new_disk(struct member *member, bool is_blank)
     disk->is_nbd = disk->is_remote && chaos_one_in(2);
     for (sector = 0; sector < SECTORS; sector++) {
         sector_fill(disk->content + t.offset + sector * SECTOR,
-                    is_blank ? ~1u : t.sectors[sector].readable.value[0]);
+                    is_blank ? blank : t.sectors[sector].readable.value[0]);
     }
+    disk->tells_zeroes = !chaos_one_in(8);
     disk->on_write = note_record;
     disk_add_cache(disk);
     disk_hang(disk);
@@ -724,8 +751,9 @@ static void reopen(void)
 
 static void do_something(void)
 {
-    static const enum quorum_op ops[] = { Q_READ,  Q_READ,  Q_READ, Q_WRITE, Q_WRITE,
-                                          Q_WRITE, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS };
+    static const enum quorum_op ops[] = {
+        Q_READ, Q_READ, Q_READ, Q_WRITE, Q_WRITE, Q_WRITE, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS, Q_DISCARD,
+    };
     unsigned choice = chaos_below(400);
 
     if (choice < 80) {
@@ -812,8 +840,10 @@ static void check_healed(void)
 static void begin_trial(void)
 {
     char action[100];
-    unsigned i, sector;
+    unsigned i, sector, hole = chaos_one_in(3) ? SECTORS : chaos_below(SECTORS / 4);
 
+    /* The width of marks and the lag of a child depend on the time. */
+    clock_simulate();
     warnings_watch("on may be lost", &t.has_lost);
     t.count = 2 + chaos_below(MAX_CHILDREN - 1);
     t.is_reckless = t.checks_progress || !chaos_one_in(4);
@@ -823,8 +853,9 @@ static void begin_trial(void)
     t.offset = t.checks_progress || chaos_one_in(2) ? DATA_OFFSET : 0;
     snprintf(t.options, sizeof(t.options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s",
              t.threshold, chaos_one_in(3) ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
+    t.slow = chaos_one_in(4) ? &t.members[chaos_below(t.count)] : NULL;
     for (sector = 0; sector < SECTORS; sector++) {
-        versions_set(&t.sectors[sector].readable, ++t.last_version);
+        versions_set(&t.sectors[sector].readable, sector < hole || chaos_one_in(200) ? ++t.last_version : 0);
         t.sectors[sector].durable = t.sectors[sector].readable;
     }
     for (i = 0; i < t.count; i++) {

@@ -246,6 +246,60 @@ TEST(burst_of_first_writes_gets_wider_marks_unless_the_guest_flushes_or_pauses)
     CHECK_INT(records_of_a_burst(0.11, false), 10);
 }
 
+/* The round trips of 1 ms for 2,000 scattered writes to 3,200 chunks, as on a disk of 100 GiB. */
+static unsigned round_trips_of_a_burst(unsigned depth, unsigned seed)
+{
+    struct quorum_request *writes[32] = { 0 };
+    QEMUIOVector *news = qiov_of_news(512);
+    unsigned started = 0, ended = 0, rounds = 0;
+    struct voters voters;
+
+    voters_open_set(&voters, 3, 3200 * BYTES, TWO);
+    quorum.close(&voters.bs);
+    OPEN(&voters, ABC TWO ",superblock=create,superblock-size=13107200,superblock-chunk-size=4096");
+    for (; ended < 2000; rounds++) {
+        for (unsigned i = 0; i < depth && started < 2000; i++) {
+            struct quorum_request write = { .op = Q_WRITE, .bs = &voters.bs, .bytes = 512, .qiov = news };
+
+            if (!writes[i]) {
+                write.offset = rand_r(&seed) % (3200 * BYTES / 512) * 512;
+                writes[i] = quorum_start(loop_main(), write);
+                started++;
+            }
+        }
+        /* Each round answers the operations that were sent before it. */
+        for (unsigned pass = 0; pass < 2; pass++) {
+            for (unsigned i = 0; i < 3; i++) {
+                if (pass) {
+                    disk_resume(voters.disk[i]);
+                }
+                disk_hang(voters.disk[i]);
+            }
+            loop_main_turn();
+        }
+        clock_pass(0.001);
+        for (unsigned i = 0; i < depth; i++) {
+            if (writes[i] && writes[i]->has_ended) {
+                CHECK_INT(quorum_finish(writes[i]), 0);
+                writes[i] = NULL;
+                ended++;
+            }
+        }
+    }
+    for (unsigned i = 0; i < 3; i++) {
+        disk_resume(voters.disk[i]);
+    }
+    CHECK(voters_agree(&voters));
+    qiov_free(news);
+    finish(&voters);
+    return rounds;
+}
+
+TEST(deep_burst_takes_nearly_as_few_round_trips_as_on_plain_children)
+{
+    CHECK(round_trips_of_a_burst(32, 1) * 0.85 <= 2000.0 / 32);
+}
+
 TEST(members_that_differ_under_a_wide_mark_become_equal_after_a_crash_and_a_sweep_clears_it)
 {
     struct voters voters;

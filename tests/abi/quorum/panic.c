@@ -170,6 +170,7 @@ REQUEST(getlength, Q_LENGTH)
 REQUEST(co_preadv, Q_READ)
 REQUEST(co_pwritev, Q_WRITE)
 REQUEST(co_pwrite_zeroes, Q_ZERO)
+REQUEST(co_pdiscard, Q_DISCARD)
 REQUEST(co_flush, Q_FLUSH)
 REQUEST(co_block_status, Q_STATUS)
 
@@ -183,6 +184,7 @@ static const struct export known[] = {
     { "qbr_quorum_co_preadv", call_co_preadv, -EIO, false, POISONED },
     { "qbr_quorum_co_pwritev", call_co_pwritev, -EIO, false, POISONED },
     { "qbr_quorum_co_pwrite_zeroes", call_co_pwrite_zeroes, -EIO, false, POISONED },
+    { "qbr_quorum_co_pdiscard", call_co_pdiscard, -EIO, false, POISONED },
     { "qbr_quorum_co_flush", call_co_flush, -EIO, false, POISONED },
     { "qbr_quorum_co_block_status", call_co_block_status, -EIO, false, POISONED },
     { "qbr_quorum_add_child", call_add_child, 0, true, POISONED },

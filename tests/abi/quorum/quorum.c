@@ -14,6 +14,8 @@ static int64_t call(struct quorum_request *rq)
         return quorum.co_pwritev(rq->bs, rq->offset, rq->bytes, rq->qiov, rq->flags);
     case Q_ZERO:
         return quorum.co_pwrite_zeroes(rq->bs, rq->offset, rq->bytes, rq->flags);
+    case Q_DISCARD:
+        return quorum.co_pdiscard(rq->bs, rq->offset, rq->bytes);
     case Q_FLUSH:
         return quorum.co_flush(rq->bs);
     case Q_STATUS:

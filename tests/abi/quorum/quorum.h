@@ -13,7 +13,18 @@
 #include "../host/memory.h"
 #include "../test.h"
 
-enum quorum_op { Q_READ, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS, Q_TRUNCATE, Q_LENGTH, Q_RESYNC, Q_PROBE };
+enum quorum_op {
+    Q_READ,
+    Q_WRITE,
+    Q_ZERO,
+    Q_FLUSH,
+    Q_STATUS,
+    Q_TRUNCATE,
+    Q_LENGTH,
+    Q_RESYNC,
+    Q_PROBE,
+    Q_DISCARD,
+};
 
 struct quorum_request {
     enum quorum_op op;

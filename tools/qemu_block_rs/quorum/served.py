@@ -33,7 +33,7 @@ MONITOR_TIMEOUT = 120
 MAX_ANSWER = 1 << 20
 # A name has no character that XML or a unit would interpret.
 DISK = """<disk type='network' device='disk'>
-  <driver name='qemu' type='raw' cache='none' error_policy='stop' rerror_policy='stop'/>
+  <driver name='qemu' type='raw' cache='none' discard='unmap' error_policy='stop' rerror_policy='stop'/>
   <source protocol='nbd' name='{name}'>
     <host transport='unix' socket='{socket}'/>
     <reconnect delay='60'/>

@@ -6,6 +6,7 @@
 //!
 //! The request abandons the operation of a silent member, so members never get guest memory.
 
+mod holes;
 mod repair;
 mod silence;
 mod tally;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use silence::Silence;
 use watch::{TICK, Watch};
 
+pub(crate) use holes::{LARGE_ZEROES, SMALL_ZEROES, Status, first_piece};
 pub(crate) use repair::{Repairs, Tracked, Writing};
 pub(crate) use tally::{Tally, WINNER};
 
@@ -24,6 +26,7 @@ use super::mirror::{Mirror, Replica};
 use super::settings::Settings;
 use super::superblock::DATA_OFFSET;
 use super::vote;
+use crate::abi::QBR_WANT_ZERO;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, Target};
 use crate::host::{Pool, PoolGuard, Request};
@@ -216,6 +219,49 @@ impl Fanout {
         }
         silence.end(&self.mirror);
         Ok(())
+    }
+
+    /// The block status of each of these children at the start of a range.
+    pub(crate) async fn statuses(&self, rq: &Request, range: ByteRange, children: &[ChildId]) -> Vec<Status> {
+        let replicas = self.mirror.replicas().iter().enumerate();
+        let asked: Vec<(usize, &Replica)> = replicas
+            .filter(|(_, own)| children.contains(&own.id) && own.works() && own.tells_status())
+            .collect();
+        let job = Job { op: Op::BlockStatus(QBR_WANT_ZERO), range, event: None };
+        let (mut statuses, began) = (vec![Status::Unknown; children.len()], self.mirror.now());
+        let Ok(mut operations) = self.slots() else { return statuses };
+        if self
+            .run(rq, &mut operations, job, |index| asked.iter().any(|(own, _)| *own == index))
+            .await
+            .is_ok()
+        {
+            for (status, child) in statuses.iter_mut().zip(children) {
+                if let Some((index, replica)) = asked.iter().find(|(_, own)| own.id == *child) {
+                    *status = Status::of(&operations, *index);
+                    replica.count_status(operations.result(*index).is_ok(), began, self.mirror.now());
+                }
+            }
+        }
+        statuses
+    }
+
+    /// Whether all these children report zeroes in the whole range.
+    pub(crate) async fn have_zeroes(&self, rq: &Request, range: ByteRange, children: &[ChildId]) -> bool {
+        self.zeroes(rq, range, children).await.iter().all(|has_zeroes| *has_zeroes)
+    }
+
+    /// Whether each of these children reports zeroes in the whole range. One answer may cover only a part.
+    pub(crate) async fn zeroes(&self, rq: &Request, range: ByteRange, children: &[ChildId]) -> Vec<bool> {
+        let mut reached = vec![range.offset(); children.len()];
+        let mut at = Some(range.offset());
+        while let Some(offset) = at {
+            let statuses = self.statuses(rq, ByteRange::between(offset, range.end()), children).await;
+            for (end, status) in reached.iter_mut().zip(statuses).filter(|(end, _)| **end >= offset) {
+                *end = offset.saturating_add(status.zeroes()).max(*end);
+            }
+            at = reached.iter().copied().filter(|end| *end > offset && *end < range.end()).min();
+        }
+        reached.into_iter().map(|end| end >= range.end()).collect()
     }
 
     /// The children whose last operation has failed. Allocates only if there are any.

@@ -19,7 +19,7 @@ mod store;
 
 pub(crate) use kept::Content;
 pub(crate) use open::{Opening, find_members, open};
-pub(crate) use reconcile::{Reconciliation, Urgency, reconcile, warn_of_tie};
+pub(crate) use reconcile::{Reconciliation, Urgency, reconcile, reconcile_hole, warn_of_tie};
 pub(crate) use size::{grow, resize};
 pub(crate) use start::Start;
 pub(crate) use store::{FlushFailure, Intent, Metadata, Missing, Retries};

@@ -68,13 +68,43 @@ pub(crate) async fn reconcile(
         outcome = vote(metadata, rq, section, &reading, urgency).await?;
     }
     if matches!(outcome, Reconciliation::Done { .. }) {
-        // After another crash a member that has kept another version must not be a source.
-        if mirror.may_write() && metadata.ask(|set, ledger| set.overrates(ledger, range)) == Some(true) {
-            metadata.settle(rq).await?;
-        }
-        mirror.apply(Event::Reconciled(range));
+        finish(metadata, rq, range).await?;
     }
     Ok(outcome)
+}
+
+/// Like [`reconcile`], without a read, if all sources report zeroes.
+///
+/// # Errors
+/// As for [`reconcile`].
+pub(crate) async fn reconcile_hole(
+    metadata: &Metadata,
+    rq: &Request,
+    range: ByteRange,
+) -> Result<Reconciliation, Errno> {
+    let _voting = metadata.votes.lock(rq, range.offsets()).await?;
+    let (mirror, began) = (metadata.mirror(), metadata.mirror().now());
+    let Some(Section { range, sources, .. }) = mirror.ledger().first_unreconciled(range) else {
+        return Ok(Reconciliation::Done { end: range.end(), rewritten: Vec::new() });
+    };
+    if !metadata.fanout().have_zeroes(rq, range, &sources).await
+        || mirror.ledger().has_revised(&sources, began)
+    {
+        return Ok(Reconciliation::Disturbed);
+    }
+    finish(metadata, rq, range).await?;
+    Ok(Reconciliation::Done { end: range.end(), rewritten: Vec::new() })
+}
+
+/// Records that the sources of the range are equal.
+async fn finish(metadata: &Metadata, rq: &Request, range: ByteRange) -> Result<(), Errno> {
+    let mirror = metadata.mirror();
+    // After another crash a member that has kept another version must not be a source.
+    if mirror.may_write() && metadata.ask(|set, ledger| set.overrates(ledger, range)) == Some(true) {
+        metadata.settle(rq).await?;
+    }
+    mirror.apply(Event::Reconciled(range));
+    Ok(())
 }
 
 /// Leaves only sources that have the winning version of each sector durably.

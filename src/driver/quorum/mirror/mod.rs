@@ -8,6 +8,7 @@
 //! atomics that let reads avoid the mutex, and wakes the resync.
 
 mod children;
+mod lag;
 mod link;
 mod replica;
 mod vacancies;

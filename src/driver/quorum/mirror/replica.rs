@@ -7,8 +7,9 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use super::lag::Lag;
 use super::link::Link;
-use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges};
+use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges, Stamp};
 use crate::driver::quorum::roster::{Role, Roster};
 use crate::errno::Errno;
 use crate::host::Mutex;
@@ -28,6 +29,10 @@ const PROBES_UNTIL_AWAY: u32 = 15;
 /// Within this many periodic probes the resync has made two attempts, which an NBD client needs to reconnect.
 const PROBES_FOR_RESYNC: u32 = 4;
 
+/// A child that has failed the block status this many times in a row is read instead. Each failure takes a
+/// remote child out of use.
+const STATUS_ATTEMPTS: u32 = 3;
+
 /// A number that no child has had.
 pub(crate) fn new_id() -> ChildId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
@@ -46,6 +51,7 @@ pub(crate) struct Replica {
     /// The file name of the child's image when it was attached.
     pub(super) key: String,
     pub(crate) link: Link,
+    pub(crate) lag: Lag,
     /// Copies of the answers of the ledger and the roster; see [`Replica::publish`].
     refusal: AtomicI32,
     works: AtomicBool,
@@ -88,6 +94,8 @@ struct History {
     timeouts: Option<(u32, Instant)>,
     /// What is left of the child's suspension.
     suspension: Duration,
+    /// How many of the driver's own queries of the block status have failed in a row, and when the last one.
+    failed_statuses: (u32, Stamp),
     /// Whether the driver has ended the child's NBD connection.
     is_yanked: bool,
 }
@@ -102,6 +110,7 @@ impl Replica {
             row,
             key: child.filename(),
             link: Link::default(),
+            lag: Lag::default(),
             refusal: AtomicI32::new(0),
             works: AtomicBool::new(true),
             is_silent: AtomicBool::new(false),
@@ -214,6 +223,21 @@ impl Replica {
     /// sector has to follow at once, before the guest makes the member fail again.
     pub(crate) fn is_left_to_resync(&self) -> bool {
         self.failed_probes.load(Ordering::Relaxed) < PROBES_FOR_RESYNC && self.has_unreadable()
+    }
+
+    /// Whether the driver may ask the child for its block status.
+    pub(crate) fn tells_status(&self) -> bool {
+        self.history.lock().failed_statuses.0 < STATUS_ATTEMPTS
+    }
+
+    /// Records the result of such a query. Those that meet the same outage count once.
+    pub(crate) fn count_status(&self, has_succeeded: bool, began: Stamp, now: Stamp) {
+        let (count, last) = &mut self.history.lock().failed_statuses;
+        if has_succeeded {
+            *count = 0;
+        } else if began >= *last {
+            (*count, *last) = (count.saturating_add(1), now);
+        }
     }
 
     /// The range that stands for this child in a [`RangeLock`](crate::host::RangeLock).

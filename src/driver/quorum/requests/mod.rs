@@ -3,11 +3,15 @@
 
 //! The guest's requests. They run in coroutines, on any thread.
 
+mod backlog;
+mod discard;
 mod read;
 mod resize;
 mod shared;
 mod status;
+mod thinness;
 mod write;
 
+pub(crate) use discard::discard;
 pub(crate) use shared::Requests;
 pub use status::BlockStatus;

@@ -15,6 +15,7 @@ use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, FailedOp, Failure, Job, Op, QuorumEvent, QuorumOp};
 use crate::host::qemu::exit_with;
 use crate::host::{PoolGuard, RangeGuard, Request};
+use crate::invariant::OrBroken;
 use crate::iov::GuestIov;
 use crate::range::{ByteRange, Exact};
 
@@ -32,7 +33,8 @@ const FULL_ATTEMPTS: u32 = 8;
 /// One attempt at a read.
 #[derive(Debug, Clone, Copy)]
 struct Read<'a> {
-    iov: &'a GuestIov<'a>,
+    /// `None` if the read only compares the children.
+    iov: Option<&'a GuestIov<'a>>,
     range: ByteRange,
     event: QuorumEvent,
     began: Stamp,
@@ -78,10 +80,16 @@ impl Requests {
     pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
         let (mirror, event) = (self.mirror(), QuorumEvent::new(QuorumOp::Read, range));
+        // On the heap this keeps the future of a read small.
+        if mirror.replicas().iter().any(|replica| replica.lag.is_lagging())
+            && Box::pin(self.read_without_laggards(rq, iov, range)).await?
+        {
+            return Ok(());
+        }
         let (mut retries, mut has_asked_again) = (Retries::default(), false);
         let (mut full_attempts, mut alone) = (0..FULL_ATTEMPTS, None);
         loop {
-            let read = Read { iov, range, event, began: mirror.now() };
+            let read = Read { iov: Some(iov), range, event, began: mirror.now() };
             let has_left_out_children = mirror.may_differ(range);
             let result = self.attempt(rq, &read, &mut alone).await;
             match result {
@@ -110,6 +118,85 @@ impl Requests {
                 }
                 Err(Miss::Own(errno)) => return Err(errno.into()),
             }
+        }
+    }
+
+    /// Reads only the children that don't lag, if they agree, and the others could not change the vote. Those
+    /// are compared afterwards. Returns whether the guest has the data.
+    // DIVERGES: a read doesn't wait for a child that is always slow; the C driver waits for all children.
+    // Test: `read_leaves_out_a_lagging_child_whose_corrupt_sector_is_repaired_afterwards`.
+    async fn read_without_laggards(
+        &self,
+        rq: &Request,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+    ) -> Result<bool, Errno> {
+        let (mirror, began) = (self.mirror(), self.mirror().now());
+        let replicas = mirror.replicas().iter().enumerate();
+        let quick: Vec<usize> = replicas
+            .filter(|(_, own)| own.works() && !own.lag.is_lagging())
+            .map(|(index, _)| index)
+            .collect();
+        // Before the session begins, no request may outlast the guest's.
+        if quick.len() < self.majority()
+            || mirror.may_differ(range)
+            || mirror.is_observing()
+            || !self.backlog.has_room(range)
+        {
+            return Ok(false);
+        }
+        let mut operations = self.fanout().buffers(rq, range.len()).await?;
+        let job = Job { op: Op::Read, range, event: None };
+        self.fanout().run(rq, &mut operations, job, |index| quick.contains(&index)).await?;
+        let is_done = !mirror.has_revised(|index| quick.contains(&index), began)
+            && quick.iter().all(|index| operations.result(*index).is_ok())
+            && copy_if_equal(&operations, quick.iter().copied(), Some(iov), range.len())?;
+        drop(operations);
+        if is_done && self.backlog.add(range) {
+            mirror.node().start_probe();
+        }
+        Ok(is_done)
+    }
+
+    /// Compares the ranges of such reads on all children, and repairs them as a read does. Returns false at
+    /// once unless a read has started this request for that.
+    pub(crate) async fn work_off_backlog(&self, rq: &Request) -> bool {
+        if !self.backlog.begin_work() {
+            return false;
+        }
+        let compare = async |rq: &Request, range: ByteRange| {
+            let mirror = self.mirror();
+            let range = range.truncate(mirror.whole().end().saturating_sub(range.offset()));
+            let event = QuorumEvent::new(QuorumOp::Read, range);
+            // The events tell of a failure, and the guest has its data.
+            let _compared =
+                self.attempt(rq, &Read { iov: None, range, event, began: mirror.now() }, &mut None).await;
+        };
+        let mut batch = self.backlog.next_batch(&[]);
+        while !batch.is_empty() {
+            rq.join_all(batch.iter().copied(), compare).await;
+            batch = self.backlog.next_batch(&batch);
+        }
+        true
+    }
+
+    /// How many children decide a read if they agree, whatever the others have.
+    fn majority(&self) -> usize {
+        self.mirror().options().threshold.max((self.mirror().replicas().len() / 2).saturating_add(1))
+    }
+
+    /// Records how long each child has taken for a read of all children.
+    #[inline]
+    fn note_latencies(&self, operations: &ChildOperations) {
+        let replicas = self.mirror().replicas();
+        let majority = || {
+            let mut all: Vec<u64> =
+                (0..replicas.len()).filter_map(|index| operations.latency(index)).collect();
+            all.sort_unstable();
+            all.get(self.majority().saturating_sub(1)).copied()
+        };
+        for (index, replica) in replicas.iter().enumerate() {
+            operations.latency(index).inspect(|latency| replica.lag.note(*latency, majority));
         }
     }
 
@@ -173,9 +260,15 @@ impl Requests {
     ) -> Result<(), Miss> {
         let mut answers = self.ask_all(rq, read.range, Some(read.event)).await?;
         self.check_answers(&answers.operations, read)?;
+        self.note_latencies(&answers.operations);
         let count = self.mirror().replicas().len();
         if answers.sections.is_none()
-            && copy_if_equal(&answers.operations, count, read.iov, read.range.len())?
+            && copy_if_equal(
+                &answers.operations,
+                succeeded(&answers.operations, count),
+                read.iov,
+                read.range.len(),
+            )?
         {
             return Ok(());
         }
@@ -196,7 +289,9 @@ impl Requests {
         if !tally.may_return {
             return Err(Miss::Children(Errno::EIO));
         }
-        read.iov.writer().write(answers.operations.bytes(WINNER, 0, read.range.len())?)?;
+        if let Some(iov) = read.iov {
+            iov.writer().write(answers.operations.bytes(WINNER, 0, read.range.len())?)?;
+        }
         for replica in tally.losers.iter().filter_map(|index| self.mirror().replicas().get(*index)) {
             read.event.bad(replica.child, None);
         }
@@ -345,7 +440,7 @@ impl Requests {
         range: ByteRange,
         sources: Option<&[ChildId]>,
     ) -> Result<(), Miss> {
-        let Read { iov, event, .. } = *read;
+        let (iov, event) = (read.iov.or_broken()?, read.event);
         let at = ByteRange::between(read.range.offset(), range.offset()).len();
         let is_source = |replica: &Replica| sources.is_none_or(|sources| sources.contains(&replica.id));
         let candidates =
@@ -395,22 +490,21 @@ fn succeeded(operations: &ChildOperations, count: usize) -> impl Iterator<Item =
     (0..count).filter(|index| operations.result(*index).is_ok())
 }
 
-/// Copies the data to the guest if all successful children agree. After a return of false the guest's memory
-/// may hold a prefix on which they agree.
+/// Copies the data to the guest if the children with these indices agree. After a return of false the guest's
+/// memory may hold a prefix on which they agree.
 fn copy_if_equal(
     operations: &ChildOperations,
-    count: usize,
-    iov: &GuestIov<'_>,
+    mut others: impl Iterator<Item = usize> + Clone,
+    iov: Option<&GuestIov<'_>>,
     bytes: usize,
 ) -> Result<bool, Errno> {
-    let mut others = succeeded(operations, count);
     let Some(first) = others.next() else { return Ok(false) };
-    let (mut writer, mut at) = (iov.writer(), 0);
+    let (mut writer, mut at) = (iov.map(GuestIov::writer), 0);
     for piece in operations.bytes(first, 0, bytes)?.chunks(PIECE) {
         if !others.clone().all(|other| operations.bytes(other, at, piece.len()) == Ok(piece)) {
             return Ok(false);
         }
-        writer.write(piece)?;
+        writer.as_mut().map_or(Ok(()), |writer| writer.write(piece))?;
         at = at.plus(piece.len());
     }
     Ok(true)

@@ -3,6 +3,8 @@
 
 //! What all kinds of requests share.
 
+use super::backlog::Backlog;
+use super::thinness::Thinness;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::metadata::Metadata;
@@ -17,12 +19,19 @@ pub(crate) struct Requests {
     /// Each change of the guest takes its range, and shares it on plain children. A read whose children
     /// differ takes its range alone, as a write in flight would explain the difference.
     pub(super) changes: RangeLock,
+    pub(super) backlog: Backlog,
+    pub(super) thinness: Thinness,
     pub(super) metadata: Metadata,
 }
 
 impl Requests {
     pub(crate) fn new(metadata: Metadata) -> Self {
-        Self { changes: RangeLock::default(), metadata }
+        Self {
+            changes: RangeLock::default(),
+            backlog: Backlog::default(),
+            thinness: Thinness::default(),
+            metadata,
+        }
     }
 
     #[inline]

@@ -4,9 +4,6 @@
 //! Writes, write-zeroes and flushes. Each goes to all children concurrently, and succeeds if enough children
 //! succeed.
 //!
-//! There is no discard, as in the C driver. A real discard would let the children differ. Writing zeroes
-//! instead would take space on a server that doesn't unmap, and NBD doesn't tell whether a server does.
-//!
 //! Runs in coroutines, on any thread.
 
 use super::shared::Requests;

@@ -5,7 +5,7 @@
 
 use super::progress::Progress;
 use super::steps::{SECTOR, halve};
-use super::turn::{BATCH_CHUNKS, CHUNK};
+use super::survey::{BATCH_CHUNKS, Budget, Chunk};
 use crate::driver::quorum::ledger::{ChildId, Ledger, Ranges};
 use crate::driver::quorum::metadata::{self, Metadata, Reconciliation, Urgency};
 use crate::host::Request;
@@ -23,13 +23,13 @@ pub(super) struct Comparison {
     absent_count: usize,
 }
 
-/// Reconciles up to `budget` bytes, or a part of a range that has failed. Returns how many bytes, and what
+/// Reconciles one batch, or a part of a range that has failed. Returns how many bytes, and what
 /// was written to which child.
 pub(super) async fn run(
     rq: &Request,
     metadata: &Metadata,
     comparison: &mut Comparison,
-    budget: i64,
+    budget: Budget,
 ) -> (i64, Vec<(ChildId, i64)>) {
     let mirror = metadata.mirror();
     if !mirror.ledger().can_reconcile() {
@@ -41,18 +41,30 @@ pub(super) async fn run(
     }
     // A failed read may end a connection, so ranges with bad sectors come one in each round.
     let chunks = match comparison.progress.suspects.pop() {
-        Some(suspect) => vec![suspect],
-        None => next_batch(&mirror.ledger(), comparison, budget),
+        Some(range) => vec![Chunk { range, is_hole: false }],
+        None => {
+            let Progress { cursor, survey, .. } = &mut comparison.progress;
+            let first_from = |offset| mirror.ledger().first_unreconciled(ByteRange::ALL.advance(offset));
+            if let Some(section) = first_from(*cursor).or_else(|| first_from(0)) {
+                survey.cover(rq, metadata.fanout(), section.range, &section.sources).await;
+            }
+            next_batch(&mirror.ledger(), comparison, budget)
+        }
     };
     let Comparison { progress, ties, postponed, .. } = comparison;
-    chunks.iter().for_each(|chunk| progress.stalled.remove(*chunk));
-    let reconcile =
-        async |rq: &Request, chunk| metadata::reconcile(metadata, rq, chunk, Urgency::Resync).await;
+    chunks.iter().for_each(|chunk| progress.stalled.remove(chunk.range));
+    let reconcile = async |rq: &Request, Chunk { range, is_hole }| {
+        if is_hole {
+            metadata::reconcile_hole(metadata, rq, range).await
+        } else {
+            metadata::reconcile(metadata, rq, range, Urgency::Resync).await
+        }
+    };
     let (mut bytes, mut written) = (0_i64, Vec::new());
     for (chunk, outcome) in chunks.iter().zip(rq.join_all(chunks.iter().copied(), reconcile).await) {
         match outcome {
             Ok(Reconciliation::Done { end, rewritten }) => {
-                bytes = bytes.saturating_add(end.minus(chunk.offset()));
+                bytes = bytes.saturating_add(end.minus(chunk.range.offset()));
                 written.extend(rewritten);
             }
             Ok(Reconciliation::Tied(tied)) => {
@@ -78,11 +90,11 @@ pub(super) async fn run(
 }
 
 /// The next chunks from the cursor on, or from the start if there is none behind the cursor.
-fn next_batch(ledger: &Ledger, comparison: &mut Comparison, mut budget: i64) -> Vec<ByteRange> {
+fn next_batch(ledger: &Ledger, comparison: &mut Comparison, mut budget: Budget) -> Vec<Chunk> {
     let Comparison { progress, ties, postponed, .. } = comparison;
     let first_from = |offset| ledger.first_unreconciled(ByteRange::ALL.advance(offset));
     let (mut next, mut chunks) = (first_from(progress.cursor).or_else(|| first_from(0)), Vec::new());
-    while let Some(section) = next.filter(|_| chunks.len() < BATCH_CHUNKS && budget > 0) {
+    while let Some(section) = next.filter(|_| chunks.len() < BATCH_CHUNKS && budget.bytes > 0) {
         let (is_stalled, until) = progress.stalled.at(section.range.offset());
         // A tie is voted on by itself.
         let until = until.min(ties.at(section.range.offset()).1);
@@ -90,9 +102,9 @@ fn next_batch(ledger: &Ledger, comparison: &mut Comparison, mut budget: i64) -> 
         let has_voter =
             section.sources.len() < 2 || section.sources.iter().any(|source| ledger.works(*source));
         if has_voter && !is_stalled && !postponed.covers(range) {
-            range = range.truncate(CHUNK.minus(range.offset().rem_euclid(CHUNK)).min(budget));
-            budget = budget.minus(range.bytes());
-            chunks.push(range);
+            let Some(chunk) = progress.survey.take(range, &mut budget, !chunks.is_empty()) else { break };
+            range = chunk.range;
+            chunks.push(chunk);
         }
         progress.cursor = range.end();
         next = first_from(range.end());

@@ -17,6 +17,7 @@ mod permission;
 mod progress;
 mod scrub;
 mod steps;
+mod survey;
 mod turn;
 
 use std::collections::BTreeMap;
@@ -176,7 +177,7 @@ impl Resync {
         self.permission.end_round();
         let may_scrub = copied == 0 && self.scrub.is_running() && !node.is_quiesced();
         if may_scrub && metadata.fanout().repairs().start_tracking() {
-            copied = self.scrub.run(rq, metadata, self.pace.batch_bytes(), self.has_work(metadata)).await;
+            copied = self.scrub.run(rq, metadata, self.pace.budget(), self.has_work(metadata)).await;
         }
         if !node.is_quiesced() {
             let waited = std::mem::take(&mut self.state.lock().waited);
@@ -209,7 +210,7 @@ impl Resync {
         if metadata.mirror().ledger().unreconciled().is_empty() {
             return 0;
         }
-        let (bytes, written) = compare::run(rq, metadata, &mut comparison, self.pace.batch_bytes()).await;
+        let (bytes, written) = compare::run(rq, metadata, &mut comparison, self.pace.budget()).await;
         let mut state = self.state.lock();
         state.comparison = comparison;
         written

@@ -6,6 +6,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::survey::Budget;
+
 /// The pause after the first round without progress; it doubles with each further one.
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 /// The longest pause, and so the time in which a child's return is noticed.
@@ -16,6 +18,8 @@ const GUEST_FACTOR: u32 = 5;
 /// The most bytes of a batch, while the guest is idle and while it is busy.
 const BATCH_BYTES: i64 = 8 << 20;
 const BATCH_BYTES_BESIDE_GUEST: i64 = 2 << 20;
+/// A batch may have that many times as many bytes of holes, unless the operator has fixed the speed.
+const HOLE_FACTOR: i64 = 64;
 /// The lowest speed that can be set, in bytes per second. It is also the smallest batch.
 pub(super) const MIN_SPEED: u64 = 64 << 10;
 
@@ -35,8 +39,14 @@ impl Pace {
         self.speed.store(speed, Ordering::Relaxed);
     }
 
+    /// The budget of a new batch.
+    pub(super) fn budget(&self) -> Budget {
+        let hole_factor = if self.speed.load(Ordering::Relaxed) == 0 { HOLE_FACTOR } else { 1 };
+        Budget { bytes: self.batch_bytes(), hole_factor }
+    }
+
     /// The most bytes of one batch. With a speed, that is the work of an eighth of a second.
-    pub(super) fn batch_bytes(&self) -> i64 {
+    fn batch_bytes(&self) -> i64 {
         match self.speed.load(Ordering::Relaxed) {
             0 if self.is_guest_busy() => BATCH_BYTES_BESIDE_GUEST,
             0 => BATCH_BYTES,

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use super::survey::Survey;
 use crate::driver::quorum::ledger::Ranges;
 use crate::range::ByteRange;
 
@@ -24,6 +25,10 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 pub(super) struct Progress {
     /// The offset at which the resync continues.
     pub(super) cursor: i64,
+    /// The holes behind the cursor.
+    pub(super) survey: Survey,
+    /// Whether the child has refused to write zeroes quickly.
+    pub(super) has_slow_zeroes: bool,
     /// Whether a round has found the child failed since its last turn.
     pub(super) has_failed: bool,
     /// How many bytes all resyncs have written to the child.

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::steps::{Target, halve};
+use super::survey::{self, BATCH_CHUNKS, Budget, CHUNK, Survey};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges};
 use crate::driver::quorum::metadata::Metadata;
@@ -19,9 +20,6 @@ use crate::host::stats::Stats;
 use crate::host::{Mutex, Request};
 use crate::range::{ByteRange, Exact};
 
-/// The largest chunk in bytes, and the most chunks in flight.
-const CHUNK: i64 = 1 << 20;
-const BATCH_CHUNKS: usize = 16;
 /// A difference that a write has overlapped is halved down to this size, and then compared at most this many
 /// times more.
 const BLOCK: i64 = 4096;
@@ -52,6 +50,8 @@ struct Pass {
     state: State,
     /// The offset of the first byte that no batch has taken.
     cursor: i64,
+    /// The holes behind the cursor.
+    survey: Survey,
     /// What is compared again.
     retries: Vec<Chunk>,
     /// The rounds for which the scrub still waits for the resync.
@@ -73,6 +73,8 @@ struct Chunk {
     attempts: u32,
     /// Whether a child has failed to read the chunk before.
     has_failed: bool,
+    /// Whether the children have reported zeroes.
+    is_hole: bool,
 }
 
 /// How the children are divided on a sector.
@@ -92,6 +94,8 @@ enum Finding {
     Compared { differences: Differences, is_complete: bool },
     /// The children differ in these ranges, but a write or a failure may explain that.
     Disturbed { ranges: Ranges, is_complete: bool },
+    /// The hole is gone.
+    Data,
     /// A child has failed the read, or the buffers are missing or too short.
     Failed,
 }
@@ -154,15 +158,16 @@ impl Scrub {
         }
     }
 
-    /// The scrub's part of a round, in which the resync may still have work. Compares up to `budget` bytes,
-    /// and returns how many. Writes have to be tracked.
+    /// The scrub's part of a round, in which the resync may still have work. Compares one batch, and returns
+    /// its bytes. Writes have to be tracked.
     pub(super) async fn run(
         &self,
         rq: &Request,
         metadata: &Metadata,
-        budget: i64,
+        budget: Budget,
         resync_has_work: bool,
     ) -> i64 {
+        self.survey(rq, metadata).await;
         let (number, chunks) = {
             let mut pass = self.0.lock();
             (pass.number, pass.advance(metadata.mirror(), budget, resync_has_work))
@@ -175,6 +180,21 @@ impl Scrub {
         }
         chunks.iter().map(|chunk| chunk.range.bytes()).sum()
     }
+
+    /// Finds the holes behind the cursor.
+    async fn survey(&self, rq: &Request, metadata: &Metadata) {
+        let (number, cursor, mut survey) = {
+            let mut pass = self.0.lock();
+            (pass.number, pass.cursor, std::mem::take(&mut pass.survey))
+        };
+        let working = Target::all(metadata).filter(|target| target.replica.works());
+        let children: Vec<ChildId> = working.map(|target| target.replica.id).collect();
+        survey.cover(rq, metadata.fanout(), metadata.mirror().whole().advance(cursor), &children).await;
+        let mut pass = self.0.lock();
+        if pass.number == number {
+            pass.survey = survey;
+        }
+    }
 }
 
 impl Pass {
@@ -183,7 +203,7 @@ impl Pass {
     }
 
     /// Waits for the resync, begins a repair, ends the pass, or returns the next batch.
-    fn advance(&mut self, mirror: &Mirror, budget: i64, resync_has_work: bool) -> Vec<Chunk> {
+    fn advance(&mut self, mirror: &Mirror, budget: Budget, resync_has_work: bool) -> Vec<Chunk> {
         self.patience = if resync_has_work { self.patience.saturating_sub(1) } else { 0 };
         if !self.is_running() || self.patience > 0 {
             return Vec::new();
@@ -213,21 +233,21 @@ impl Pass {
         chunks
     }
 
-    fn next_batch(&mut self, whole: ByteRange, mut budget: i64) -> Vec<Chunk> {
+    fn next_batch(&mut self, whole: ByteRange, mut budget: Budget) -> Vec<Chunk> {
         // The node may have shrunk.
         self.retries.retain(|chunk| chunk.range.end() <= whole.end());
         let mut chunks = Vec::new();
-        while budget > 0 && chunks.len() < BATCH_CHUNKS {
-            let chunk = self.retries.pop().unwrap_or_else(|| {
-                let range = whole.advance(self.cursor).truncate(CHUNK.min(budget));
-                self.cursor = range.end();
-                Chunk { range, attempts: 0, has_failed: false }
-            });
-            if chunk.range.is_empty() {
-                break;
+        while budget.bytes > 0 && chunks.len() < BATCH_CHUNKS {
+            if let Some(chunk) = self.retries.pop() {
+                budget.bytes = budget.bytes.saturating_sub(chunk.range.bytes());
+                chunks.push(chunk);
+                continue;
             }
-            budget = budget.saturating_sub(chunk.range.bytes());
-            chunks.push(chunk);
+            let rest = Some(whole.advance(self.cursor)).filter(|rest| !rest.is_empty());
+            let next = rest.and_then(|rest| self.survey.take(rest, &mut budget, !chunks.is_empty()));
+            let Some(survey::Chunk { range, is_hole }) = next else { break };
+            self.cursor = range.end();
+            chunks.push(Chunk { range, attempts: 0, has_failed: false, is_hole });
         }
         chunks
     }
@@ -245,6 +265,13 @@ impl Pass {
                 if !is_complete {
                     self.skip(chunk.range.bytes().minus(ranges.bytes_within(chunk.range)));
                 }
+            }
+            Finding::Data => {
+                self.retries.extend(chunk.range.chunks(CHUNK).map(|range| Chunk {
+                    range,
+                    is_hole: false,
+                    ..chunk
+                }));
             }
             Finding::Failed if chunk.has_failed => self.skip(chunk.range.bytes()),
             // Meanwhile the resync probes the child, and rewrites its bad sectors.
@@ -309,9 +336,16 @@ impl Pass {
 }
 
 /// Reads a chunk from the working children that are sources of all of it, and reports the minorities.
-async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .. }: Chunk) -> Finding {
+async fn compare(
+    rq: &Request,
+    metadata: &Metadata,
+    Chunk { range, has_failed, is_hole, .. }: Chunk,
+) -> Finding {
     let (fanout, mirror) = (metadata.fanout(), metadata.mirror());
-    let Ok(mut operations) = fanout.buffers(rq, range.len()).await else { return Finding::Failed };
+    let bytes = if is_hole { 0 } else { range.len() };
+    let Ok(mut operations) = fanout.buffers(rq, bytes).await else {
+        return if is_hole { Finding::Data } else { Finding::Failed };
+    };
     let (reading, began) = (fanout.repairs().begin_read(range), mirror.now());
     let mut sources: Vec<Target<'_>> = Target::all(metadata).collect();
     let count = sources.len();
@@ -320,6 +354,15 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
         sources.retain(|source| {
             source.replica.works() && section.sources.contains(&source.replica.id) && section.is_definite()
         });
+    }
+    if is_hole {
+        // A child that lacks a part of the hole can still be compared in the other chunks.
+        let children: Vec<ChildId> = sources.iter().map(|source| source.replica.id).collect();
+        let working = Target::all(metadata).filter(|target| target.replica.works()).count();
+        if children.len() < working || !fanout.have_zeroes(rq, range, &children).await {
+            return Finding::Data;
+        }
+        return Finding::Compared { differences: Differences::new(), is_complete: children.len() == count };
     }
     if sources.len() < 2 {
         return Finding::Compared { differences: Differences::new(), is_complete: false };

@@ -3,8 +3,8 @@
 
 //! The I/O of the resync: probe a child, flush it, and copy one chunk to it.
 
-use crate::abi::QBR_REQ_MAY_UNMAP;
-use crate::driver::quorum::fanout::{Fanout, Tally, WINNER};
+use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
+use crate::driver::quorum::fanout::{Fanout, SMALL_ZEROES, Tally, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
 use crate::driver::quorum::metadata::Metadata;
 use crate::driver::quorum::mirror::Replica;
@@ -38,6 +38,8 @@ pub(super) enum Outcome {
     Unreadable(ByteRange),
     /// The sources agree only on these parts of the range.
     Disputed(ByteRange, Ranges),
+    /// The target can't write zeroes quickly, so it needs shorter chunks.
+    SlowZeroes,
     /// The target has failed the write.
     Failed,
 }
@@ -129,6 +131,39 @@ impl<'a> Target<'a> {
             |source: &ChildId| !self.fanout.mirror().replica_by_id(*source).is_some_and(Replica::is_away);
         if section.sources.iter().any(is_present) {
             section.sources.retain(is_present);
+        }
+    }
+
+    /// The sources of a section that work; none if they are too few for a copy.
+    pub(super) fn voters(self, mut section: Section) -> Vec<ChildId> {
+        self.drop_absent_sources(&mut section);
+        let ledger = self.fanout.mirror().ledger();
+        let can_copy = ledger.can_copy(&section);
+        section.sources.into_iter().filter(|source| can_copy && ledger.works(*source)).collect()
+    }
+
+    /// Like [`Target::copy`], without a read, for a chunk in which all sources report zeroes. A child that
+    /// reports zeroes too is not written.
+    pub(super) async fn copy_hole(self, rq: &Request, chunk: ByteRange, is_slow: bool) -> Outcome {
+        let (mirror, child) = (self.fanout.mirror(), self.replica.id);
+        let (reading, began) = (self.fanout.repairs().begin_read(chunk), mirror.now());
+        let Some(section) = self.section(chunk, Reason::Lacked) else { return Outcome::Postponed };
+        let (range, answered) = (section.range, &self.voters(section));
+        let mut have_zeroes = self.fanout.zeroes(rq, range, &[answered.as_slice(), &[child]].concat()).await;
+        let needs_write = have_zeroes.pop() != Some(true);
+        let is_hole = !answered.is_empty() && !have_zeroes.contains(&false);
+        let Ok(mut operations) = self.fanout.slots() else { return Outcome::Postponed };
+        if !is_hole || !reading.begin_repair() || mirror.ledger().has_revised(answered, began) {
+            return Outcome::Postponed;
+        }
+        let quick = if range.bytes() > SMALL_ZEROES && !is_slow { QBR_REQ_NO_FALLBACK } else { 0 };
+        let op = Op::WriteZeroes(QBR_REQ_MAY_UNMAP | quick);
+        let result = if needs_write { self.run(rq, &mut operations, op, range).await } else { Ok(0) };
+        mirror.apply(Event::Copied { child, range, began, answered, has_succeeded: result.is_ok() });
+        match result {
+            Ok(_) => Outcome::Copied(range.bytes()),
+            Err(Errno::ENOTSUP) => Outcome::SlowZeroes,
+            Err(_) => Outcome::Failed,
         }
     }
 

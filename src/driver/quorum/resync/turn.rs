@@ -10,15 +10,12 @@ use std::time::{Duration, Instant};
 use super::pace::Pace;
 use super::progress::Progress;
 use super::steps::{Outcome, Reason, SECTOR, Target, halve};
+use super::survey::{BATCH_CHUNKS, CHUNK, Chunk};
 use crate::driver::quorum::ledger::{Ranges, Section};
 use crate::driver::quorum::mirror::Mirror;
 use crate::host::Request;
-use crate::range::{ByteRange, Exact};
+use crate::range::ByteRange;
 
-/// The largest chunk in bytes. A guest write waits for at most one chunk's write.
-pub(super) const CHUNK: i64 = 1 << 20;
-/// The most chunks of a *batch*, which are in flight together: as many as an NBD client sends at once.
-pub(super) const BATCH_CHUNKS: usize = 16;
 /// The most ranges that the search for a batch passes over, as they can't be copied now.
 const SKIPPED_RANGES: usize = 1024;
 /// After this many turns without enough working sources a warning is due. A source that only reconnects is
@@ -48,6 +45,7 @@ impl Turn<'_> {
             self.rewrite_unreadable(rq).await;
         }
         while self.may_go_on() && target.replica.works() {
+            self.survey(rq).await;
             let chunks = self.next_batch(count);
             let needs_flush = self.mirror().ledger().needs_flush(target.replica.id);
             if !needs_flush {
@@ -62,7 +60,14 @@ impl Turn<'_> {
             if chunks.is_empty() {
                 self.copy_suspects(rq).await;
             }
-            let copy = async |rq: &Request, chunk| target.copy(rq, chunk, Reason::Lacked).await;
+            let is_slow = self.progress.has_slow_zeroes;
+            let copy = async |rq: &Request, Chunk { range, is_hole }| {
+                if is_hole {
+                    target.copy_hole(rq, range, is_slow).await
+                } else {
+                    target.copy(rq, range, Reason::Lacked).await
+                }
+            };
             let outcomes = rq.join_all(chunks.into_iter(), copy).await;
             outcomes.into_iter().for_each(|outcome| self.note(outcome));
             if self.progress.copied == before || !self.pace.may_hurry() || began.elapsed() > SLICE {
@@ -80,18 +85,32 @@ impl Turn<'_> {
         !self.mirror().node().is_quiesced() && !self.target.replica.is_secondary()
     }
 
+    /// Finds the holes where the next batch begins.
+    async fn survey(&mut self, rq: &Request) {
+        let (target, all) = (self.target, self.target.writable_range());
+        let first_from =
+            |offset| target.fanout.mirror().ledger().first_lacking(target.replica.id, all.advance(offset));
+        if let Some(section) = first_from(self.progress.cursor).or_else(|| first_from(0)) {
+            let sources = target.voters(section.clone());
+            self.progress.survey.cover(rq, target.fanout, section.range, &sources).await;
+        }
+    }
+
     /// Up to `count` chunks that the child lacks, from the cursor on, or from the start if there is none
     /// behind the cursor. The cursor moves on whatever becomes of the chunks, so one that always fails
     /// doesn't hold up the others.
-    fn next_batch(&mut self, count: usize) -> Vec<ByteRange> {
+    fn next_batch(&mut self, count: usize) -> Vec<Chunk> {
         let (all, child) = (self.target.writable_range(), self.target.replica.id);
         let ledger = self.target.fanout.mirror().ledger();
         let first_from = |offset| ledger.first_lacking(child, all.advance(offset));
         let mut next = first_from(self.progress.cursor).or_else(|| first_from(0));
         let (mut chunks, mut budget, mut skipped, mut starved) =
-            (Vec::new(), self.pace.batch_bytes(), 0_usize, None);
+            (Vec::new(), self.pace.budget(), 0_usize, None);
+        if self.progress.has_slow_zeroes {
+            budget.hole_factor = 1;
+        }
         while let Some(mut section) =
-            next.filter(|_| chunks.len() < count && budget > 0 && skipped < SKIPPED_RANGES)
+            next.filter(|_| chunks.len() < count && budget.bytes > 0 && skipped < SKIPPED_RANGES)
         {
             let (is_stalled, until) = self.progress.stalled.at(section.range.offset());
             let mut range = ByteRange::between(section.range.offset(), section.range.end().min(until));
@@ -100,9 +119,11 @@ impl Turn<'_> {
                 skipped = skipped.saturating_add(1);
                 starved = starved.or((!is_stalled && section.is_definite()).then_some(range));
             } else {
-                range = range.truncate(CHUNK.minus(range.offset().rem_euclid(CHUNK)).min(budget));
-                budget = budget.minus(range.bytes());
-                chunks.push(range);
+                let Some(chunk) = self.progress.survey.take(range, &mut budget, !chunks.is_empty()) else {
+                    break;
+                };
+                range = chunk.range;
+                chunks.push(chunk);
             }
             self.progress.cursor = range.end();
             next = first_from(range.end());
@@ -116,6 +137,7 @@ impl Turn<'_> {
         match outcome {
             Outcome::Copied(bytes) => self.progress.note_copy(bytes),
             Outcome::Postponed | Outcome::Failed => {}
+            Outcome::SlowZeroes => self.progress.has_slow_zeroes = true,
             // The next batch takes the rest.
             Outcome::Disputed(range, agreed) => {
                 Ranges::from_iter([range]).without(&agreed).iter().for_each(|part| self.stall(part))
