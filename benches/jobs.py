@@ -84,10 +84,15 @@ def row(name: str, samples: dict[str, list[Sample]]) -> list[str]:
     cells = [name]
     for field, form in (("rounds", "{:.0f}"), ("seconds", "{:.2f}")):
         values = [runs[0][field] for runs in samples.values()]
-        cells += ["/".join(map(form.format, values)), f"{values[0] / values[1]:.2f}"]
+        cells += ["/".join(map(form.format, values)), f"{values[0] / values[1]:.2f}" if values[1] else "-"]
     for field in ("bytes", "allocated"):
         cells.append("/".join(f"{runs[0][field] / jobs.MIB:.1f}" for runs in samples.values()))
     return cells
+
+
+def publish_rows(folder: str, title: str, results: dict[str, dict[str, list[Sample]]]) -> None:
+    head = [title, "round trips", "ratio", "seconds", "ratio", "MiB moved", "MiB allocated"]
+    publish(folder, "jobs", results, summary(head, itertools.starmap(row, results.items()), results))
 
 
 def main() -> None:
@@ -131,9 +136,7 @@ def main() -> None:
                 key: [sample(stores[end], cell, judge, path, run)] for key, (cell, run) in subjects.items()
             }
             print("    " + "  ".join(row(name, results[name])), file=sys.stderr, flush=True)
-    head = [f"seed {args.seed}; c/rust[/rbd]", "round trips", "ratio", "seconds", "ratio", "MiB moved"]
-    text = summary([*head, "MiB allocated"], itertools.starmap(row, results.items()), results)
-    publish(args.out, "jobs", results, text)
+    publish_rows(args.out, f"seed {args.seed}; c/rust[/rbd]", results)
 
 
 if __name__ == "__main__":

@@ -50,3 +50,12 @@ PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_BARE=$out/bare-quorum QBR_BENCH_FILES=$files
     QBR_BENCH_REVISION="$(git -C "$QBR_TOP" describe --always --dirty 2> /dev/null || true)" \
     python3 "$QBR_TOP/benches/run.py" quorum --out "$out" --rounds "${BENCH_ROUNDS:-5}" \
     --seconds "${BENCH_SECONDS:-0.3}" --only "${BENCH_ONLY:-}"
+
+# Whole jobs, with Debian's programs.
+suite=${BENCH_SUITE:-trixie}
+need_packages e2fsprogs iproute2
+"$QBR_TOP/scripts/servers/root.sh" create "$suite"
+modules=$("$QBR_TOP/scripts/servers/in-root" "$suite" QBR_BUILD="$QBR_BUILD/in-$suite" \
+    QBR_SRC="$QBR_BUILD/src" "$QBR_TOP/scripts/modules.sh")
+python3 -B "$QBR_TOP/benches/quorum_jobs.py" --out "$out" --modules "$modules" --suite "$suite" \
+    --only "${BENCH_ONLY:-}" ${BENCH_SEED:+--seed "$BENCH_SEED"}
