@@ -9,8 +9,8 @@ import contextlib
 import copy
 import errno
 import glob
-import json
 import itertools
+import json
 import os
 import re
 import shutil
