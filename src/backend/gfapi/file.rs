@@ -264,7 +264,11 @@ impl File {
         // SAFETY: the descriptor is valid (type invariant), and the buffer has room for `bytes` bytes.
         let get = || unsafe { glfs_fgetxattr(self.fd().as_ptr(), name.as_ptr(), start, bytes) };
         let mut length = volume.call("glfs_fgetxattr", get);
-        if length.as_ref().is_err_and(|error| error.errno.code() == libc::EBADF) {
+        // A dispersed set may ask a brick that was down at the open. Only a change would open the file there.
+        let is_unopened = |code| code == libc::EBADFD && volume.graph().replica_sets().next().is_none();
+        if let Err(error) = &length
+            && (error.errno.code() == libc::EBADF || is_unopened(error.errno.code()))
+        {
             self.renew();
             length = volume.call("glfs_fgetxattr", get);
         }

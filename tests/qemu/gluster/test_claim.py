@@ -495,3 +495,21 @@ def disk_of_a_running_vm_leaves_a_brick_that_is_removed_by_a_block_copy(t):
             vm.write(2, flush=True)
             vm.check_image()
             wait_for_locks(t, volume, vm.name)
+
+
+@test(alone=True)
+def disk_that_was_opened_without_a_dispersed_brick_survives_an_outage(t):
+    """The client reads a file's attributes from one brick, which depends on the file."""
+    with usual_volume(t, "a dispersed volume") as volume, contextlib.ExitStack() as stack:
+        vms = [stack.enter_context(Vm(t, volume, f"{number}.img")) for number in range(12)]
+        for vm in vms:
+            volume.create(vm.name)
+        volume.kill(2)
+        for vm in vms:
+            vm.start().write(0, flush=True)
+        t.gluster.restart_bricks(volume.name)
+        wait_for_bricks(vms)
+        volume.heal()
+        bricks_restart(t, volume, vms, None)
+        wait_for_bricks(vms)
+        check_equal([vm.name for vm in vms if not vm.resume()], [])
