@@ -357,12 +357,6 @@ static inline void qbr_same_image_drained_end(void *node)
 #define qbr_op_unblock_dataplane(bs, reason) bdrv_op_unblock(bs, BLOCK_OP_TYPE_DATAPLANE, reason)
 #endif
 
-/*
- * The connection of an NBD node, or NULL. QEMU has no function for it; it is the first field of the driver's
- * private state. Each way to build has the compiler check that, with qbr-nbd-state.h.
- */
-#define QBR_NBD_CHANNEL(bs) (*(QIOChannel **) (bs)->opaque)
-
 /* A section of the migration stream that comes before the guest's memory: since 8.0. */
 #if QBR_QEMU_AT_LEAST(8, 0)
 #define QBR_EARLY_SETUP .early_setup = true,

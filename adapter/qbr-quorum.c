@@ -667,11 +667,29 @@ bool GRAPH_RDLOCK qbr_host_child_is_on_gluster(BdrvChild *child)
     return qbr_has_driver(qbr_protocol_node(child), "gluster");
 }
 
-/* The socket of the NBD node that has the child's image, or -1. */
-static int GRAPH_RDLOCK qbr_nbd_socket(BdrvChild *child)
+/*
+ * The first fields of an NBD node's private state, as QEMU has no function for its connection. Each way to
+ * build has the compiler check them, with qbr-nbd-state.h.
+ */
+typedef struct QbrNbdState {
+    QIOChannel *ioc;
+    NBDExportInfo info;
+    /* A request in another thread frees the channel under this lock, to reconnect. */
+    QemuMutex requests_lock;
+} QbrNbdState;
+
+/* The state of the NBD node that has the child's image, or NULL. */
+static QbrNbdState *GRAPH_RDLOCK qbr_nbd_state(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);
-    Object *channel = qbr_has_driver(bs, "nbd") ? OBJECT(QBR_NBD_CHANNEL(bs)) : NULL;
+
+    return qbr_has_driver(bs, "nbd") ? bs->opaque : NULL;
+}
+
+/* The node's socket, or -1. It stays open while the caller has the node's lock. */
+static int qbr_nbd_socket(QbrNbdState *nbd)
+{
+    Object *channel = OBJECT(nbd->ioc);
 
     if (object_dynamic_cast(channel, TYPE_QIO_CHANNEL_TLS)) {
         channel = OBJECT(((QIOChannelTLS *) channel)->master);
@@ -696,12 +714,11 @@ static bool qbr_is_window_closed(int fd)
            !info.tcpi_unacked && !info.tcpi_probes;
 }
 
-bool GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms)
+static bool qbr_set_socket_options(BdrvChild *child, int fd, uint32_t timeout_ms)
 {
     const struct linger at_once = { .l_onoff = 1, .l_linger = 0 };
     /* Without keepalive, a request that a dead host has acknowledged would wait for ever. */
     const int on = 1, seconds = 1;
-    int fd = qbr_nbd_socket(child);
 
     if (fd >= 0 && setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof(at_once)) < 0) {
         warn_report("node '%s': the kernel may send requests after their connection was closed: %s",
@@ -728,21 +745,40 @@ bool GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child, uint32_t t
     return true;
 }
 
+bool GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child, uint32_t timeout_ms)
+{
+    QbrNbdState *nbd = qbr_nbd_state(child);
+    bool has_timeout = false;
+
+    if (nbd) {
+        qemu_mutex_lock(&nbd->requests_lock);
+        has_timeout = qbr_set_socket_options(child, qbr_nbd_socket(nbd), timeout_ms);
+        qemu_mutex_unlock(&nbd->requests_lock);
+    }
+    return has_timeout;
+}
+
 /* A Unix socket refuses the reset, and holds nothing back. */
-static void qbr_reset_socket(int fd)
+static void GRAPH_RDLOCK qbr_reset_socket(BdrvChild *child, bool only_if_stalled)
 {
     const struct sockaddr nowhere = { .sa_family = AF_UNSPEC };
+    QbrNbdState *nbd = qbr_nbd_state(child);
+    int fd;
 
-    (void) connect(fd, &nowhere, sizeof(nowhere));
+    if (!nbd) {
+        return;
+    }
+    qemu_mutex_lock(&nbd->requests_lock);
+    fd = qbr_nbd_socket(nbd);
+    if (fd >= 0 && (!only_if_stalled || qbr_has_unsent_data(fd))) {
+        (void) connect(fd, &nowhere, sizeof(nowhere));
+    }
+    qemu_mutex_unlock(&nbd->requests_lock);
 }
 
 void GRAPH_RDLOCK qbr_host_child_reset_if_stalled(BdrvChild *child)
 {
-    int fd = qbr_nbd_socket(child);
-
-    if (fd >= 0 && qbr_has_unsent_data(fd)) {
-        qbr_reset_socket(fd);
-    }
+    qbr_reset_socket(child, true);
 }
 
 /* After a yank TCP would still retransmit. */
@@ -750,7 +786,6 @@ static void coroutine_fn qbr_reset_entry(void *opaque)
 {
     BdrvChild *child = opaque;
     BlockDriverState *bs;
-    int fd;
 
     qbr_begin_request(child->opaque);
     bs = qbr_protocol_node(child);
@@ -764,10 +799,7 @@ static void coroutine_fn qbr_reset_entry(void *opaque)
     while (qatomic_read(&bs->in_flight)) {
         qemu_co_sleep_ns(QEMU_CLOCK_REALTIME, 10 * SCALE_MS);
     }
-    fd = qbr_nbd_socket(child);
-    if (fd >= 0) {
-        qbr_reset_socket(fd);
-    }
+    qbr_reset_socket(child, false);
     qbr_end_request(child->opaque);
 }
 
@@ -788,9 +820,15 @@ bool GRAPH_RDLOCK qbr_host_child_yank(BdrvChild *child)
 
 bool GRAPH_RDLOCK qbr_host_child_disconnect(BdrvChild *child)
 {
-    int fd = qatomic_read(&qbr_protocol_node(child)->in_flight) == 1 ? qbr_nbd_socket(child) : -1;
+    QbrNbdState *nbd = qbr_nbd_state(child);
+    bool is_down = false;
 
-    return fd >= 0 && shutdown(fd, SHUT_RDWR) == 0;
+    if (nbd && qatomic_read(&qbr_protocol_node(child)->in_flight) == 1) {
+        qemu_mutex_lock(&nbd->requests_lock);
+        is_down = shutdown(qbr_nbd_socket(nbd), SHUT_RDWR) == 0;
+        qemu_mutex_unlock(&nbd->requests_lock);
+    }
+    return is_down;
 }
 
 char * GRAPH_RDLOCK qbr_host_child_filename(BdrvChild *child)
