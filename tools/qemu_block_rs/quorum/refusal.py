@@ -62,7 +62,9 @@ def _client(path: str) -> int | None:
     """As _peer(), for the connection that the daemon has accepted. One that waits has no inode yet."""
     for row in _sockets():
         if row[7:] == [os.fsencode(path)] and row[5] == b"03" and row[6] != b"0":
-            return _peer(int(row[6]))
+            peer = _peer(int(row[6]))
+            # The daemon may have closed the connection since the list was read.
+            return 0 if peer is None and not _exists(int(row[6])) else peer
     return 0
 
 
