@@ -93,11 +93,15 @@ pub(super) const BEHIND_END: i64 = 1 << 30;
 /// that fails, restores the old length.
 fn clear_behind_end(file: &File, old: i64, length: i64) -> Result<(), Error> {
     let added = ByteRange::between(old, length).truncate(BEHIND_END);
-    let cleared = file.truncate(added.end()).and_then(|()| file.punch(added));
-    match cleared {
+    let grown = file.truncate(added.end());
+    let is_grown = grown.is_ok();
+    match grown.and_then(|()| file.punch(added)) {
         Err(source) if source.errno != Errno::ENOTSUP => {
-            drop(file.truncate(old));
-            Err(failed("grow the image", length, source))
+            // A full brick refuses a discard. But the way back to the old length removes that data too.
+            match file.truncate(old) {
+                Ok(()) if source.errno == Errno::ENOSPC && is_grown => Ok(()),
+                _ => Err(failed("grow the image", length, source)),
+            }
         }
         _ => Ok(()),
     }

@@ -135,6 +135,28 @@ def data_behind_the_recorded_size_never_shows(t):
         compare(bytes(16 << 20), content(t, "shard"), commands)
 
 
+@test(alone=True)
+def image_grows_on_a_full_brick_without_the_data_behind_its_end(t):
+    with Volume(t, "shard") as volume:
+        url = t.url("a.img", volume.name)
+        t.img("create", "-q", "-f", "raw", url, "16M")
+        t.io(url, "write -P 1 0 10M")
+        size = "trusted.glusterfs.shard.file-size"
+        os.setxattr(t.brick("a.img", volume.name), size, struct.pack(">4q", 1 << 20, 0, 0, 0))
+        t.gluster.volume_set(volume.name, "storage.reserve", "1PB")
+
+        def can_discard():
+            return t.cell.run("qemu-io", "-f", "raw", "-c", "discard 0 64k", url).status == 0
+
+        wait_for(lambda: not can_discard(), 30, "a full brick", LONG_PAUSE)
+        # The client logs the discard that has failed.
+        check((done := t.cell.run("qemu-img", "resize", "-f", "raw", url, "16M")).status == 0, done)
+        # With a reserve of 0 the brick would never look again.
+        t.gluster.volume_set(volume.name, "storage.reserve", "1")
+        wait_for(can_discard, 30, "space", LONG_PAUSE)
+        t.io(url, "read -P 1 512k 512k", "read -P 0 1M 15M")
+
+
 def write_new_shards(client, shards, depth):
     """Writes `depth` blocks at once to each shard. Returns what the image has there."""
     expected = {}
