@@ -28,6 +28,8 @@ typedef struct {
 static struct slot {
     struct request *rq;
     int block, value;
+    /* Whether the block was behind the end of the file, where a discard does nothing. */
+    bool is_behind_end;
     /* For a flush: what is durable when it succeeds. */
     Values covered;
 } slots[DEPTH];
@@ -101,7 +103,7 @@ static void finish(struct slot *slot)
     } else if (rq.op == OP_READ) {
         CHECK(!taken);
         check_block("a read", rq.qiov->iov[0].iov_base, slot->block, &readable);
-    } else if (rq.op != OP_DISCARD || !is_shared) {
+    } else if (rq.op != OP_DISCARD || !(is_shared || slot->is_behind_end)) {
         allow_only(&readable, slot->block, slot->value);
         if (rq.flags & QBR_REQ_FUA) {
             allow_only(&durable, slot->block, slot->value);
@@ -137,6 +139,7 @@ static void start(enum op op, int block)
     struct request rq = { .op = op, .bs = &bs, .offset = block * BLOCK, .bytes = BLOCK, .ret = INT_MIN };
     bool changes = op != OP_READ && op != OP_FLUSH;
     struct slot *slot = slots;
+    int64_t length;
 
     while (slot < slots + DEPTH && slot->rq) {
         slot++;
@@ -145,6 +148,8 @@ static void start(enum op op, int block)
         return;
     }
     *slot = (struct slot){ .block = block, .value = op == OP_WRITE ? 1 + last_value++ % 250 : 0 };
+    fake_image_bytes(IMAGE, &length);
+    slot->is_behind_end = rq.offset >= length;
     slot->covered = readable;
     rq.flags = changes && op != OP_DISCARD && one_in(6) ? QBR_REQ_FUA : 0;
     rq.flags |= op == OP_ZERO && one_in(2) ? QBR_REQ_MAY_UNMAP : 0;

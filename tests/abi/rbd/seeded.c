@@ -25,6 +25,8 @@ static struct node {
     int flags;
     /* It is OUT, and has been a writer. */
     bool is_fenced;
+    /* It is OUT, and was IDLE. So it has nothing that a new connection could overwrite. */
+    bool may_return;
     bool is_away;
 } nodes[NODES];
 static const char *const kinds[KINDS] = { "a VM", "a VM that shares", "an export" };
@@ -208,6 +210,7 @@ static void outage(struct node *old, struct node *new)
         /* Only a VM that doesn't share, or a write, may do that. */
         CHECK(is_long && new->state == WRITES);
         old->is_fenced = old->state == WRITES;
+        old->may_return = old->state == IDLE;
         old->state = OUT;
         if (below(2)) {
             ceph_unblock(old->client);
@@ -231,6 +234,8 @@ static void reopen(struct node *node)
     NOTE("%d is reopened\n", number(node));
     if (!rbd.reopen_prepare(&state, NULL, NULL)) {
         rbd.reopen_commit(&state);
+        node->state = node->may_return ? IDLE : node->state;
+        node->may_return = false;
     } else {
         CHECK_INT(node->state, OUT);
     }

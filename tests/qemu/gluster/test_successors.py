@@ -15,6 +15,8 @@ from .test_survival import disconnecting, wait_for_bricks
 HOUR = 3600
 # The blocks that the old VM leaves unflushed, and those that its successor writes and flushes.
 ROWS = {"overwritten": ((1, 300), (1, 2, 300)), "read": ((1, 300), ()), "flushed": ((), (0, 1))}
+# With that setting a brick fails writes with O_DIRECT, as its own buffers are not aligned.
+LINUX_AIO = {"storage.linux-aio": "on", "network.remote-dio": "on"}
 
 
 def take_over(vm):
@@ -84,7 +86,7 @@ def rows(kinds, settings, remark=""):
 cases("gluster/successors", rows(["virt"], {}), alone=True)
 cases(
     "gluster/successors",
-    rows(list(VOLUMES)[1:], {}) + rows(["a default volume"], {"storage.linux-aio": "on"}, " with linux-aio"),
+    rows(list(VOLUMES)[1:], {}) + rows(["a default volume"], LINUX_AIO, " with linux-aio"),
     alone=True,
     only_in=NO_CELL,
 )
