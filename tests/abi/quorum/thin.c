@@ -148,6 +148,29 @@ TEST(scrub_skips_common_holes_and_repairs_a_child_that_has_data_in_one)
     end(&voters);
 }
 
+TEST(scrub_waits_for_a_child_whose_outage_a_block_status_has_met)
+{
+    /* The first round begins with a survey, and the second one has only a hole. */
+    for (unsigned rounds = 0; rounds < 2; rounds++) {
+        struct reports reports;
+        struct voters voters;
+
+        open_thin(&voters, false);
+        disk_corrupt(voters.disk[2], 512);
+        disk_corrupt(voters.disk[2], 2 * MIB);
+        qbr_quorum_set_resync_speed(&voters.bs, 8 * MIB, NULL);
+        qbr_quorum_request_scrub(&voters.bs, "check", NULL);
+        quorum_rounds(&voters.bs, rounds);
+        disk_crash(voters.disk[2], false);
+        quorum_rounds(&voters.bs, 5);
+        disk_restart(voters.disk[2]);
+        CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+        qbr_quorum_query_scrub(&voters.bs, &reports, NULL);
+        CHECK_CONTAINS(reports.text, "differing=1024 repaired=0 undecided=0 unchecked=0");
+        end(&voters);
+    }
+}
+
 static int64_t discard(struct voters *voters, int64_t offset, int64_t bytes)
 {
     return quorum_run(

@@ -96,7 +96,7 @@ enum Finding {
     Disturbed { ranges: Ranges, is_complete: bool },
     /// The hole is gone.
     Data,
-    /// A child has failed the read, or the buffers are missing or too short.
+    /// A child has failed, or the buffers are missing or too short.
     Failed,
 }
 
@@ -167,10 +167,10 @@ impl Scrub {
         budget: Budget,
         resync_has_work: bool,
     ) -> i64 {
-        self.survey(rq, metadata).await;
+        let has_lost_child = self.survey(rq, metadata).await;
         let (number, chunks) = {
             let mut pass = self.0.lock();
-            (pass.number, pass.advance(metadata.mirror(), budget, resync_has_work))
+            (pass.number, pass.advance(metadata.mirror(), budget, resync_has_work || has_lost_child))
         };
         let compare = async |rq: &Request, chunk| compare(rq, metadata, chunk).await;
         let findings = rq.join_all(chunks.iter().copied(), compare).await;
@@ -181,8 +181,9 @@ impl Scrub {
         chunks.iter().map(|chunk| chunk.range.bytes()).sum()
     }
 
-    /// Finds the holes behind the cursor.
-    async fn survey(&self, rq: &Request, metadata: &Metadata) {
+    /// Finds the holes behind the cursor. Returns whether a child has failed meanwhile; the scrub waits for
+    /// it as after a failed read.
+    async fn survey(&self, rq: &Request, metadata: &Metadata) -> bool {
         let (number, cursor, mut survey) = {
             let mut pass = self.0.lock();
             (pass.number, pass.cursor, std::mem::take(&mut pass.survey))
@@ -190,10 +191,15 @@ impl Scrub {
         let working = Target::all(metadata).filter(|target| target.replica.works());
         let children: Vec<ChildId> = working.map(|target| target.replica.id).collect();
         survey.cover(rq, metadata.fanout(), metadata.mirror().whole().advance(cursor), &children).await;
+        let has_lost_child = is_any_out(metadata.mirror(), &children);
         let mut pass = self.0.lock();
         if pass.number == number {
             pass.survey = survey;
+            if has_lost_child {
+                pass.patience = PATIENCE;
+            }
         }
+        has_lost_child
     }
 }
 
@@ -360,7 +366,11 @@ async fn compare(
         let children: Vec<ChildId> = sources.iter().map(|source| source.replica.id).collect();
         let working = Target::all(metadata).filter(|target| target.replica.works()).count();
         if children.len() < working || !fanout.have_zeroes(rq, range, &children).await {
-            return Finding::Data;
+            return if !has_failed && is_any_out(mirror, &children) {
+                Finding::Failed
+            } else {
+                Finding::Data
+            };
         }
         return Finding::Compared { differences: Differences::new(), is_complete: children.len() == count };
     }
@@ -395,6 +405,12 @@ async fn compare(
         }
     }
     Finding::Compared { differences, is_complete }
+}
+
+/// Whether one of these children, which have worked, doesn't work any more.
+fn is_any_out(mirror: &Mirror, children: &[ChildId]) -> bool {
+    let ledger = mirror.ledger();
+    children.iter().any(|child| !ledger.works(*child))
 }
 
 /// A majority is more than half of the children. It counts only if the vote `is_complete`: the resync might
