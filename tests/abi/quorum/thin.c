@@ -203,6 +203,25 @@ TEST(member_that_has_missed_a_discard_gets_its_zeroes)
     end(&voters);
 }
 
+TEST(drain_waits_for_only_one_step_of_a_discard)
+{
+    struct quorum_request *request;
+    struct voters voters;
+
+    open_thin(&voters, true);
+    disk_mode(voters.disk[0], QBR_CHILD_WRITE_ZEROES, DISK_WHEN_RELEASED);
+    request = quorum_start(loop_default(),
+                           (struct quorum_request) { .op = Q_DISCARD, .bs = &voters.bs, .bytes = LENGTH });
+    disk_wait_held(voters.disk[0], QBR_CHILD_WRITE_ZEROES, 1);
+    voters.bs.draining = true;
+    disk_release(voters.disk[0], QBR_CHILD_WRITE_ZEROES);
+    CHECK_INT(quorum_finish(request), 0);
+    voters.bs.draining = false;
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE_ZEROES), 3);
+    CHECK(voters_agree(&voters));
+    end(&voters);
+}
+
 TEST(discards_end_on_members_that_never_report_a_hole)
 {
     struct voters voters;

@@ -30,7 +30,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) async fn discard(requests: &Requests, rq: &Request, range: ByteRange) -> Result<(), Error> {
     let (mirror, began) = (requests.mirror(), Instant::now());
     let mut rest = range.truncate(mirror.whole().end().saturating_sub(range.offset())).shrink_to(512);
-    while !rest.is_empty() && began.elapsed() < PATIENCE {
+    // A drain blocks the monitor, and a discard is only a hint.
+    while !rest.is_empty() && began.elapsed() < PATIENCE && !mirror.node().is_quiesced() {
         let section = mirror.ledger().first_section(rest);
         let statuses = allocation(requests, rq, section.range, &section.sources).await;
         let hole = statuses.iter().map(|status| status.zeroes()).max().unwrap_or(0);
