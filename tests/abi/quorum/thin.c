@@ -125,6 +125,8 @@ TEST(resync_skips_holes_again_after_an_outage_of_a_source)
     struct voters voters;
 
     begin_refill(&voters, 7);
+    /* The queries of all stripes are in flight together, and meet one outage. */
+    disk_mode(voters.disk[0], QBR_CHILD_BLOCK_STATUS, DISK_NEXT_TURN);
     disk_fail_some(voters.disk[0], QBR_CHILD_BLOCK_STATUS, 0, 16, EIO);
     end_refill(&voters);
     CHECK(voters.disk[1]->calls[QBR_CHILD_READ] < 16);
