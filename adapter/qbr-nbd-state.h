@@ -9,6 +9,9 @@ _Static_assert(offsetof(BDRVNBDState, ioc) == 0 &&
                    __builtin_types_compatible_p(typeof(((BDRVNBDState *) NULL)->ioc), QIOChannel *),
                "qemu-block-rs: BDRVNBDState in block/nbd.c does not begin with its QIOChannel, "
                "so the quorum driver would crash with members on NBD servers");
-_Static_assert(offsetof(BDRVNBDState, requests_lock) == sizeof(QIOChannel *) + sizeof(NBDExportInfo),
-               "qemu-block-rs: BDRVNBDState in block/nbd.c has its requests_lock in another place, "
+_Static_assert(offsetof(BDRVNBDState, requests_lock) == sizeof(QIOChannel *) + sizeof(NBDExportInfo) &&
+                   offsetof(BDRVNBDState, state) ==
+                       offsetof(BDRVNBDState, requests_lock) + sizeof(QemuMutex) &&
+                   sizeof(NBDClientState) == sizeof(int) && NBD_CLIENT_QUIT == 3,
+               "qemu-block-rs: BDRVNBDState in block/nbd.c has another requests_lock or state, "
                "so the quorum driver would crash with members on NBD servers");

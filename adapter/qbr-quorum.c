@@ -16,7 +16,6 @@
 #include "migration/vmstate.h"
 #include "qapi/error.h"
 #include "qapi/qapi-commands-block-core.h"
-#include "qapi/qapi-commands-yank.h"
 #include "qapi/visitor.h"
 #include "qemu/coroutine.h"
 #include "qemu/error-report.h"
@@ -676,6 +675,7 @@ typedef struct QbrNbdState {
     NBDExportInfo info;
     /* A request in another thread frees the channel under this lock, to reconnect. */
     QemuMutex requests_lock;
+    enum { QBR_NBD_QUIT = 3 } state;
 } QbrNbdState;
 
 /* The state of the NBD node that has the child's image, or NULL. */
@@ -803,17 +803,20 @@ static void coroutine_fn qbr_reset_entry(void *opaque)
     qbr_end_request(child->opaque);
 }
 
+/* qmp_yank() does the same. But it takes a second lock, and a reconnection takes both in the other order. */
 bool GRAPH_RDLOCK qbr_host_child_yank(BdrvChild *child)
 {
-    BlockDriverState *bs = qbr_protocol_node(child);
-    YankInstance instance = { .type = YANK_INSTANCE_TYPE_BLOCK_NODE,
-                              .u.block_node.node_name = bs->node_name };
-    YankInstanceList instances = { .value = &instance };
+    QbrNbdState *nbd = qbr_nbd_state(child);
 
-    if (!qbr_has_driver(bs, "nbd")) {
+    if (!nbd) {
         return false;
     }
-    qmp_yank(&instances, NULL);
+    qemu_mutex_lock(&nbd->requests_lock);
+    if (nbd->ioc) {
+        qio_channel_shutdown(nbd->ioc, QIO_CHANNEL_SHUTDOWN_BOTH, NULL);
+        nbd->state = QBR_NBD_QUIT;
+    }
+    qemu_mutex_unlock(&nbd->requests_lock);
     qemu_coroutine_enter(qemu_coroutine_create(qbr_reset_entry, child));
     return true;
 }
