@@ -43,7 +43,8 @@ def _sockets() -> list[list[bytes]]:
 
 
 def _exists(inode: int) -> bool:
-    return any(row[6:7] == [b"%d" % inode] for row in _sockets())
+    """The list can leave a socket out while others come and go."""
+    return any(row[6:7] == [b"%d" % inode] for row in _sockets()) or _peer(inode) is not None
 
 
 def _peer(inode: int) -> int | None:
