@@ -205,6 +205,22 @@ TEST(member_that_has_missed_a_discard_gets_its_zeroes)
     end(&voters);
 }
 
+TEST(discard_within_a_drain_frees_space)
+{
+    struct quorum_request *request;
+    struct voters voters;
+
+    open_thin(&voters, true);
+    voters.bs.draining = true;
+    request = quorum_start(loop_default(),
+                           (struct quorum_request) { .op = Q_DISCARD, .bs = &voters.bs, .bytes = LENGTH });
+    CHECK_INT(quorum_finish(request), 0);
+    voters.bs.draining = false;
+    CHECK(voters_calls(&voters, QBR_CHILD_WRITE_ZEROES) > 3);
+    CHECK(voters_agree(&voters));
+    end(&voters);
+}
+
 TEST(drain_waits_for_only_one_step_of_a_discard)
 {
     struct quorum_request *request;

@@ -17,9 +17,9 @@ use crate::driver::quorum::ledger::ChildId;
 use crate::host::Request;
 use crate::range::ByteRange;
 
-/// After this time a discard ignores the rest of its range. A Linux guest gives up on a SCSI command after
-/// 30 s, and a member may write zeroes slowly.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// After this time a discard ignores the rest of its range. A member may write zeroes slowly, and a drain
+/// above the quorum, as in the VM of a served set, blocks its monitor meanwhile.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Frees a range of members.
 ///
@@ -30,8 +30,10 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) async fn discard(requests: &Requests, rq: &Request, range: ByteRange) -> Result<(), Error> {
     let (mirror, began) = (requests.mirror(), Instant::now());
     let mut rest = range.truncate(mirror.whole().end().saturating_sub(range.offset())).shrink_to(512);
-    // A drain blocks the monitor, and a discard is only a hint.
-    while !rest.is_empty() && began.elapsed() < PATIENCE && !mirror.node().is_quiesced() {
+    // A discard is only a hint, so it makes way for a drain. But qcow2 frees a snapshot's space within one.
+    let is_within_drain = mirror.node().is_quiesced();
+    let is_in_the_way = || !is_within_drain && mirror.node().is_quiesced();
+    while !rest.is_empty() && began.elapsed() < PATIENCE && !is_in_the_way() {
         let section = mirror.ledger().first_section(rest);
         let statuses = allocation(requests, rq, section.range, &section.sources).await;
         let hole = statuses.iter().map(|status| status.zeroes()).max().unwrap_or(0);
