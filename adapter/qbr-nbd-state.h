@@ -12,6 +12,6 @@ _Static_assert(offsetof(BDRVNBDState, ioc) == 0 &&
 _Static_assert(offsetof(BDRVNBDState, requests_lock) == sizeof(QIOChannel *) + sizeof(NBDExportInfo) &&
                    offsetof(BDRVNBDState, state) ==
                        offsetof(BDRVNBDState, requests_lock) + sizeof(QemuMutex) &&
-                   sizeof(NBDClientState) == sizeof(int) && NBD_CLIENT_QUIT == 3,
+                   sizeof(NBDClientState) == sizeof(int) && NBD_CLIENT_CONNECTED == 2 && NBD_CLIENT_QUIT == 3,
                "qemu-block-rs: BDRVNBDState in block/nbd.c has another requests_lock or state, "
                "so the quorum driver would crash with members on NBD servers");

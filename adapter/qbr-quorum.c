@@ -675,7 +675,7 @@ typedef struct QbrNbdState {
     NBDExportInfo info;
     /* A request in another thread frees the channel under this lock, to reconnect. */
     QemuMutex requests_lock;
-    enum { QBR_NBD_QUIT = 3 } state;
+    enum { QBR_NBD_CONNECTED = 2, QBR_NBD_QUIT } state;
 } QbrNbdState;
 
 /* The state of the NBD node that has the child's image, or NULL. */
@@ -689,7 +689,8 @@ static QbrNbdState *GRAPH_RDLOCK qbr_nbd_state(BdrvChild *child)
 /* The node's socket, or -1. It stays open while the caller has the node's lock. */
 static int qbr_nbd_socket(QbrNbdState *nbd)
 {
-    Object *channel = OBJECT(nbd->ioc);
+    /* A reconnection that fails frees its new channel without the lock. */
+    Object *channel = nbd->state >= QBR_NBD_CONNECTED ? OBJECT(nbd->ioc) : NULL;
 
     if (object_dynamic_cast(channel, TYPE_QIO_CHANNEL_TLS)) {
         channel = OBJECT(((QIOChannelTLS *) channel)->master);
@@ -812,8 +813,10 @@ bool GRAPH_RDLOCK qbr_host_child_yank(BdrvChild *child)
         return false;
     }
     qemu_mutex_lock(&nbd->requests_lock);
-    if (nbd->ioc) {
+    if (nbd->state == QBR_NBD_CONNECTED) {
         qio_channel_shutdown(nbd->ioc, QIO_CHANNEL_SHUTDOWN_BOTH, NULL);
+    }
+    if (nbd->ioc) {
         nbd->state = QBR_NBD_QUIT;
     }
     qemu_mutex_unlock(&nbd->requests_lock);
