@@ -18,8 +18,20 @@ CANNOT = 77
 UNSUPPORTED = 3
 # The functions that make-translator edits, and a line of each that its edit matches.
 EDITED = {
-    "afr_is_delayed_changelog_post_op_needed": "    if (local->op != GF_FOP_WRITE)\n",
-    "afr_locals_overlap": "    return overlaps;\n",
+    "afr_is_delayed_changelog_post_op_needed": ("afr-transaction.c", "if (local->op != GF_FOP_WRITE)"),
+    "afr_are_conflicting_ops_waiting": ("afr-transaction.c", "if (lock->num_inodelks > 1)"),
+    "afr_locals_overlap": ("afr-transaction.c", "return overlaps;"),
+    "afr_discard": ("afr-inode-write.c", "local->transaction.len = 0;"),
+    "afr_writev_wind_cbk": ("afr-inode-write.c", "afr_process_post_writev(frame, this);"),
+    "afr_writev": ("afr-inode-write.c", "local->cont.writev.flags = flags;"),
+    "init": ("afr.c", "return ret;"),
+}
+# The lines beside which it adds others.
+HEADS = {
+    "afr.h": "} afr_lock_t;\n",
+    "afr.c": '#include "afr-common.c"\n',
+    "afr-transaction.c": '#include "afr-transaction.h"\n',
+    "afr-inode-write.c": '#include "afr-transaction.h"\n',
 }
 
 
@@ -32,7 +44,7 @@ def script(path, text):
     path.chmod(0o755)
 
 
-def source_with(work, transaction="", version=None):
+def source_with(work, version=None):
     """A source of the installed Gluster's version, with another replicate translator."""
     version = version or run("pkg-config", "--modversion", "glusterfs-api").stdout.strip().partition(".")[2]
     source = work / "source"
@@ -40,7 +52,7 @@ def source_with(work, transaction="", version=None):
         (source / directory).mkdir(parents=True, exist_ok=True)
     (source / "VERSION").write_text(f"v{version}-0\n")
     (source / AFR / "afr.h").write_text("")
-    (source / AFR / "afr-transaction.c").write_text(transaction)
+    (source / AFR / "afr-transaction.c").write_text("")
     return source
 
 
@@ -86,8 +98,13 @@ def each_edit_must_match_exactly_once(work):
     script(fix / "make-patch", "")
 
     def make(counts):
-        text = "".join(f"{name}()\n{{\n{line * counts.get(name, 1)}}}\n" for name, line in EDITED.items())
-        return run(fix / "make-translator", source_with(work, text), work, CC="false")
+        source, texts = source_with(work), dict(HEADS)
+        for name, (file, line) in EDITED.items():
+            body = f"    {line}\n" * counts.get(name, 1)
+            texts[file] += f"{name}(xlator_t *this)\n{{\n{body}}}\n"
+        for file, text in texts.items():
+            (source / AFR / file).write_text(text)
+        return run(fix / "make-translator", source, work, CC="false")
 
     assert "could not be compiled" in (done := make({})).stderr, done
     for name in EDITED:
