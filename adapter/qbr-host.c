@@ -171,6 +171,11 @@ bool GRAPH_RDLOCK qbr_host_bs_is_draining(BlockDriverState *bs)
     return qatomic_read(&bs->quiesce_counter) > 0;
 }
 
+static bool is_backup_filter(BlockDriverState *bs)
+{
+    return !g_strcmp0(bdrv_get_format_name(bs), "copy-before-write");
+}
+
 bool GRAPH_RDLOCK qbr_host_bs_is_in_backup(BlockDriverState *bs)
 {
     BdrvChild *edge;
@@ -182,8 +187,7 @@ bool GRAPH_RDLOCK qbr_host_bs_is_in_backup(BlockDriverState *bs)
             continue;
         }
         /* The filter's other child is the target. */
-        if (!strcmp(parent->drv->format_name, "copy-before-write") ? edge->role & BDRV_CHILD_FILTERED
-                                                                   : qbr_host_bs_is_in_backup(parent)) {
+        if (is_backup_filter(parent) ? edge->role & BDRV_CHILD_FILTERED : qbr_host_bs_is_in_backup(parent)) {
             return true;
         }
     }
@@ -208,7 +212,7 @@ bool GRAPH_RDLOCK qbr_host_bs_is_thin_backup_target(BlockDriverState *bs)
             continue;
         }
         if (is_transparent(edge) ? qbr_host_bs_is_thin_backup_target(edge->opaque)
-                                 : !g_strcmp0(bdrv_get_format_name(edge->opaque), "copy-before-write")) {
+                                 : is_backup_filter(edge->opaque)) {
             return true;
         }
     }
@@ -322,7 +326,7 @@ static unsigned GRAPH_RDLOCK writers_above(BlockDriverState *bs)
         }
         if (is_transparent(edge)) {
             writers |= writers_above(parent);
-        } else if (g_strcmp0(bdrv_get_format_name(parent), "copy-before-write")) {
+        } else if (!is_backup_filter(parent)) {
             writers |= QBR_USER_IS_FORMAT;
         } else if (QLIST_EMPTY(&parent->parents)) {
             writers |= QBR_USER_IS_NEW_BACKUP;
