@@ -297,7 +297,9 @@ static unsigned round_trips_of_a_burst(unsigned depth, unsigned seed)
 
 TEST(deep_burst_takes_nearly_as_few_round_trips_as_on_plain_children)
 {
-    CHECK(round_trips_of_a_burst(32, 1) * 0.85 <= 2000.0 / 32);
+    unsigned rounds = round_trips_of_a_burst(32, 1);
+
+    CHECK(rounds * 0.92 <= 2000.0 / 32);
 }
 
 TEST(members_that_differ_under_a_wide_mark_become_equal_after_a_crash_and_a_sweep_clears_it)

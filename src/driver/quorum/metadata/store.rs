@@ -188,7 +188,8 @@ impl Metadata {
                 let width = self.state.lock().burst.width(clock::now());
                 self.with_set(|set| set.widen_marks(width));
                 self.update(rq).await?;
-                self.state.lock().burst.note_record(width, clock::now());
+                let busy_chunks = self.with_set(|set| set.busy_chunks()).unwrap_or(0);
+                self.state.lock().burst.note_record(width, busy_chunks, clock::now());
             }
         }
         Ok(())

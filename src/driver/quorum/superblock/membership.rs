@@ -17,6 +17,8 @@
 //! - An older copy becomes current only after it has stored a record. Otherwise a crash could leave a voter
 //!   that no open recognises.
 
+use std::collections::BTreeSet;
+
 use super::assembly::{Assembly, Candidate, needs_all_voters};
 use super::format::Damage;
 use super::record::{
@@ -314,6 +316,12 @@ impl Membership {
     /// those that were not written.
     pub(crate) fn widen_marks(&mut self, width: i64) {
         self.width = width.min(BITS);
+    }
+
+    /// In how many chunks registered writes begin.
+    pub(crate) fn busy_chunks(&self) -> usize {
+        let chunks = self.writes.iter().map(|write| write.widen_to(self.record.chunk).offset());
+        chunks.collect::<BTreeSet<_>>().len()
     }
 
     /// Whether a registered write may reach the children.
