@@ -4,10 +4,11 @@
 """Whole jobs on a quorum: bursts of writes, a new member, a scrub, fstrim, and reads beside a slow child.
 tests/qemu/lib/quorum_jobs.py has the jobs.
 
-    quorum_jobs.py --out FOLDER --modules FOLDER --suite NAME [--seed N] [--only PATTERN]
+    quorum_jobs.py --out FOLDER --modules FOLDER --suite NAME [--seed N] [--only PATTERN] [--rounds N]
 
 Called by scripts/bench/quorum.sh. Writes jobs.json and jobs.txt. The children are on NBD servers at a round
 trip of 1 ms, or files. As in jobs.py, a second run at a greater distance counts the round trips.
+The drivers take turns, and the table has the round with the median of their ratio in time.
 """
 
 # The tests' library has no annotations.
@@ -31,14 +32,19 @@ from lib.harness import Context
 from lib.quorum_jobs import JOBS, WRITES, Run
 
 
-def sample(t: Any, is_ours: bool, round_trip: float | None, seed: int, job: Any) -> Sample:
-    with Run(t, is_ours, round_trip, seed) as run:
-        near = run.cost(job)
-    # So long a chain of single requests needs no second count.
-    if round_trip and near.rounds < 1000:
-        with Run(t, is_ours, FAR, seed) as run:
-            near = near._replace(rounds=run.cost(job).rounds)
-    return dict(near._asdict())
+def measure(t: Any, round_trip: float | None, seed: int, job: Any, rounds: int) -> dict[str, list[Sample]]:
+    def sample(subject: str, distance: float | None) -> Sample:
+        with Run(t, subject == "rust", distance, seed) as run:
+            return dict(run.cost(job)._asdict())
+
+    pairs = [{subject: sample(subject, round_trip) for subject in ("c", "rust")} for _ in range(rounds)]
+    pairs.sort(key=lambda pair: pair["c"]["seconds"] / pair["rust"]["seconds"])
+    pairs.insert(0, pairs.pop((rounds - 1) // 2))
+    for subject, median in pairs[0].items():
+        # So long a chain of single requests needs no second count.
+        if round_trip and median["rounds"] < 1000:
+            median["rounds"] = sample(subject, FAR)["rounds"]
+    return {subject: [pair[subject] for pair in pairs] for subject in pairs[0]}
 
 
 def main() -> None:
@@ -47,6 +53,7 @@ def main() -> None:
         parser.add_argument(option, required=True)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
     parser.add_argument("--only", default="")
+    parser.add_argument("--rounds", type=int, default=1)
     args = parser.parse_args()
 
     rows = itertools.chain(
@@ -66,10 +73,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory(dir=BUILD) as work:
             for name, job, round_trip in wanted:
                 t = Context(cell, None, work, name)
-                results[name] = {
-                    subject: [sample(t, subject == "rust", round_trip, args.seed, job)]
-                    for subject in ("c", "rust")
-                }
+                results[name] = measure(t, round_trip, args.seed, job, args.rounds)
                 print("    " + "  ".join(row(name, results[name])), file=sys.stderr, flush=True)
     finally:
         kill_all()

@@ -133,11 +133,13 @@ class Run:
             self._run(*words, variables=variables)
 
     def guest(self, *words):
-        """Like program(), but the round trips of an idle open and close don't count."""
+        """Like program(), but an idle open and close doesn't count."""
         self.program("qemu-io", "-c", "length", name_of(self.node()))
-        idle = self._cost.rounds
+        idle = self._cost
         self.program(*words, name_of(self.node()))
-        self._cost = self._cost._replace(rounds=self._cost.rounds - idle)
+        self._cost = self._cost._replace(
+            rounds=self._cost.rounds - idle.rounds, seconds=self._cost.seconds - idle.seconds
+        )
 
     def requests(self, commands):
         words = ["-t", "writeback", *(word for command in commands for word in ("-c", command))]
