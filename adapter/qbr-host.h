@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 44u
+#define QBR_HOST_VERSION 45u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -389,6 +389,8 @@ typedef void (*QbrWorkFn)(void *opaque);
 QBR_HOST_API void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn work, void *opaque);
 /* Whether a drain of the node itself has begun and not ended. Any thread. */
 QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
+/* The same for the node or any node above it. In a request of the node. */
+QBR_HOST_API bool qbr_host_quorum_is_below_drain(QbrQuorumNode *node);
 /*
  * From a hold to its release, drains of the node and changes of the block graph wait as for a request in
  * flight. Hold in a request of the node, and release in the main loop.

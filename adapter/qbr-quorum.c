@@ -466,6 +466,23 @@ bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)
     return qatomic_read(&node->bs->quiesce_counter) > 0;
 }
 
+static bool GRAPH_RDLOCK qbr_is_below_drain(BlockDriverState *bs)
+{
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        if (edge->klass->parent_is_bds && qbr_is_below_drain(edge->opaque)) {
+            return true;
+        }
+    }
+    return qatomic_read(&bs->quiesce_counter) > 0;
+}
+
+bool GRAPH_RDLOCK qbr_host_quorum_is_below_drain(QbrQuorumNode *node)
+{
+    return qbr_is_below_drain(node->bs);
+}
+
 /*
  * Makes a hold, or a new coroutine, count as a request. A request of the node is running, and has held the
  * lock for a while. So no writer is about to take the lock, and this doesn't wait.

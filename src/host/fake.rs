@@ -138,6 +138,7 @@ absent! {
     qbr_host_quorum_unregister(node: *mut QbrQuorumNode);
     qbr_host_child_is_replication(child: *mut BdrvChild) -> bool;
     qbr_host_quorum_schedule_watch(node: *mut QbrQuorumNode, delay_ms: u32);
+    qbr_host_quorum_is_below_drain(node: *mut QbrQuorumNode) -> bool;
     qbr_host_quorum_is_quiesced(node: *mut QbrQuorumNode) -> bool;
     qbr_host_quorum_guard_migrations(node: *mut QbrQuorumNode);
     qbr_host_quorum_hold(node: *mut QbrQuorumNode);

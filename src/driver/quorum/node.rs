@@ -158,6 +158,7 @@ impl Quorum {
     /// Ends the session of a set, or warns of the plain children that are stale. Main loop, outside of
     /// coroutines; no request is in flight.
     pub fn close(&self) {
+        self.requests.finish_backlog();
         self.end_session();
         if !self.metadata().kept().is_empty() {
             // qemu-img and a VM that ends ignore the result of their last flush.
@@ -185,6 +186,7 @@ impl Quorum {
     /// VM has the set: the next activation would take it from that VM.
     pub fn inactivate(&self) -> Result<(), Error> {
         let _drained = self.mirror().bs().drain();
+        self.requests.drop_backlog();
         self.end_session();
         (self.metadata().kept().is_empty() && !self.mirror().has_rival())
             .then_some(())
@@ -436,14 +438,21 @@ impl Quorum {
         }
     }
 
-    /// Probes the members, or compares what reads have left out. A probe that `is_periodic` schedules the
-    /// next one. In a coroutine.
+    /// Probes the members, or compares what reads have left out. A probe of members that `is_periodic`
+    /// schedules the next one. In a coroutine.
     pub async fn probe(&self, rq: &Request, is_periodic: bool) {
         if !is_periodic && self.requests.work_off_backlog(rq).await {
+            if self.requests.has_backlog() {
+                self.mirror().node().schedule_probe(probe::INTERVAL);
+            }
             return;
         }
         if is_periodic {
+            self.requests.resume_backlog();
+        }
+        if is_periodic && self.mirror().has_superblocks() {
             self.mirror().node().schedule_probe(probe::INTERVAL);
+            self.requests.look_for_drain();
             self.start.poll(rq, self.metadata()).await;
         }
         self.probes.run(rq, self.metadata(), is_periodic).await;

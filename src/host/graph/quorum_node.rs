@@ -136,6 +136,13 @@ impl QuorumNode {
         unsafe { raw::qbr_host_quorum_is_quiesced(self.0) }
     }
 
+    /// Like [`QuorumNode::is_quiesced`], for this node or any node above it. Only in a request.
+    #[must_use]
+    pub fn is_below_drain(&self) -> bool {
+        // SAFETY: the node is registered.
+        unsafe { raw::qbr_host_quorum_is_below_drain(self.0) }
+    }
+
     /// Extends the protection that the calling request has beyond its end. Only in a request.
     pub fn hold(&self) -> NodeHold {
         // SAFETY: the node is registered.

@@ -122,6 +122,11 @@ void qbr_host_quorum_report_scrub(void *answer, const QbrScrubReport *report)
              (intmax_t)report->unchecked_bytes);
 }
 
+bool qbr_host_quorum_is_below_drain(QbrQuorumNode *node)
+{
+    return node->bs->draining;
+}
+
 bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)
 {
     return node->bs->draining;

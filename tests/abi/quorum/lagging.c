@@ -119,6 +119,69 @@ TEST(reads_that_outrun_a_lagging_child_wait_so_that_each_is_compared)
     close_quietly(&voters);
 }
 
+/* Leaves 64 corrupt blocks in the backlog, and drains the node. Returns the answers that the drain needs. */
+static unsigned drain_with_backlog(struct voters *voters, bool is_set)
+{
+    unsigned answers = 0;
+
+    open_lagging(voters, is_set, 3, REPAIRS);
+    for (unsigned block = 0; block < 64; block++) {
+        disk_corrupt(voters->disk[2], voters->offset + block * BYTES);
+        CHECK(!read_waits(voters, block));
+    }
+    voters->bs.draining = true;
+    for (; voters->bs.holds; answers++) {
+        answer(voters);
+    }
+    voters->bs.draining = false;
+    return answers;
+}
+
+TEST(drain_waits_for_one_batch_of_comparisons_and_the_others_follow)
+{
+    for (unsigned is_set = 0; is_set < 2; is_set++) {
+        struct voters voters;
+
+        /* A difference is read twice, and the repair of a member reads its claim. */
+        CHECK_INT(drain_with_backlog(&voters, is_set), 2 + is_set);
+        quorum_probe(&voters.bs);
+        end(&voters);
+        close_quietly(&voters);
+    }
+}
+
+TEST(close_makes_the_comparisons_that_its_drain_has_postponed)
+{
+    struct voters voters;
+
+    drain_with_backlog(&voters, false);
+    disk_release(voters.disk[2], QBR_CHILD_READ);
+    quorum.close(&voters.bs);
+    CHECK(voters_agree(&voters));
+    events_take();
+    messages_forget();
+    for (unsigned i = 0; i < voters.count; i++) {
+        disk_free(voters.disk[i]);
+    }
+}
+
+TEST(lagging_child_that_has_died_causes_no_second_read_of_the_others)
+{
+    struct voters voters;
+    unsigned reads;
+
+    open_lagging(&voters, true, 3, REPAIRS);
+    disk_release(voters.disk[2], QBR_CHILD_READ);
+    disk_crash(voters.disk[2], false);
+    CHECK(!read_waits(&voters, 0));
+    reads = voters.disk[0]->calls[QBR_CHILD_READ];
+    CHECK(!read_waits(&voters, 1));
+    CHECK_INT(voters.disk[0]->calls[QBR_CHILD_READ] - reads, 1);
+    disk_restart(voters.disk[2]);
+    end(&voters);
+    close_quietly(&voters);
+}
+
 TEST(comparison_behind_a_read_does_not_undo_a_later_write)
 {
     struct voters voters;

@@ -4,6 +4,8 @@
 
 #include "quorum.h"
 
+#include "../host/clock.h"
+
 #define KIB (1 << 10)
 #define MIB (1 << 20)
 #define LENGTH (48 * MIB)
@@ -218,6 +220,39 @@ TEST(discard_within_a_drain_frees_space)
     voters.bs.draining = false;
     CHECK(voters_calls(&voters, QBR_CHILD_WRITE_ZEROES) > 3);
     CHECK(voters_agree(&voters));
+    end(&voters);
+}
+
+/* Discards an extent within a drain, on members that take 1.5 s. Returns whether they have got zeroes. */
+static bool frees_slowly(struct voters *voters, int64_t offset)
+{
+    struct quorum_request *request;
+    unsigned calls = voters_calls(voters, QBR_CHILD_WRITE_ZEROES);
+
+    disk_mode(voters->disk[0], QBR_CHILD_WRITE_ZEROES, DISK_WHEN_RELEASED);
+    request = quorum_start(loop_main(), (struct quorum_request) { .op = Q_DISCARD, .bs = &voters->bs,
+                                                                  .offset = offset, .bytes = 4 * KIB });
+    loop_main_turn();
+    clock_pass(request->has_ended ? 0 : 1.5);
+    disk_release(voters->disk[0], QBR_CHILD_WRITE_ZEROES);
+    loop_main_turn();
+    CHECK_INT(quorum_finish(request), 0);
+    return voters_calls(voters, QBR_CHILD_WRITE_ZEROES) > calls;
+}
+
+TEST(discards_within_one_drain_share_their_time)
+{
+    struct voters voters;
+
+    open_thin(&voters, true);
+    voters.bs.draining = true;
+    CHECK(frees_slowly(&voters, extents[0]) && frees_slowly(&voters, extents[1]));
+    CHECK(!frees_slowly(&voters, extents[2]));
+    voters.bs.draining = false;
+    quorum_probe(&voters.bs);
+    voters.bs.draining = true;
+    CHECK(frees_slowly(&voters, extents[2]));
+    voters.bs.draining = false;
     end(&voters);
 }
 

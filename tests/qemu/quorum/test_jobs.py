@@ -2,11 +2,13 @@
 """Whole jobs on members: their round trips and bytes, and their results after errors and outages."""
 
 import os
+import shutil
 
 from lib import jobs, quorum_jobs
 from lib.harness import Skip, cases, check, test, wait_for
 from lib.jobs import MIB
 from lib.nbd import Client
+from lib.qmp import Daemon
 from lib.quorum import is_self, need_c_driver
 from lib.quorum_jobs import JOBS, Run, begin_resync, get, put, raw_on, wait_until_in_sync
 
@@ -54,6 +56,38 @@ def set_gets_thin_again_after_fstrim(t):
 def reads_do_not_wait_for_a_slow_child_whose_corrupt_sector_is_repaired(t):
     found = cost(t, quorum_jobs.reads_beside_a_slow_child(500))
     check(found.rounds < 250, found)
+
+
+@test()
+def deletion_of_a_snapshot_waits_only_briefly_for_the_discards_of_all_its_fragments(t):
+    """Each fragment takes two round trips. Before QEMU 10.1 only the qcow2 node is drained."""
+
+    def fragmented(path, size, _):
+        image = t.path("fragmented")
+        t.img("create", "-f", "qcow2", "-o", "cluster_size=4096", image, "4M")
+        t.ok("qemu-io", "-c", "write -q -P 1 0 4M", image)
+        t.img("snapshot", "-c", "s", image)
+        t.ok("qemu-io", "-t", "unsafe", *(f"-cwrite -q -P 2 {at}k 4k" for at in range(0, 4096, 8)), image)
+        shutil.copyfile(image, path)
+        os.truncate(path, size)
+
+    def job(run):
+        run.create(16 * MIB, fragmented)
+        run.round_trip = 0.02
+        with Daemon(run.cell, t.work, variables=run.variables()) as daemon:
+            children = [child.node | {"discard": "unmap"} for child in run.children]
+            daemon.add(run.node() | {"discard": "unmap", "children": children})
+            daemon.add({"driver": "qcow2", "node-name": "top", "file": "q", "discard": "unmap"})
+            before = quorum_jobs.allocated(run.children[0])
+            with run.counted():
+                daemon.raw("blockdev-snapshot-delete-internal-sync", {"device": "top", "name": "s"})
+            check(daemon.quit() == 0, daemon.output())
+        check(quorum_jobs.allocated(run.children[0]) < before, "nothing was freed")
+        with open(run.children[0].path, "rb") as member, open(run.expected, "wb") as expected:
+            expected.write(member.read()[run.offset :])
+
+    found = cost(t, job)
+    check(found.rounds < 300, found)
 
 
 @test()

@@ -7,8 +7,9 @@
 //! space on a server that doesn't unmap, and NBD doesn't tell whether a server does. So only ranges in which
 //! all members have data are written.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use super::patience::PATIENCE;
 use super::shared::Requests;
 use crate::abi::QBR_REQ_MAY_UNMAP;
 use crate::driver::quorum::error::Error;
@@ -16,10 +17,6 @@ use crate::driver::quorum::fanout::{Status, first_piece};
 use crate::driver::quorum::ledger::ChildId;
 use crate::host::Request;
 use crate::range::ByteRange;
-
-/// After this time a discard ignores the rest of its range. A member may write zeroes slowly, and a drain
-/// above the quorum, as in the VM of a served set, blocks its monitor meanwhile.
-const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Frees a range of members.
 ///
@@ -29,11 +26,13 @@ const PATIENCE: Duration = Duration::from_secs(2);
 // Test: `discard_zeroes_only_what_all_members_have_allocated`.
 pub(crate) async fn discard(requests: &Requests, rq: &Request, range: ByteRange) -> Result<(), Error> {
     let (mirror, began) = (requests.mirror(), Instant::now());
+    let is_within_drain = requests.look_for_drain();
     let mut rest = range.truncate(mirror.whole().end().saturating_sub(range.offset())).shrink_to(512);
-    // A discard is only a hint, so it makes way for a drain. But qcow2 frees a snapshot's space within one.
-    let is_within_drain = mirror.node().is_quiesced();
-    let is_in_the_way = || !is_within_drain && mirror.node().is_quiesced();
-    while !rest.is_empty() && began.elapsed() < PATIENCE && !is_in_the_way() {
+    while !rest.is_empty() && began.elapsed() < PATIENCE {
+        // A discard is only a hint, so it makes way for a drain. But qcow2 frees a snapshot's space in one.
+        if requests.look_for_drain() && !(is_within_drain && requests.patience.lasts(Instant::now())) {
+            break;
+        }
         let section = mirror.ledger().first_section(rest);
         let statuses = allocation(requests, rq, section.range, &section.sources).await;
         let hole = statuses.iter().map(|status| status.zeroes()).max().unwrap_or(0);

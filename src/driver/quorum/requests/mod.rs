@@ -5,6 +5,7 @@
 
 mod backlog;
 mod discard;
+mod patience;
 mod read;
 mod resize;
 mod shared;

@@ -4,6 +4,9 @@
 //! Reads. The vote uses private buffers, so a guest that changes its memory meanwhile can't affect a vote, an
 //! event or a repair.
 
+use std::time::Instant;
+
+use super::patience::PATIENCE;
 use super::shared::Requests;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
@@ -81,7 +84,7 @@ impl Requests {
         range.check_memory(iov.bytes())?;
         let (mirror, event) = (self.mirror(), QuorumEvent::new(QuorumOp::Read, range));
         // On the heap this keeps the future of a read small.
-        if mirror.replicas().iter().any(|replica| replica.lag.is_lagging())
+        if mirror.replicas().iter().any(|replica| replica.lag.is_lagging() && replica.works())
             && Box::pin(self.read_without_laggards(rq, iov, range)).await?
         {
             return Ok(());
@@ -164,6 +167,37 @@ impl Requests {
         if !self.backlog.begin_work() {
             return false;
         }
+        self.compare_backlog(rq, || !self.mirror().node().is_quiesced()).await;
+        true
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
+    /// Continues the comparisons that a drain has postponed. In a periodic probe.
+    pub(crate) fn resume_backlog(&self) {
+        if self.backlog.resume() {
+            self.mirror().node().start_probe();
+        }
+    }
+
+    /// Makes the postponed comparisons, for a limited time. Main loop; no request is in flight.
+    pub(crate) fn finish_backlog(&self) {
+        if self.has_backlog() {
+            let began = Instant::now();
+            self.mirror()
+                .node()
+                .run(async |rq| self.compare_backlog(rq, || began.elapsed() < PATIENCE).await);
+        }
+    }
+
+    /// Drops the postponed comparisons, as another process will write to the children. In a drain.
+    pub(crate) fn drop_backlog(&self) {
+        self.backlog.clear();
+    }
+
+    async fn compare_backlog(&self, rq: &Request, may_go_on: impl Fn() -> bool) {
         let compare = async |rq: &Request, range: ByteRange| {
             let mirror = self.mirror();
             let range = range.truncate(mirror.whole().end().saturating_sub(range.offset()));
@@ -172,12 +206,11 @@ impl Requests {
             let _compared =
                 self.attempt(rq, &Read { iov: None, range, event, began: mirror.now() }, &mut None).await;
         };
-        let mut batch = self.backlog.next_batch(&[]);
+        let mut batch = self.backlog.next_batch(&[], may_go_on());
         while !batch.is_empty() {
             rq.join_all(batch.iter().copied(), compare).await;
-            batch = self.backlog.next_batch(&batch);
+            batch = self.backlog.next_batch(&batch, may_go_on());
         }
-        true
     }
 
     /// How many children decide a read if they agree, whatever the others have.

@@ -4,6 +4,7 @@
 //! What all kinds of requests share.
 
 use super::backlog::Backlog;
+use super::patience::Patience;
 use super::thinness::Thinness;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::Fanout;
@@ -20,6 +21,7 @@ pub(crate) struct Requests {
     /// differ takes its range alone, as a write in flight would explain the difference.
     pub(super) changes: RangeLock,
     pub(super) backlog: Backlog,
+    pub(super) patience: Patience,
     pub(super) thinness: Thinness,
     pub(super) metadata: Metadata,
 }
@@ -29,6 +31,7 @@ impl Requests {
         Self {
             changes: RangeLock::default(),
             backlog: Backlog::default(),
+            patience: Patience::default(),
             thinness: Thinness::default(),
             metadata,
         }
@@ -46,6 +49,16 @@ impl Requests {
     #[inline]
     pub(crate) fn mirror(&self) -> &Mirror {
         self.metadata.mirror()
+    }
+
+    /// Whether this node or one above it is drained. QEMU doesn't report the end of such a drain, so each
+    /// discard and each periodic probe looks.
+    pub(crate) fn look_for_drain(&self) -> bool {
+        let is_drained = self.mirror().node().is_below_drain();
+        if !is_drained {
+            self.patience.renew();
+        }
+        is_drained
     }
 
     /// Sends `QUORUM_FAILURE`, and returns the error.
