@@ -292,6 +292,21 @@ static inline void qbr_same_image_drained_end(void *node)
 #define QBR_NBD_SET_MODE(request, info) ((void) (info))
 #endif
 
+/* A fix of 9.1, which older releases have got, limits the time of an NBD server's handshake. */
+#ifdef NBD_DEFAULT_HANDSHAKE_MAX_SECS
+#define qbr_nbd_client_new(channel, closed) \
+    nbd_client_new(channel, NBD_DEFAULT_HANDSHAKE_MAX_SECS, NULL, NULL, closed, NULL)
+#else
+#define qbr_nbd_client_new(channel, closed) nbd_client_new(channel, NULL, NULL, closed)
+#endif
+
+/* Since 8.0 the read of a channel has flags. */
+#ifdef QIO_CHANNEL_READ_FLAG_MSG_PEEK
+#define QBR_READ_FLAGS(flags) flags,
+#else
+#define QBR_READ_FLAGS(flags)
+#endif
+
 /* Since 11.2 a property can name its type in the QAPI schema. Ours are not in the schema. */
 #if __has_include("qapi/qapi-type-info.h")
 #define qbr_property_add(object, name, type, get, set, opaque) \

@@ -17,6 +17,7 @@
 #include "qapi/error.h"
 #include "qapi/qapi-commands-block-core.h"
 #include "qapi/visitor.h"
+#include "qemu/bswap.h"
 #include "qemu/coroutine.h"
 #include "qemu/error-report.h"
 #include "qemu/main-loop.h"
@@ -533,6 +534,97 @@ void coroutine_fn qbr_host_quorum_start_probe(QbrQuorumNode *node)
     qemu_coroutine_enter(qemu_coroutine_create(qbr_probe_entry, node->bs));
 }
 
+/* --- The clients of a served set ------------------------------------------------------------------------ */
+
+/*
+ * QEMU's NBD server accepts any process, and doesn't tell whether a client has left for good. So a helper
+ * (tools/qemu_block_rs/quorum/admission.py) accepts the clients. It sends one connection at a time over the
+ * socket that QBR_QUORUM_CLIENTS names, and gets one byte back at the connection's end. Main loop only.
+ */
+
+/* qemu-img has no NBD server. */
+#pragma weak nbd_client_new
+#pragma weak nbd_client_put
+
+#define QBR_TYPE_CLIENT "qbr-quorum-client"
+
+static QIOChannelSocket *qbr_helper;
+static enum { QBR_BROKEN = 'b', QBR_DISCONNECTED = 'd', QBR_NOT_NEGOTIATED = 'n' } qbr_ending;
+
+/* The server reads a request's header by itself, and reads nothing after NBD_CMD_DISC. */
+static ssize_t qbr_client_readv(QIOChannel *channel, const struct iovec *iov, size_t count, int **fds,
+                                size_t *fd_count, QBR_READ_FLAGS(int flags) Error **errp)
+{
+    enum { HEADER = 28, MAGIC = 0x25609513, EXTENDED_HEADER = 32, EXTENDED_MAGIC = 0x21e41c71, TYPE_AT = 6 };
+    QIOChannelClass *socket_class = (QIOChannelClass *) object_class_get_parent(OBJECT(channel)->class);
+    ssize_t bytes = socket_class->io_readv(channel, iov, count, fds, fd_count, QBR_READ_FLAGS(flags) errp);
+    const uint8_t *data = count == 1 && iov->iov_len == bytes ? iov->iov_base : NULL;
+    bool is_header = data && ((bytes == HEADER && ldl_be_p(data) == MAGIC) ||
+                              (bytes == EXTENDED_HEADER && ldl_be_p(data) == EXTENDED_MAGIC));
+
+    if (bytes > 0) {
+        qbr_ending = is_header && lduw_be_p(data + TYPE_AT) == NBD_CMD_DISC ? QBR_DISCONNECTED : QBR_BROKEN;
+    }
+    return bytes;
+}
+
+static void qbr_client_closed(NBDClient *client, bool has_negotiated)
+{
+    if (!has_negotiated) {
+        qbr_ending = QBR_NOT_NEGOTIATED;
+    }
+    nbd_client_put(client);
+}
+
+/* The server keeps the channel until the client's last request has ended. */
+static void qbr_client_finalize(Object *object)
+{
+    const char ending = qbr_ending;
+
+    qio_channel_write_all(QIO_CHANNEL(qbr_helper), &ending, 1, NULL);
+}
+
+static void qbr_receive_client(void *opaque)
+{
+    char byte;
+    struct iovec iov = { .iov_base = &byte, .iov_len = 1 };
+    g_autofree int *fds = NULL;
+    size_t count = 0;
+    QIOChannelSocket *channel;
+
+    if (qio_channel_readv_full_all(QIO_CHANNEL(qbr_helper), &iov, 1, &fds, &count, NULL) < 0 || count != 1) {
+        /* No VM could connect any more. The unit starts both processes again. */
+        error_report("the helper that admits the set's clients has ended, so the daemon ends too");
+        qemu_set_fd_handler(qbr_helper->fd, NULL, NULL, NULL);
+        kill(getpid(), SIGTERM);
+        return;
+    }
+    channel = QIO_CHANNEL_SOCKET(object_new(QBR_TYPE_CLIENT));
+    channel->fd = *fds;
+    channel->localAddr.ss_family = AF_UNIX;
+    qio_channel_set_feature(QIO_CHANNEL(channel), QIO_CHANNEL_FEATURE_SHUTDOWN);
+    qbr_ending = QBR_BROKEN;
+    qbr_nbd_client_new(channel, qbr_client_closed);
+    object_unref(OBJECT(channel));
+}
+
+static void qbr_expect_clients(void)
+{
+    static const TypeInfo type = {
+        .name = QBR_TYPE_CLIENT,
+        .parent = TYPE_QIO_CHANNEL_SOCKET,
+        .instance_finalize = qbr_client_finalize,
+    };
+    const char *number = getenv("QBR_QUORUM_CLIENTS");
+
+    if (number && nbd_client_new && !qbr_helper) {
+        qbr_helper = qio_channel_socket_new_fd(atoi(number), &error_fatal);
+        type_register_static(&type);
+        QIO_CHANNEL_CLASS(object_class_by_name(QBR_TYPE_CLIENT))->io_readv = qbr_client_readv;
+        qemu_set_fd_handler(qbr_helper->fd, qbr_receive_client, NULL, NULL);
+    }
+}
+
 /* --- The node ------------------------------------------------------------------------------------------- */
 
 QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
@@ -546,6 +638,7 @@ QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
     node->watch_timer = qbr_timer_new(qbr_watch_timer_cb, node);
     node->resync_timer = qbr_timer_new(qbr_resync_timer_cb, node);
     node->probe_timer = qbr_timer_new(qbr_probe_timer_cb, node);
+    qbr_expect_clients();
     return node;
 }
 

@@ -20,7 +20,7 @@ from lib.cell import TOP
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
 from lib.nbd import WRITE, Client
 from lib.nbd_server import Server
-from lib.qmp import Daemon, connect_unix
+from lib.qmp import Daemon, QmpError, connect_unix
 from lib.quorum import is_self
 from lib.quorum_tool import HEADER, is_open_to_others
 from lib.replication import free_port
@@ -120,16 +120,33 @@ class Host:
         ]
         check_equal(sorted(listed), sorted(wanted))
 
-    @contextlib.contextmanager
-    def guest(self):
-        """A guest behind QEMU's NBD client, as the printed <disk> sets it up."""
+    def disk(self):
+        """QEMU's NBD client, as the printed <disk> sets it up."""
         server = {"type": "unix", "path": str(self.top / "vm/nbd.sock")}
-        with Daemon(self.t.stock, self.t.work) as vm:
-            vm.add(
-                {"driver": "nbd", "node-name": "g", "server": server, "export": "vm", "reconnect-delay": 60}
-            )
+        return {"driver": "nbd", "node-name": "g", "server": server, "export": "vm", "reconnect-delay": 60}
+
+    def vm(self):
+        return Daemon(self.t.stock, self.t.work)
+
+    @contextlib.contextmanager
+    def guest(self, vm=None):
+        vm = vm or self.vm()
+        with vm:
+            vm.add(self.disk())
             with Client(self.t.work, vm.export("g")) as guest:
                 yield guest
+
+    def check_holder(self, pid):
+        """Another program is refused for that process, or with None gets the set."""
+        address = f"nbd+unix:///vm?socket={self.top}/vm/nbd.sock"
+        done = self.t.cell.run(
+            "qemu-io", "-f", "raw", "-c", "read 0 512", address, cwd=self.t.work, timeout=60
+        )
+        check(f"the set vm is in use by process {pid}\n" in done.err if pid else not done.status, done)
+
+    def restart(self, number=signal.SIGTERM):
+        self.stop(number)
+        check(self.start(), self.messages())
 
 
 @contextlib.contextmanager
@@ -257,32 +274,50 @@ def second_host_takes_the_set_only_at_the_operators_word_and_keeps_it(t):
         first.wait_until_healthy(*servers)
 
 
-@test()
-def second_client_is_refused_with_a_message_until_the_first_has_left(t):
+@test(core=True)
+def second_client_is_refused_with_a_message_until_the_first_has_ended(t):
     with served(t) as (host, *_):
-        words = "qemu-io", "-f", "raw", "-c", "read 0 512", f"nbd+unix:///vm?socket={host.top}/vm/nbd.sock"
-        with host.guest() as guest:
+        with host.guest(vm := host.vm()) as guest:
             for _ in range(2):
-                done = t.cell.run(*words, cwd=t.work, timeout=30)
-                check(done.status and "the set vm is in use" in done.err, done)
+                host.check_holder(vm.pid)
                 guest.write(0, page(1))
-        t.ok(*words)
+        host.check_holder(None)
 
 
 def idle_client_keeps_its_set(t, returns):
     with served(t) as (host, *_):
-        words = "qemu-io", "-f", "raw", "-c", "read 0 512", f"nbd+unix:///vm?socket={host.top}/vm/nbd.sock"
-        with host.guest() as guest:
+        with host.guest(vm := host.vm()) as guest:
             guest.write(0, page(1))
-            wait_for((host.top / "vm@client").read_bytes, 30, "the record of the client")
             for number in (signal.SIGKILL, signal.SIGTERM):
-                host.stop(number)
-                check(host.start(), host.messages())
-                done = t.cell.run(*words, cwd=t.work, timeout=30)
-                check(done.status and "the set vm is in use" in done.err, done)
+                host.restart(number)
+                host.check_holder(vm.pid)
             if returns:
                 check(guest.read(0, PAGE) == page(1), "the guest reads other data")
-        t.ok(*words)
+        host.check_holder(None)
+
+
+def sockets_of(vm):
+    found = set()
+    for path in pathlib.Path(f"/proc/{vm.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            found.add(os.readlink(path))
+    return {name for name in found if name.startswith("socket:")}
+
+
+def busy_client_keeps_its_set(t, number):
+    """The VM has closed its socket, and waits for up to 16 s between its attempts to connect."""
+    with served(t) as (host, *_), host.guest(vm := host.vm()) as guest:
+        guest.write(0, page(1))
+        before = sockets_of(vm)
+        host.stop(number)
+        guest.submit(WRITE, PAGE, data=page(2))
+        wait_for(lambda: before - sockets_of(vm), 30, "the close of the socket")
+        os.kill(vm.pid, signal.SIGSTOP)
+        check(host.start(), host.messages())
+        host.check_holder(vm.pid)
+        os.kill(vm.pid, signal.SIGCONT)
+        guest.receive()
+        check(guest.read(0, 2 * PAGE) == page(1) + page(2), "the guest reads other data")
 
 
 cases(
@@ -290,17 +325,86 @@ cases(
     [
         ("idle client keeps its set over restarts, and returns", idle_client_keeps_its_set, True),
         ("idle client keeps its set over restarts, until it ends", idle_client_keeps_its_set, False),
+        ("busy client keeps its set over a restart", busy_client_keeps_its_set, signal.SIGTERM),
+        ("busy client keeps its set over a kill", busy_client_keeps_its_set, signal.SIGKILL),
     ],
 )
 
 
 @test()
-def next_client_waits_while_the_daemon_ends_the_requests_of_a_dead_one(t):
-    with served(t) as (host, _, _, c):
+def client_keeps_its_set_after_a_broken_connection_and_a_failed_handshake(t):
+    """The daemon ends a connection after a failed read."""
+    with served(t) as (host, *_):
         with Client(host.top / "vm", "nbd.sock", "vm") as first:
+            first.write(0, page(1))
+        host.check_holder(os.getpid())
+        with connect_unix(host.top / "vm", "nbd.sock") as second:
+            check(second.recv(1), "no greeting")
+        host.check_holder(os.getpid())
+
+
+@test()
+def detached_disk_moves_between_vms_that_keep_running(t):
+    with served(t) as (host, *_), host.vm() as first, host.vm() as second:
+        try:
+            second.add(host.disk() | {"export": "other"})
+            check(False, "another export was opened")
+        except QmpError as error:
+            check("export" in str(error), error)
+        for vm, is_restarted in ((first, False), (second, True), (first, False)):
+            vm.add(host.disk())
+            host.check_holder(vm.pid)
+            if is_restarted:
+                host.restart()
+            vm.remove()
+        host.restart()
+        host.check_holder(None)
+
+
+@test()
+def client_that_an_ending_daemon_has_not_taken_does_not_hold_the_set(t):
+    with served(t) as (host, *_):
+        host.daemon.send_signal(signal.SIGSTOP)
+        with connect_unix(host.top / "vm", "nbd.sock") as client:
+            wait_for((host.top / "vm@holder").read_bytes, 30, "the admission")
+            host.stop(signal.SIGKILL)
+            check(not client.recv(1), "a greeting")
+        check(host.start(), host.messages())
+        host.check_holder(None)
+
+
+@test()
+def process_that_has_got_the_id_of_the_holder_does_not_hold_the_set(t):
+    with served(t) as (host, *_):
+        with host.guest():
+            record = host.top / "vm@holder"
+            record.write_bytes(os.getpid().to_bytes(4, "big") + record.read_bytes()[4:])
+        host.check_holder(None)
+
+
+@test()
+def daemon_ends_with_the_process_that_admits_its_clients(t):
+    with served(t) as (host, *_), host.guest() as guest:
+        record = str(host.top / "vm@holder")
+        for path in pathlib.Path("/proc").glob("[0-9]*/fd/*"):
+            with contextlib.suppress(OSError):
+                if os.readlink(path).endswith(record):
+                    os.kill(int(path.parts[2]), signal.SIGKILL)
+        host.daemon.wait(60)
+        host.restart()
+        guest.write(0, page(1))
+
+
+@test()
+def next_client_waits_while_the_daemon_ends_the_requests_of_a_dead_one(t):
+    with served(t) as (host, a, _, c):
+        with host.guest() as guest:
+            guest.write(0, page(1))
             c.stop()
-            first.submit(WRITE, 0, data=page(1))
-        t.ok("qemu-io", "-f", "raw", "-c", "read 0 512", f"nbd+unix:///vm?socket={host.top}/vm/nbd.sock")
+            guest.submit(WRITE, 0, data=page(2))
+            wait_for(lambda: a.content()[HEADER:].startswith(page(2)), 60, "the write")
+        with host.guest():
+            check(host.states()[c.uri()] != "in-sync", "the write is still in flight")
 
 
 @test()

@@ -11,6 +11,7 @@ import json
 import os
 import pathlib
 import pwd
+import signal
 import socket
 import subprocess
 import sys
@@ -21,7 +22,8 @@ from .. import installation as machine
 from .. import privileges
 from ..images import Image, Options
 from ..privileges import Failure
-from . import definition, refusal
+from . import definition
+from .admission import Admission
 from .definition import Definition
 from .nodes import node_of, open_variables
 from .running import Entry, Quorum
@@ -68,8 +70,8 @@ def owner_of(name: str) -> int:
     return int.from_bytes(digest[:4], "big")
 
 
-def daemon_words(found: Definition, disk: int, monitor: int) -> list[str]:
-    """The command line. `disk`, `monitor`: the descriptors of the listening sockets."""
+def daemon_words(found: Definition, unreachable: int, monitor: int) -> list[str]:
+    """The command line. `unreachable`, `monitor`: the descriptors of listening sockets."""
     quorum = {
         "driver": "quorum",
         "node-name": found.name,
@@ -84,8 +86,9 @@ def daemon_words(found: Definition, disk: int, monitor: int) -> list[str]:
         "qemu-storage-daemon",
         *(word for text in found.objects for word in ("--object", text)),
         *("--blockdev", json.dumps(quorum)),
-        # One client at a time, as an image's lock would ensure.
-        *("--nbd-server", f"addr.type=fd,addr.str={disk},max-connections=1"),
+        # An export needs a server with an address, but the clients come from the Admission. With this limit
+        # the export doesn't offer them several connections.
+        *("--nbd-server", f"addr.type=fd,addr.str={unreachable},max-connections=1"),
         # The VM reconnects to the next daemon, and doesn't learn of the restart. So a write has to be durable
         # before its reply: the next daemon lacks the kept writes, and would flush over their loss.
         *("--export", f"type=nbd,id=disk,node-name={found.name},writable=on,writethrough=on"),
@@ -101,9 +104,6 @@ def _listen(path: pathlib.Path, uid: int) -> int:
     os.chmod(path, 0o600)
     os.chown(path, uid, -1)
     listener.listen()
-    # Two processes accept, and neither may wait for a client that the other has taken.
-    listener.setblocking(False)
-    listener.set_inheritable(True)
     return listener.detach()
 
 
@@ -149,26 +149,29 @@ def run_daemon(name: str) -> NoReturn:
     if machine.is_served(name):
         raise Failure(f"{name} is served already")
     disk, monitor = _listen(directory / DISK_SOCKET, uid), _listen(directory / MONITOR_SOCKET, 0)
-    words = daemon_words(found, disk, monitor)
+    unreachable = _listen(directory / "none", 0)
+    (directory / "none").unlink()
+    words = daemon_words(found, unreachable, monitor)
     # The set's directory ends with each daemon. No name of a set has an @.
-    memory = os.open(directory.with_name(f"{name}@client"), os.O_RDWR | os.O_CREAT, 0o600)
-    placeholder = refusal.keep_place(str(directory / DISK_SOCKET), name, memory)
-    daemon = os.pidfd_open(os.getpid())
+    record = os.open(directory.with_name(f"{name}@holder"), os.O_RDWR | os.O_CREAT, 0o600)
+    daemon, clients = socket.socketpair()
     if (child := os.fork()) == 0:
         try:
             # The daemon would never reap a child of its own.
             if os.fork() == 0:
-                held = [placeholder.connection.fileno()] if placeholder else []
-                privileges.close_all_but(disk, daemon, memory, *held)
+                # This process ends with the daemon, whose last report may free the set.
+                signal.signal(signal.SIGTERM, signal.SIG_IGN)
+                privileges.close_all_but(disk, daemon.fileno(), record)
                 _announce(name)
                 privileges.become(privileges.STRANGER)
-                reason = f"the set {name} is in use by another VM or program"
-                refusal.refuse_others(socket.socket(fileno=disk), daemon, reason, memory, placeholder)
+                Admission(name, daemon, record).run(socket.socket(fileno=disk))
         finally:
             os._exit(0)
     os.waitpid(child, 0)
     privileges.become(uid)
-    os.environ.update(open_variables(), QBR_QUORUM_OWNER=str(owner))
+    for descriptor in (unreachable, monitor, clients.fileno()):
+        os.set_inheritable(descriptor, True)
+    os.environ.update(open_variables(), QBR_QUORUM_OWNER=str(owner), QBR_QUORUM_CLIENTS=str(clients.fileno()))
     os.execvp(words[0], words)
 
 
