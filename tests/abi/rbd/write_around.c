@@ -322,6 +322,23 @@ TEST(rbd_large_writes_to_new_objects_do_not_wait_for_their_marks)
     rbd_close(&bs);
 }
 
+TEST(rbd_write_to_new_objects_that_is_larger_than_the_cache_is_written_through)
+{
+    enum { MIB = 1 << 20, LENGTH = 28 * MIB };
+
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, 32 * MIB, 22, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NO_FLUSH);
+    rbd_become_writer(&bs);
+    clock_pass(0);
+    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_ANY, 0, 1, EIO);
+    CHECK_INT(rbd_write_at(&bs, 0, LENGTH, 1), -EIO);
+    CHECK_INT(rbd_flush(&bs), 0);
+    rbd_close(&bs);
+    warnings_keep(0);
+}
+
 TEST(rbd_early_write_that_cannot_be_submitted_is_cached)
 {
     BlockDriverState bs = { 0 };

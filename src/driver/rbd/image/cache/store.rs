@@ -144,10 +144,12 @@ impl Cache {
         if may_copy { self.copy(guard, iov, range) } else { Admission::WriteThrough }
     }
 
-    /// Whether a write-through would first wait for the object map, or for a write-back.
+    /// Whether a write fits into the cache, and as a write-through would first wait for the object map, or
+    /// for a write-back. QEMU passes on writes of up to 2 GiB.
     fn is_late(&self, guard: &SharedGuard<'_>, range: ByteRange) -> bool {
         let is_late = |object| guard.needs_pre_update(object) || self.dirty.has(object);
-        self.state.layout().objects(range).any(|range| is_late(range.object))
+        range.len() <= self.settings.max_dirty
+            && self.state.layout().objects(range).any(|range| is_late(range.object))
     }
 
     /// Takes a discard that may be acknowledged. False if the caller has to run the discard. The cache is
