@@ -12,6 +12,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
 use super::cluster::connect::{HEADER_SIZE, connect, pool, pool_named, text};
+use super::cluster::created;
 use super::cluster::lookup::Lookup;
 use super::config::value;
 use super::create_options::CreateOptions;
@@ -36,7 +37,7 @@ use super::options::Options;
 use crate::backend::crypto::Secret;
 use crate::backend::rados::{Cluster, PoolHandle, ReadOp, WriteOp};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{Request, spawn_blocking};
+use crate::host::{Request, qemu, spawn_blocking};
 
 /// How often the directory of format 1 images is read again because another client has changed it.
 const MAX_TRIES: u32 = 100;
@@ -61,26 +62,20 @@ pub async fn create(
         None => None,
     };
     let key = options.location.key_secret.as_deref().map(&secret).transpose()?;
-    let (cluster, pool) = open_pool(rq, options.location.clone(), key).await?;
-    create_and_leave(rq, cluster, pool, &options, passphrase).await
+    let (cluster, pool) = open_pool(rq, options.location.clone(), key.clone()).await?;
+    let made = create_in(rq, &cluster, &pool, &options, passphrase).await;
+    let is_opened_next = made.is_ok() && qemu::is_convert();
+    // Ending a connection blocks, too.
+    let leave = move || {
+        drop(pool);
+        if is_opened_next { created::keep(cluster, options.location, key) } else { drop(cluster) }
+    };
+    spawn_blocking(rq, leave).await?;
+    made
 }
 
 fn encryption_error(options: &CreateOptions, source: EncryptionError) -> Error {
     Error::Encryption { image: text(&options.location.image), source }
-}
-
-/// Creates an image, and ends the connection.
-async fn create_and_leave(
-    rq: &Request,
-    cluster: Arc<Cluster>,
-    pool: PoolHandle,
-    options: &CreateOptions,
-    passphrase: Option<Secret>,
-) -> Result<(), Error> {
-    let made = create_in(rq, &cluster, &pool, options, passphrase).await;
-    // Ending the connection blocks, too.
-    spawn_blocking(rq, move || drop((pool, cluster))).await?;
-    made
 }
 
 /// Connects, and opens the pool; on a thread, as both block.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::cluster::connect::{Key, pool, text};
 use super::cluster::header::Header;
 use super::cluster::lookup::Lookup;
-use super::cluster::run;
 use super::cluster::share::{Connection, NewClient};
+use super::cluster::{created, run};
 use super::error::Error;
 use super::filename::FileName;
 use super::format::encryption::Probe;
@@ -146,6 +146,9 @@ fn connect_and_open(
     stats: &Stats,
 ) -> Result<Rbd, Error> {
     let open = |connection| open_through(connection, options, key.clone(), encryption, mode, stats);
+    if let Some(cluster) = created::take(options, key.as_ref()) {
+        return open(Connection::of(&cluster));
+    }
     let client = NewClient::configure(options, key.as_ref())?;
     match client.existing(options).map(open) {
         // The tickets of the connection may be older than the user's capabilities, or it was blocklisted

@@ -125,6 +125,18 @@ def convert_caches_unless_it_is_synchronous(t):
     check(cached < 64 <= synchronous, f"{cached} and {synchronous} writes")
 
 
+@test(alone=True)
+def convert_creates_and_opens_its_target_with_one_connection(t):
+    """A connection takes 18 round trips, and the creation itself about 9."""
+    jobs.draw_short(t.path("disk"), 0)
+    new, existing = (
+        new_run(t, t.cell, ROUND_TRIP).cost(jobs.JOBS[job]).rounds
+        for job in ("convert-in", "convert-in-existing")
+    )
+    t.note(f"{new} round trips, and {existing} to an existing image")
+    check(new < existing + 18, f"{new} round trips, and {existing} to an existing image")
+
+
 def backup(t, cell, name, target):
     with Daemon(cell, t.work) as daemon:
         daemon.add(node(t, name))

@@ -5,6 +5,7 @@
 
 mod causes;
 pub(crate) mod connect;
+pub(crate) mod created;
 mod files;
 pub(crate) mod header;
 pub(crate) mod lookup;

@@ -246,7 +246,7 @@ impl Connection {
         Ok(Self::of(&Arc::new(connect(options, key.map(|key| &key.0))?)))
     }
 
-    /// The connection of an open image, for another image.
+    /// An existing connection, for one more image.
     pub(crate) fn of(cluster: &Arc<Cluster>) -> Self {
         Self { cluster: Arc::clone(cluster), image: Arc::default() }
     }
