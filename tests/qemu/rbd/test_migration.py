@@ -17,7 +17,7 @@ from lib.migration import Move, wait_status
 from lib.model import compare
 from lib.nbd import Client
 from lib.qmp import Machine
-from lib.rbd import LAZY_CACHE, MIB, Served, exported, make, node, plain, snapshots, spec
+from lib.rbd import LAZY_CACHE, MIB, Served, c_cell, exported, make, node, plain, snapshots, spec
 from lib.rbd_lock import DEFAULT, EPERM, WATCH, Party, Scene, free_place
 from lib.virtio import Mix, QueueGuest, storm
 
@@ -329,13 +329,12 @@ class PostcopyVm(Vm):
         super().__exit__(*exception)
 
 
-@test()
-def busy_guest_moves_there_and_back_by_postcopy(t):
+def moves_by_postcopy(t, other):
     make_disk(t)
     with contextlib.ExitStack() as stack:
         source = stack.enter_context(PostcopyVm(t, node(t))).attach().works()
-        for _ in range(2):
-            target = stack.enter_context(PostcopyVm(t, node(t), "-incoming", "defer"))
+        for cell in (other, t.cell):
+            target = stack.enter_context(PostcopyVm(t, node(t), "-incoming", "defer", cell=cell))
             source.drive.plug_into(target)
             for vm in (source, target):
                 capabilities = [{"capability": name, "state": True} for name in ("events", "postcopy-ram")]
@@ -355,6 +354,16 @@ def busy_guest_moves_there_and_back_by_postcopy(t):
             target.take_over(source)
             source = target.works()
         compare(bytes(source.content), exported(t), "the image")
+
+
+@test()
+def busy_guest_moves_there_and_back_by_postcopy(t):
+    moves_by_postcopy(t, t.cell)
+
+
+@test()
+def busy_guest_moves_to_librbd_and_back_by_postcopy(t):
+    moves_by_postcopy(t, c_cell(t))
 
 
 @test()
