@@ -326,10 +326,10 @@ static unsigned GRAPH_RDLOCK writers_above(BlockDriverState *bs)
         }
         if (is_transparent(edge)) {
             writers |= writers_above(parent);
-        } else if (!is_backup_filter(parent)) {
-            writers |= QBR_USER_IS_FORMAT;
-        } else if (QLIST_EMPTY(&parent->parents)) {
-            writers |= QBR_USER_IS_NEW_BACKUP;
+        } else if (is_backup_filter(parent)) {
+            writers |= QBR_USER_IS_BACKUP | (QLIST_EMPTY(&parent->parents) ? QBR_USER_IS_LOOSE_BACKUP : 0);
+        } else {
+            writers |= QBR_USER_IS_FORMAT | (edge->role & BDRV_CHILD_PRIMARY ? writers_above(parent) : 0);
         }
     }
     return writers;

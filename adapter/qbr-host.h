@@ -165,10 +165,12 @@ QBR_HOST_API uint64_t qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t
 #define QBR_DEVICE_HAS_FORMAT 16u
 /* A format with tables, such as qcow2, writes to the node; with or without a device. */
 #define QBR_USER_IS_FORMAT 32u
-/* A backup is asking for its first permission to write to the node, and fails if it is refused. */
-#define QBR_USER_IS_NEW_BACKUP 64u
+/* With QBR_USER_IS_BACKUP: its filter has no parent, as at the start of the job and at its end. */
+#define QBR_USER_IS_LOOSE_BACKUP 64u
 /* A backup reads the node, and no device or export is above it. */
 #define QBR_USER_IS_ONLY_BACKUP 128u
+/* A backup writes to the node, also through a format. */
+#define QBR_USER_IS_BACKUP 256u
 /* The flags of the devices and other users of the node. Only in `.bdrv_check_perm` and `.bdrv_set_perm`. */
 QBR_HOST_API unsigned qbr_host_bs_devices(BlockDriverState *bs);
 

@@ -664,7 +664,9 @@ fn users(node: Bs, perm: u64, shared: u64) -> Users {
     };
     Users {
         writing,
-        is_plugged: devices.is_new || devices.is_new_backup,
+        is_plugged: devices.is_new,
+        is_backup: devices.is_backup,
+        is_loose_backup: devices.is_loose_backup,
         has_guest: devices.writes && !devices.is_new || devices.has_format,
         remembers: devices.writes || devices.is_format || devices.has_overlay,
         is_copied: devices.is_only_backup || is_qemu_img(),

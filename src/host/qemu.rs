@@ -164,7 +164,8 @@ impl Bs {
             has_overlay: flags & raw::QBR_DEVICE_HAS_OVERLAY != 0,
             has_format: flags & raw::QBR_DEVICE_HAS_FORMAT != 0,
             is_format: flags & raw::QBR_USER_IS_FORMAT != 0,
-            is_new_backup: flags & raw::QBR_USER_IS_NEW_BACKUP != 0,
+            is_backup: flags & raw::QBR_USER_IS_BACKUP != 0,
+            is_loose_backup: flags & raw::QBR_USER_IS_LOOSE_BACKUP != 0,
             is_only_backup: flags & raw::QBR_USER_IS_ONLY_BACKUP != 0,
         }
     }
@@ -289,8 +290,10 @@ pub struct Devices {
     pub has_format: bool,
     /// A format with tables writes to the node; with or without a device.
     pub is_format: bool,
-    /// A backup is asking for its first permission to write to the node.
-    pub is_new_backup: bool,
+    /// A backup writes to the node, also through a format.
+    pub is_backup: bool,
+    /// The filter of that backup has no parent, as at the start of the job and at its end.
+    pub is_loose_backup: bool,
     /// A backup reads the node, and no device or export is above it.
     pub is_only_backup: bool,
 }

@@ -61,6 +61,11 @@ pub enum Error {
     /// A second connection has the options of the first one, but its files or monitors have changed.
     #[error("its configuration now leads to another cluster")]
     OtherCluster,
+    /// The roll call for the target of a backup has not decided.
+    #[error(
+        "image '{0}' may be in use, as one of its clients or the cluster doesn't answer. Try again later"
+    )]
+    MayBeInUse(String),
     /// The options are wrong.
     #[error(transparent)]
     Options(#[from] OptionsError),
@@ -333,7 +338,7 @@ impl ToErrno for Error {
             Self::ParentLoop | Self::TooManyParents(_) => Errno::from_code(libc::ELOOP),
             Self::NoSnapshot { .. } => Errno::ENOENT,
             Self::Rival(_) | Self::RollbackInUse { .. } => Errno::EROFS,
-            Self::LockHeld { .. } => Errno::EBUSY,
+            Self::LockHeld { .. } | Self::MayBeInUse(_) => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::Replaced { .. } | Self::OtherCluster => Errno::from_code(libc::ESTALE),
             Self::Blocklisted(_) | Self::Fenced { .. } => Errno::from_code(libc::ESHUTDOWN),

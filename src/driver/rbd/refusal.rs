@@ -40,8 +40,12 @@ pub enum Writing {
 pub struct Users {
     /// The strictest writer.
     pub writing: Writing,
-    /// A device or a backup is getting the disk right now, and fails if it is refused.
+    /// A device is getting the disk right now, and fails if it is refused.
     pub is_plugged: bool,
+    /// A backup writes to the node, also through a format.
+    pub is_backup: bool,
+    /// That backup is starting or ending.
+    pub is_loose_backup: bool,
     /// A device that already has its disk writes to the node, also through a format.
     pub has_guest: bool,
     /// A guest or a format relies on what it has seen of the disk. A block job starts afresh.

@@ -355,6 +355,109 @@ TEST(rbd_refusal_of_a_job_ends_with_the_job)
     check_refusal_outlasts_the_rival(0);
 }
 
+/* `above` has the flags of the nodes between the backup and its target. */
+static int start_backup(BlockDriverState *target, unsigned above)
+{
+    uint64_t shared = above & QBR_USER_IS_FORMAT ? ALONE : SHARED;
+    int ret;
+
+    target->devices = above | QBR_USER_IS_BACKUP | QBR_USER_IS_LOOSE_BACKUP;
+    ret = rbd_attach(target, shared);
+    if (!ret) {
+        target->devices = above | QBR_USER_IS_BACKUP;
+        CHECK_INT(rbd_attach(target, shared), 0);
+    }
+    return ret;
+}
+
+static void backup_waits_for_its_roll_call(unsigned above)
+{
+    BlockDriverState vm = { 0 }, target = { 0 };
+
+    mapped_image();
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH);
+    vm_is_running = true;
+    ceph_hold_object(ceph_header(IMAGE));
+    if (above) {
+        target.devices = above;
+        CHECK_INT(rbd_attach(&target, ALONE), 0);
+    }
+    CHECK_INT(start_backup(&target, above), -EBUSY);
+    ceph_hold_object("");
+    ceph_release_all();
+    CHECK_INT(start_backup(&target, above), -EROFS);
+    CHECK_INT(write_object(&vm, 0), 0);
+    close_two(&vm, &target);
+}
+
+TEST(rbd_backup_does_not_start_before_its_roll_call_has_ended)
+{
+    backup_waits_for_its_roll_call(0);
+}
+
+TEST(rbd_backup_onto_qcow2_does_not_start_before_its_roll_call_has_ended)
+{
+    backup_waits_for_its_roll_call(QBR_USER_IS_FORMAT);
+}
+
+TEST(rbd_backup_onto_a_node_with_an_idle_export_is_refused_at_its_start)
+{
+    BlockDriverState vm = { 0 }, target = { 0 };
+
+    mapped_image();
+    start_export(&target, WRITE_THROUGH);
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    CHECK_INT(start_backup(&target, 0), -EROFS);
+    rbd.close(&vm);
+    CHECK_INT(start_backup(&target, 0), 0);
+    CHECK_INT(write_object(&target, 0), 0);
+    rbd_close(&target);
+    warnings_keep(0);
+}
+
+TEST(rbd_backup_starts_only_when_a_silent_owner_is_dead)
+{
+    BlockDriverState vm = { 0 }, target = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&vm, ALONE, WRITE_THROUGH);
+    ceph_freeze(client);
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH);
+    vm_is_running = true;
+    CHECK_INT(start_backup(&target, 0), -EBUSY);
+    clock_pass(40);
+    CHECK_INT(ceph_log_count("blocklist"), 0);
+    CHECK_INT(start_backup(&target, 0), 0);
+    CHECK_INT(write_object(&target, 0), 0);
+    ceph_return(client);
+    close_two(&vm, &target);
+}
+
+/* QEMU would abort. */
+TEST(rbd_end_of_a_backup_is_not_refused)
+{
+    BlockDriverState target = { 0 }, vm = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH);
+    client = ceph_last_client();
+    CHECK_INT(start_backup(&target, 0), 0);
+    ceph_freeze(client);
+    clock_pass(40);
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    ceph_return(client);
+    clock_pass(10);
+    CHECK_INT(write_object(&target, 0), -EROFS);
+    target.devices = QBR_USER_IS_BACKUP | QBR_USER_IS_LOOSE_BACKUP;
+    CHECK_INT(rbd_attach(&target, SHARED), 0);
+    close_two(&vm, &target);
+}
+
 TEST(rbd_each_backup_onto_the_disk_of_a_vm_is_refused_at_its_start)
 {
     BlockDriverState vm = { 0 }, target = { 0 };
@@ -363,11 +466,10 @@ TEST(rbd_each_backup_onto_the_disk_of_a_vm_is_refused_at_its_start)
     rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH);
     for (int round = 0; round < 2; round++) {
         start_vm(&vm, ALONE, WRITE_THROUGH);
-        target.devices = QBR_USER_IS_NEW_BACKUP;
-        CHECK_INT(rbd_attach(&target, SHARED), -EROFS);
+        CHECK_INT(start_backup(&target, 0), -EROFS);
         CHECK_INT(write_object(&vm, 0), 0);
         rbd.close(&vm);
-        CHECK_INT(rbd_attach(&target, SHARED), 0);
+        CHECK_INT(start_backup(&target, 0), 0);
         CHECK_INT(write_object(&target, 0), 0);
         rbd_unplug(&target);
     }

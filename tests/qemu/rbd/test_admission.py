@@ -275,11 +275,42 @@ cases(
 def backup_onto_its_own_disk_does_not_start(t):
     """Otherwise a write of the guest would fail with the copy that precedes it."""
     with two_nodes(t, "raw") as vm:
-        # A running VM doesn't wait long for a refusal.
-        vm.command("stop")
         job = {"job-id": "j", "device": "r", "target": "two", "sync": "full"}
         check_refused(lambda: vm.raw("blockdev-backup", job))
-        vm.command("cont")
+
+
+def backs_up_after_a_slow_roll_call(t, kind):
+    """A stopped reader makes each roll call last a second."""
+    make_disk(t)
+    t.img("create", "-q", "-f", kind, url(t, "other"), str(SIZE))
+    target = {"driver": kind, "node-name": "target", "file": node(t, "other", node="file")}
+    job = {"job-id": "j", "device": "r", "target": "target", "sync": "full"}
+    with Vm(t, node(t)) as vm, Vm(t, target | {"node-name": "r"}) as rival:
+        vm.attach().works()
+        rival.attach().works()
+        with Machine(t.cell, t.work) as reader:
+            reader.add(node(t, "other", **{"read-only": True}))
+            os.kill(reader.pid, signal.SIGSTOP)
+            try:
+                vm.add(target)
+                check_refused(lambda: vm.raw("blockdev-backup", job))
+            finally:
+                os.kill(reader.pid, signal.SIGCONT)
+        vm.works().remove("target")
+        check_equal(rival.quit(), 0)
+        vm.add(target)
+        vm.raw("blockdev-backup", job)
+        check_equal(vm.wait_event("BLOCK_JOB_COMPLETED").get("error"), None)
+        vm.works()
+
+
+cases(
+    "rbd/admission",
+    [
+        (f"backup onto {kind} starts only when the other vm has gone", backs_up_after_a_slow_roll_call, kind)
+        for kind in ("raw", "qcow2")
+    ],
+)
 
 
 @test()

@@ -8,7 +8,7 @@
 //! disks for writing, too. QEMU's permission to write does, and QEMU locks files by it. The target of a
 //! migration gets that permission only when it becomes active.
 
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use super::wait::{ACTIVATIONS, TIMEOUT};
@@ -28,12 +28,48 @@ const RETRY: Duration = Duration::from_secs(5);
 /// The time between two looks at another owner. Nobody notifies the death of a client.
 const OWNER_CHECK: Duration = Duration::from_secs(60);
 
-/// Prepares QEMU's permission to write. Main loop; for a new writer this blocks as [`wait_for_roll_call`] and
-/// [`wait`].
+/// Prepares QEMU's permission to write. Main loop; for a new writer this blocks as [`wait_for_roll_call`],
+/// [`wait`] and [`admit_backup`].
 ///
 /// # Errors
 /// As those; then nothing is changed.
 pub(super) fn prepare(image: &Image, users: Users) -> Result<(), Error> {
+    prepare_writer(image, users)?;
+    if image.state.owner().policy().starts_backup(users) {
+        admit_backup(image).inspect_err(|_| image.state.owner().policy().abort_writer())?;
+    }
+    Ok(())
+}
+
+/// A backup starts only when its target is admitted. A later refusal would fail the guest's own write,
+/// together with the copy that precedes it. The wait costs the guest nothing, as that write would wait, too.
+///
+/// # Errors
+/// The node is refused; or the roll call has not decided within [`TIMEOUT`].
+fn admit_backup(image: &Image) -> Result<(), Error> {
+    let owner = image.state.owner();
+    // The target may have had an idle writer all along: an export, or a `-drive` without a device.
+    owner.policy().begin_change();
+    if owner.policy().is_in_doubt() {
+        start_roll_call(image).recv_timeout(TIMEOUT).unwrap_or_default();
+    }
+    let policy = owner.policy();
+    match policy.last_rival() {
+        Some(rival) => Err(rival.into()),
+        None if policy.is_in_doubt() => Err(Error::MayBeInUse(owner.header.text())),
+        None => Ok(()),
+    }
+}
+
+/// Has a background job look for other writers. The result disconnects when the live ones have answered.
+fn start_roll_call(image: &Image) -> Receiver<()> {
+    let (done, called) = channel();
+    *image.node.arrival.lock() = Some(done);
+    image.state.owner().jobs.add(Job::Arrive);
+    called
+}
+
+fn prepare_writer(image: &Image, users: Users) -> Result<(), Error> {
     let owner = image.state.owner();
     // After a failed migration QEMU starts the VM whatever this returns, and would abort at its first write.
     let may_fail = owner.policy().prepare_writer(users) && !qemu::is_migration_ending();
@@ -55,12 +91,10 @@ pub(super) fn prepare(image: &Image, users: Users) -> Result<(), Error> {
     Ok(())
 }
 
-/// Has a background job look for other writers, and waits as long as a live one needs to answer. After that
-/// the node's writes wait for the result.
+/// Starts a roll call, and waits as long as a live writer needs to answer. After that the node's writes wait
+/// for the result.
 fn wait_for_roll_call(image: &Image, is_vm_running: bool) -> Result<(), Error> {
-    let (owner, (done, called)) = (image.state.owner(), channel());
-    *image.node.arrival.lock() = Some(done);
-    owner.jobs.add(Job::Arrive);
+    let (owner, called) = (image.state.owner(), start_roll_call(image));
     if is_vm_running { called.recv_timeout(HOT_PLUG_TIMEOUT) } else { ACTIVATIONS.recv(&called) }
         .unwrap_or_default();
     let mut policy = owner.policy();

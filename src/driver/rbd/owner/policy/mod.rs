@@ -81,6 +81,8 @@ pub(crate) struct Policy {
     permission: Permission,
     /// See [`Users::is_base`].
     is_base: bool,
+    /// See [`Users::is_backup`].
+    has_backup: bool,
     migration: Migration,
     admission: Admission,
     /// The writer that was last admitted, unless another one has replaced it.
@@ -329,8 +331,14 @@ impl Policy {
         (self.has_written, self.permission, self.is_base) = (old.has_written, old.permission, old.is_base);
         (self.migration, self.admission, self.admitted) = (old.migration, old.admission, old.admitted);
         (self.has_guest, self.is_stranger) = (old.has_guest, old.is_stranger);
+        self.has_backup = old.has_backup;
         self.refusal.clone_from(&old.refusal);
         self.lose_watch();
+    }
+
+    /// Whether a backup is getting the node as its target, and fails if it is refused.
+    pub(crate) fn starts_backup(&self, users: Users) -> bool {
+        users.is_loose_backup && !self.has_backup
     }
 
     /// Prepares the permission to write. True if a roll call may refuse it, and QEMU can handle that.
@@ -343,12 +351,13 @@ impl Policy {
         if users.writing <= before {
             return false;
         }
-        if users.is_plugged {
+        let is_plugged = users.is_plugged || self.starts_backup(users);
+        if is_plugged {
             self.apply(Event::Withdraw);
         }
         self.has_guest = users.has_guest;
         self.get_writer();
-        if users.is_plugged {
+        if is_plugged {
             // If a backup were judged at its first write, its guest's request would fail with that write.
             self.begin_change();
         }
@@ -357,7 +366,7 @@ impl Policy {
                 !users.remembers && self.admission != Admission::Refused && !self.is_admitted();
         }
         let may_fail =
-            users.is_plugged || self.migration.is_activating() || self.permission.is_first(self.has_written);
+            is_plugged || self.migration.is_activating() || self.permission.is_first(self.has_written);
         may_fail && self.admission == Admission::Candidate && !self.facts.is_shared
     }
 
@@ -365,7 +374,7 @@ impl Policy {
     pub(crate) fn commit_writer(&mut self, users: Users) {
         self.prepare_writer(users);
         self.permission.commit();
-        self.is_base = users.is_base;
+        (self.is_base, self.has_backup) = (users.is_base, users.is_backup);
         if self.has_writer() {
             self.migration.complete();
         } else if self.is_stranger && self.admission == Admission::Refused {

@@ -6,6 +6,7 @@
 use std::time::Instant;
 
 use super::admission::{Heard, Roll};
+use crate::driver::rbd::error::Rival;
 
 /// What the node knows of the image's other clients.
 #[derive(Debug, Default)]
@@ -25,6 +26,10 @@ pub(super) struct Others {
     pub(super) sharers: Vec<u64>,
     /// See [`Caller::has_found_no_owner`](super::admission::Caller::has_found_no_owner).
     pub(super) has_found_no_owner: bool,
+    /// The last one that has refused this node.
+    pub(super) last_rival: Option<Rival>,
+    /// The last roll call has found a dead owner, whose lock a write would break.
+    pub(super) has_dead_owner: bool,
     /// The next roll call is needed even if it decides nothing.
     pub(super) is_call_due: bool,
     /// When a job was last started for a roll call; `None` if one has to be started.

@@ -105,6 +105,18 @@ impl Policy {
         self.admission.is_pending()
     }
 
+    /// Whether a live client may refuse the node's next write.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        let awaits_dead_owner = self.admission == Admission::Waiting && self.others.has_dead_owner;
+        !self.is_admitted() && !self.facts.is_shared && !awaits_dead_owner
+    }
+
+    /// Who has refused the node's writer, unless it has asked again since.
+    pub(crate) fn last_rival(&self) -> Option<Rival> {
+        let of_export = || self.others.last_rival.clone().filter(|_| self.admission == Admission::Idle);
+        self.refusal.clone().or_else(of_export)
+    }
+
     /// As [`Policy::is_admitted`], but a lasting refusal is an error.
     pub(crate) fn check_admission(&self) -> Result<bool, Error> {
         self.refusal.clone().map_or(Ok(self.is_admitted()), |rival| Err(rival.into()))
@@ -121,6 +133,7 @@ impl Policy {
         if self.admission == Admission::Refused {
             self.refusal.get_or_insert_with(|| rival.clone());
         }
+        self.others.last_rival = Some(rival.clone());
         self.give_up();
         rival.into()
     }
@@ -277,6 +290,7 @@ impl Policy {
             return Verdict::Repeat(Duration::ZERO);
         }
         self.note_writers(roll);
+        self.others.has_dead_owner = matches!(roll.owner, Some((_, Holder::Dead)));
         let verdict = decide(&self.caller(is_for_write), roll);
         match verdict {
             Verdict::Admit if self.admission == Admission::Idle || self.is_early() => {
