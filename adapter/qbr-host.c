@@ -232,6 +232,11 @@ bool GRAPH_RDLOCK qbr_host_bs_is_backing(BlockDriverState *bs)
     return false;
 }
 
+void qbr_host_bs_set_length(BlockDriverState *bs, int64_t length)
+{
+    bs->total_sectors = DIV_ROUND_UP(length, BDRV_SECTOR_SIZE);
+}
+
 /* Each module has a copy of this file. GLib answers each of them with the name of the first copy. */
 uint64_t *qbr_host_read_ahead_bytes(void)
 {

@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 45u
+#define QBR_HOST_VERSION 46u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -143,6 +143,9 @@ QBR_HOST_API bool qbr_host_bs_is_thin_backup_target(BlockDriverState *bs);
 
 /* Whether the node, or a node above it, is the backing file of an overlay. Only in `.bdrv_set_perm`. */
 QBR_HOST_API bool qbr_host_bs_is_backing(BlockDriverState *bs);
+
+/* Replaces the length in bytes that the block layer remembers. Only in `.bdrv_check_perm`. */
+QBR_HOST_API void qbr_host_bs_set_length(BlockDriverState *bs, int64_t length);
 
 /* The count of the bytes that are read ahead, which all modules of the process share. Any thread. */
 QBR_HOST_API uint64_t *qbr_host_read_ahead_bytes(void);

@@ -619,7 +619,7 @@ pub unsafe extern "C" fn qbr_rbd_check_perm(
     errp: *mut *mut Error,
 ) -> c_int {
     let body = || {
-        let check = |node, state: &Rbd| state.check_perm(users(node, perm, shared));
+        let check = |node, state: &Rbd| state.check_perm(node, users(node, perm, shared));
         // QEMU relies on it that permissions can be given up, also after a panic.
         // SAFETY: the block layer passes a valid node.
         unsafe { guard::query(c"qbr_rbd_check_perm", bs, |_| Ok(()), check) }.map(|()| 0)

@@ -61,6 +61,7 @@ absent! {
     qbr_host_bs_is_inactive(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_is_draining(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_is_backing(bs: *mut BlockDriverState) -> bool;
+    qbr_host_bs_set_length(bs: *mut BlockDriverState, length: i64);
     qbr_host_bs_is_thin_backup_target(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_is_in_backup(bs: *mut BlockDriverState) -> bool;
     qbr_host_bs_shared_by_users(bs: *mut BlockDriverState, shared: u64) -> u64;

@@ -144,6 +144,12 @@ impl Bs {
         unsafe { raw::qbr_host_bs_is_backing(self.0.as_ptr()) }
     }
 
+    /// Replaces the length in bytes that QEMU remembers. Only while QEMU checks the node's permissions.
+    pub fn set_length(self, length: i64) {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_bs_set_length(self.0.as_ptr(), length) }
+    }
+
     /// The permissions `shared`, but with that to write as the node's users share it, without any filters.
     /// Only while QEMU checks or sets the node's permissions.
     #[must_use]

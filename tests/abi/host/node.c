@@ -116,6 +116,11 @@ bool qbr_host_bs_is_thin_backup_target(BlockDriverState *bs)
     return false;
 }
 
+void qbr_host_bs_set_length(BlockDriverState *bs, int64_t length)
+{
+    bs->length = length;
+}
+
 bool qbr_host_bs_is_backing(BlockDriverState *bs)
 {
     return bs->backing;

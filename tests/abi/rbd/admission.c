@@ -355,6 +355,24 @@ TEST(rbd_refusal_of_a_job_ends_with_the_job)
     check_refusal_outlasts_the_rival(0);
 }
 
+TEST(rbd_guest_that_moves_to_a_second_node_keeps_its_length)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    process_name = "VM web";
+    mapped_image();
+    start_vm(&first, ALONE, WRITE_THROUGH);
+    rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(write_object(&first, 0), 0);
+    CHECK_INT(rbd_write_at(&first, OBJECTS * OBJECT, BLOCK, 7), 0);
+    second.devices = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_FORMAT;
+    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    rbd_unplug(&first);
+    CHECK_INT(second.length, OBJECTS * OBJECT + BLOCK);
+    check_image(&second, OBJECTS * OBJECT, BLOCK, 7);
+    close_two(&first, &second);
+}
+
 /* `above` has the flags of the nodes between the backup and its target. */
 static int start_backup(BlockDriverState *target, unsigned above)
 {

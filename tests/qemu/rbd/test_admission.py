@@ -245,6 +245,19 @@ def moves_to_a_second_node(t, kind):
             check_equal(vm.send(50), "running")
 
 
+@test()
+def qcow2_image_that_has_grown_is_read_whole_through_a_second_node(t):
+    t.img("create", "-q", "-f", "qcow2", url(t), str(SIZE))
+    with Vm(t, node(t, node="one")) as vm:
+        vm.add(node(t, node="two"))
+        vm.add({"driver": "qcow2", "node-name": "r", "file": "one"})
+        vm.attach().works()
+        vm.raw("blockdev-reopen", {"options": [{"driver": "qcow2", "node-name": "r", "file": "two"}]})
+        sizes = {it["node-name"]: it["image"]["virtual-size"] for it in vm.command("query-named-block-nodes")}
+        check_equal(sizes["two"], sizes["one"])
+        vm.works()
+
+
 def is_not_mirrored_onto_itself(t, sync):
     """The job starts if the roll call takes long. Then its first write fails."""
     with two_nodes(t, "raw") as vm:

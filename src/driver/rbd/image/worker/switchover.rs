@@ -60,6 +60,19 @@ pub(super) fn remove(image: &Image) {
     NODES.lock().retain(|node| !node.is(image));
 }
 
+/// Another node of the same image that has a writer.
+pub(super) fn other_writer(image: &Image) -> Option<Arc<Image>> {
+    let own = image.state.header();
+    let is_it = |other: &Arc<Image>| {
+        let header = other.state.header();
+        (header.pool.id(), header.pool.namespace(), &header.object)
+            == (own.pool.id(), own.pool.namespace(), &own.object)
+            && header.pool.cluster().fsid() == own.pool.cluster().fsid()
+            && other.state.owner().policy().writes()
+    };
+    NODES.lock().iter().filter(|node| !node.is(image)).filter_map(|node| node.image.upgrade()).find(is_it)
+}
+
 /// Waits until an inactive image has released its lock, which disconnects `released`. At the end of a
 /// migration this is left to the last node.
 pub(super) fn wait_for_release(image: &Image, released: Receiver<()>) {
