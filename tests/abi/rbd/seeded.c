@@ -184,6 +184,17 @@ static void borrow_lock(BlockDriverState *tool)
     clock_pass(below(3));
 }
 
+/* Such a VM takes the lock from a dead export, which may have got it from a tool. */
+static bool has_lone_vm(void)
+{
+    EACH(node) {
+        if (node->kind == ALONE && node->state == WRITES) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* One node is away, for longer than its watch lasts or not. Another one starts meanwhile. */
 static void outage(struct node *old, struct node *new)
 {
@@ -208,7 +219,7 @@ static void outage(struct node *old, struct node *new)
     clock_pass(5);
     if (is_owner && ceph_lock_holder(IMAGE) != old->client) {
         /* Only a VM that doesn't share, or a write, may do that. */
-        CHECK(is_long && new->state == WRITES);
+        CHECK(is_long && (new->state == WRITES || (old->state == IDLE && has_lone_vm())));
         old->is_fenced = old->state == WRITES;
         old->may_return = old->state == IDLE;
         old->state = OUT;
