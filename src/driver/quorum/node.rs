@@ -14,7 +14,7 @@ use super::probe::{self, Probes};
 use super::report::{self, Report};
 use super::requests::{self, BlockStatus, Requests};
 use super::resync::Resync;
-use super::roster::{Kind, Role};
+use super::roster::Kind;
 use super::settings::Settings;
 use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
@@ -210,17 +210,10 @@ impl Quorum {
         Flags { zero: flags.zero & !hidden, ..flags }
     }
 
-    /// The way in for a request to all children. An unread child counts as a copy of the node, so it should
-    /// miss no request. The command that adds the child can't read it, and must not wait for a server.
+    /// The way in for a request to all children.
     #[inline]
     async fn enter(&self, rq: &Request) -> &Requests {
-        if self.mirror().has_unread() {
-            for replica in self.mirror().replicas() {
-                if self.mirror().role(replica.id) == Role::Unread {
-                    self.metadata().identify(rq, replica).await;
-                }
-            }
-        }
+        self.metadata().identify_unread(rq).await;
         &self.requests
     }
 

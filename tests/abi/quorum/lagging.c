@@ -150,6 +150,31 @@ TEST(drain_waits_for_one_batch_of_comparisons_and_the_others_follow)
     }
 }
 
+TEST(postponed_comparisons_identify_a_child_that_the_drain_has_added)
+{
+    static const char label[] = "\x89QBR-QUORUM\r\n\x1a\n\xfb";
+
+    for (unsigned is_member = 0; is_member < 2; is_member++) {
+        struct disk *added = disk_new("added", LENGTH);
+        struct voters voters;
+
+        memcpy(added->content, label, is_member ? sizeof(label) : 0);
+        disk_corrupt(added, 63 * BYTES + 512);
+        drain_with_backlog(&voters, false);
+        quorum.add_child(&voters.bs, &added->bs, NULL);
+        quorum_probe(&voters.bs);
+        while (voters.bs.holds) {
+            answer(&voters);
+        }
+        /* A plain child is compared and repaired. Another set's member is left alone. */
+        CHECK_INT(added->calls[QBR_CHILD_WRITE], !is_member);
+        CHECK(is_member || !strstr(events_take(), "EMEDIUMTYPE"));
+        end(&voters);
+        close_quietly(&voters);
+        disk_free(added);
+    }
+}
+
 TEST(close_makes_the_comparisons_that_its_drain_has_postponed)
 {
     struct voters voters;

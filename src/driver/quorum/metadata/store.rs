@@ -640,6 +640,19 @@ impl Metadata {
         replica.works()
     }
 
+    /// Comes before a request to all children. An unread child counts as a copy of the node, so it should
+    /// miss no request. The command that adds the child can't read it, and must not wait for a server.
+    #[inline]
+    pub(crate) async fn identify_unread(&self, rq: &Request) {
+        if self.mirror().has_unread() {
+            for replica in self.mirror().replicas() {
+                if self.mirror().role(replica.id) == Role::Unread {
+                    self.identify(rq, replica).await;
+                }
+            }
+        }
+    }
+
     /// Takes the members out of use that have returned while the disk grew. Their next identification makes
     /// them long enough.
     pub(super) fn exclude_short_members(&self) {

@@ -208,6 +208,8 @@ impl Requests {
         };
         let mut batch = self.backlog.next_batch(&[], may_go_on());
         while !batch.is_empty() {
+            // The drain that has postponed the comparisons may have added a child.
+            self.metadata.identify_unread(rq).await;
             rq.join_all(batch.iter().copied(), compare).await;
             batch = self.backlog.next_batch(&batch, may_go_on());
         }
