@@ -222,12 +222,15 @@ TEST(requests_to_a_marked_chunk_cost_no_further_operation)
 }
 
 /* The records that first writes to 256 chunks take, in a scattered order. */
-static unsigned records_of_a_burst(double pause, bool flushes)
+static unsigned records_of_a_burst(unsigned count, bool is_degraded, double pause, bool flushes)
 {
     struct voters voters;
     unsigned writes;
 
-    create_of_length(&voters, 2, ONE, 256 * CHUNK);
+    create_of_length(&voters, count, count == 2 ? ONE : TWO, 256 * CHUNK);
+    if (is_degraded) {
+        disk_crash(voters.disk[2], false);
+    }
     writes = voters.disk[0]->calls[QBR_CHILD_WRITE];
     for (unsigned i = 0; i < (flushes || pause > 0.1 ? 10 : 256); i++, writes++) {
         CHECK_INT(quorum_write_news(&voters.bs, i * 101 % 256 * CHUNK, BYTES), 0);
@@ -241,9 +244,15 @@ static unsigned records_of_a_burst(double pause, bool flushes)
 
 TEST(burst_of_first_writes_gets_wider_marks_unless_the_guest_flushes_or_pauses)
 {
-    CHECK_INT(records_of_a_burst(0.001, false), 5);
-    CHECK_INT(records_of_a_burst(0.001, true), 10);
-    CHECK_INT(records_of_a_burst(0.11, false), 10);
+    CHECK_INT(records_of_a_burst(3, false, 0.001, false), 5);
+    CHECK_INT(records_of_a_burst(3, false, 0.001, true), 10);
+    CHECK_INT(records_of_a_burst(3, false, 0.11, false), 10);
+}
+
+TEST(members_that_could_tie_after_a_crash_get_no_wide_marks)
+{
+    CHECK_INT(records_of_a_burst(2, false, 0.001, false), 256);
+    CHECK(records_of_a_burst(3, true, 0.001, false) >= 256);
 }
 
 /* The round trips of 1 ms for 2,000 scattered writes to 3,200 chunks, as on a disk of 100 GiB. */

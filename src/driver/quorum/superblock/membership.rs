@@ -313,7 +313,8 @@ impl Membership {
     }
 
     /// Lets the next record mark `width` chunks, a power of two, around each write that waits. A sweep clears
-    /// those that were not written.
+    /// those that were not written, and so does the record that makes a member stale. Members that
+    /// [can tie](Membership::can_tie) get no wide marks.
     pub(crate) fn widen_marks(&mut self, width: i64) {
         self.width = width.min(BITS);
     }
@@ -500,7 +501,9 @@ impl Membership {
                     seat.trust = Trust::Declared;
                 }
             }
-            let unit = next.chunk.saturating_mul(std::mem::replace(&mut self.width, 1)).min(MAX_SIZE);
+            let width = std::mem::replace(&mut self.width, 1);
+            let width = if self.can_tie(&next, ledger) { 1 } else { width };
+            let unit = next.chunk.saturating_mul(width).min(MAX_SIZE);
             let marks = |write: &ByteRange| {
                 let wide = write.widen_to(if self.marked.covers(*write) { next.chunk } else { unit });
                 wide.truncate(self.size.saturating_sub(wide.offset()))
@@ -515,6 +518,12 @@ impl Membership {
                 && next.intent.iter().eq(Ranges::from_iter(unreconciled).iter());
         }
         self.record = next;
+    }
+
+    /// Whether one corrupt sector would tie the vote after a crash. Under a mark the first child wins a tie.
+    fn can_tie(&self, record: &Record, ledger: &Ledger) -> bool {
+        self.seats.iter().filter(|seat| record.is_current(seat.member) && ledger.works(seat.child)).count()
+            < 3
     }
 
     /// The entries of the next record. While no member is known to be complete, no flush is acknowledged, and
