@@ -551,19 +551,84 @@ void coroutine_fn qbr_host_quorum_start_probe(QbrQuorumNode *node)
 static QIOChannelSocket *qbr_helper;
 static enum { QBR_BROKEN = 'b', QBR_DISCONNECTED = 'd', QBR_NOT_NEGOTIATED = 'n' } qbr_ending;
 
-/* The server reads a request's header by itself, and reads nothing after NBD_CMD_DISC. */
+/* The client's stream: 4 bytes of flags, and then options and requests, each a header with a payload. */
+enum { QBR_CLIENT_FLAGS = 4, QBR_OPTION_HEADER = 16, QBR_COMPACT_HEADER = 28, QBR_EXTENDED_HEADER = 32 };
+
+static struct QbrStream {
+    uint8_t header[QBR_EXTENDED_HEADER];
+    /* The header's bytes that have arrived, and the last ones of a whole header that the server lacks. */
+    size_t received, unread;
+    /* The bytes before the next header. */
+    uint64_t payload;
+    bool has_structured_replies;
+} qbr_stream;
+
+/*
+ * Without NBD_CMD_FLAG_DF the server asks for the block status before a read, which waits for the slowest
+ * member. And it ends the connection if the read fails, so the VM would reconnect and repeat it for ever. The
+ * server answers all other failures with an error. The flag is valid only with structured replies.
+ */
+static void qbr_take_header(struct QbrStream *stream)
+{
+    enum { FLAGS_AT = 4, TYPE_AT = 6, LENGTH_AT = 24, OPTION_AT = 8, OPTION_LENGTH_AT = 12 };
+    enum { FLAG_PAYLOAD_LEN = 1 << 5 };
+    uint8_t *header = stream->header;
+    uint16_t flags = lduw_be_p(header + FLAGS_AT), type = lduw_be_p(header + TYPE_AT);
+    bool is_extended = stream->received == QBR_EXTENDED_HEADER;
+
+    if (stream->received == QBR_OPTION_HEADER) {
+        stream->payload = (uint32_t) ldl_be_p(header + OPTION_LENGTH_AT);
+        /* The server grants this option whenever it is well-formed. */
+        stream->has_structured_replies |=
+            ldl_be_p(header + OPTION_AT) == NBD_OPT_STRUCTURED_REPLY && !stream->payload;
+        return;
+    }
+    if (type == NBD_CMD_WRITE || (is_extended && flags & FLAG_PAYLOAD_LEN)) {
+        stream->payload =
+            is_extended ? ldq_be_p(header + LENGTH_AT) : (uint32_t) ldl_be_p(header + LENGTH_AT);
+    }
+    if (type == NBD_CMD_READ && (is_extended || stream->has_structured_replies)) {
+        stw_be_p(header + FLAGS_AT, flags | NBD_CMD_FLAG_DF);
+    }
+    qbr_ending = type == NBD_CMD_DISC ? QBR_DISCONNECTED : QBR_BROKEN;
+}
+
+/*
+ * Holds a header back until it is whole. The server never reads beyond a header or a payload. It asks for all
+ * of a request's header at once, and for an option's field by field.
+ */
 static ssize_t qbr_client_readv(QIOChannel *channel, const struct iovec *iov, size_t count, int **fds,
                                 size_t *fd_count, QBR_READ_FLAGS(int flags) Error **errp)
 {
-    enum { HEADER = 28, MAGIC = 0x25609513, EXTENDED_HEADER = 32, EXTENDED_MAGIC = 0x21e41c71, TYPE_AT = 6 };
     QIOChannelClass *socket_class = (QIOChannelClass *) object_class_get_parent(OBJECT(channel)->class);
-    ssize_t bytes = socket_class->io_readv(channel, iov, count, fds, fd_count, QBR_READ_FLAGS(flags) errp);
-    const uint8_t *data = count == 1 && iov->iov_len == bytes ? iov->iov_base : NULL;
-    bool is_header = data && ((bytes == HEADER && ldl_be_p(data) == MAGIC) ||
-                              (bytes == EXTENDED_HEADER && ldl_be_p(data) == EXTENDED_MAGIC));
+    struct QbrStream *stream = &qbr_stream;
+    bool is_request = iov->iov_len == QBR_COMPACT_HEADER || iov->iov_len == QBR_EXTENDED_HEADER;
+    size_t size = is_request ? iov->iov_len : QBR_OPTION_HEADER;
+    ssize_t bytes;
 
-    if (bytes > 0) {
-        qbr_ending = is_header && lduw_be_p(data + TYPE_AT) == NBD_CMD_DISC ? QBR_DISCONNECTED : QBR_BROKEN;
+    if (!stream->unread && stream->payload) {
+        bytes = socket_class->io_readv(channel, iov, count, fds, fd_count, QBR_READ_FLAGS(flags) errp);
+        stream->payload -= bytes > 0 ? MIN((uint64_t) bytes, stream->payload) : 0;
+        return bytes;
+    }
+    while (!stream->unread) {
+        struct iovec rest = { stream->header + stream->received, size - MIN(size, stream->received) };
+
+        bytes = socket_class->io_readv(channel, &rest, 1, fds, fd_count, QBR_READ_FLAGS(flags) errp);
+        if (bytes <= 0) {
+            return bytes;
+        }
+        stream->received += bytes;
+        if (stream->received == size) {
+            qbr_take_header(stream);
+            stream->unread = size;
+        }
+    }
+    bytes = MIN(iov->iov_len, stream->unread);
+    memcpy(iov->iov_base, stream->header + stream->received - stream->unread, bytes);
+    stream->unread -= bytes;
+    if (!stream->unread) {
+        stream->received = 0;
     }
     return bytes;
 }
@@ -604,6 +669,7 @@ static void qbr_receive_client(void *opaque)
     channel->localAddr.ss_family = AF_UNIX;
     qio_channel_set_feature(QIO_CHANNEL(channel), QIO_CHANNEL_FEATURE_SHUTDOWN);
     qbr_ending = QBR_BROKEN;
+    qbr_stream = (struct QbrStream) { .payload = QBR_CLIENT_FLAGS };
     qbr_nbd_client_new(channel, qbr_client_closed);
     object_unref(OBJECT(channel));
 }

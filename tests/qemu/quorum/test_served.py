@@ -3,25 +3,29 @@
 both."""
 
 import contextlib
+import fcntl
 import itertools
 import json
 import os
 import pathlib
 import pwd
+import re
 import shutil
 import signal
+import struct
 import subprocess
 import tempfile
+import termios
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 from lib import rbd
 from lib.cell import TOP
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
-from lib.nbd import WRITE, Client
+from lib.nbd import DISCONNECT, FLUSH, READ, TRIM, WRITE, ZEROES, Client, NbdError, StatusClient
 from lib.nbd_server import Server
 from lib.qmp import Daemon, QmpError, connect_unix
-from lib.quorum import is_self
+from lib.quorum import file_node, is_self
 from lib.quorum_tool import HEADER, is_open_to_others
 from lib.replication import free_port
 
@@ -142,7 +146,10 @@ class Host:
         done = self.t.cell.run(
             "qemu-io", "-f", "raw", "-c", "read 0 512", address, cwd=self.t.work, timeout=60
         )
-        check(f"the set vm is in use by process {pid}\n" in done.err if pid else not done.status, done)
+        check(
+            re.search(rf"the set vm is in use by process {pid}\b", done.err) if pid else not done.status, done
+        )
+        return done.err
 
     def restart(self, number=signal.SIGTERM):
         self.stop(number)
@@ -150,15 +157,15 @@ class Host:
 
 
 @contextlib.contextmanager
-def served(t, count=3, spares=0, **more):
+def served(t, count=3, spares=0, size=SIZE, **more):
     """A Host, and the Servers of its members and of some empty disks."""
     with contextlib.ExitStack() as stack:
         host = Host(t, stack)
         servers = [
-            stack.enter_context(Server(t, name, HEADER + SIZE, **more)) for name in "abcde"[: count + spares]
+            stack.enter_context(Server(t, name, HEADER + size, **more)) for name in "abcde"[: count + spares]
         ]
         uris = [server.uri() for server in servers[:count]]
-        done = host.serve("create", "--name", "vm", "--user", "nobody", "--size", str(SIZE), *uris)
+        done = host.serve("create", "--name", "vm", "--user", "nobody", "--size", str(size), *uris)
         check(f"socket='{host.top}/vm/nbd.sock'" in done.out, done)
         yield host, *servers
 
@@ -333,7 +340,6 @@ cases(
 
 @test()
 def client_keeps_its_set_after_a_broken_connection_and_a_failed_handshake(t):
-    """The daemon ends a connection after a failed read."""
     with served(t) as (host, *_):
         with Client(host.top / "vm", "nbd.sock", "vm") as first:
             first.write(0, page(1))
@@ -359,6 +365,152 @@ def detached_disk_moves_between_vms_that_keep_running(t):
             vm.remove()
         host.restart()
         host.check_holder(None)
+
+
+@test()
+def refusal_tells_how_to_free_a_disk_that_was_detached_without_a_connection(t):
+    with served(t) as (host, *_), host.vm() as vm:
+        vm.add(host.disk() | {"read-only": True})
+        check("attach" not in host.check_holder(vm.pid), "advice for a disk that is attached")
+        host.restart()
+        vm.remove()
+        check("attach the disk to it and detach it again" in host.check_holder(vm.pid), "no advice")
+        vm.add(host.disk())
+        vm.remove()
+        host.check_holder(None)
+
+
+def spoil(servers, offset):
+    """Leaves a sector without a majority."""
+    for number, server in enumerate(servers):
+        with open(server.path, "r+b") as file:
+            os.pwrite(file.fileno(), page(number + 7), HEADER + offset)
+
+
+def error_of(request, *arguments):
+    try:
+        request(*arguments)
+    except NbdError as error:
+        return error.code
+    return 0
+
+
+@test(core=True)
+def failed_requests_reach_the_vm_as_errors_on_the_same_connection(t):
+    with served(t) as (host, a, b, c), host.vm() as vm:
+        vm.add(host.disk())
+        with Client(t.work, vm.export("g"), timeout=30) as guest:
+            guest.write(0, page(1))
+            spoil((a, b, c), PAGE)
+            check(error_of(guest.read, PAGE, PAGE), "a sector without a majority was read")
+            check(guest.read(0, PAGE) == page(1), "the guest reads other data")
+            b.kill()
+            c.kill()
+            for request in ((guest.read, 0, PAGE), (guest.write, 0, page(2)), (guest.zero, 0, PAGE)):
+                check(error_of(*request), f"{request} has succeeded")
+        check("Disconnect client" not in host.messages(), host.messages())
+
+
+class PiecemealClient(StatusClient):
+    """The daemon gets each piece of `step` bytes in a read of its own. `option`: the kind of replies."""
+
+    SIMPLE, STRUCTURED, EXTENDED = None, 8, 11
+
+    def __init__(self, host, option):
+        self.option, self.step = option, 1
+        super().__init__(host.top / "vm", "nbd.sock", "vm", timeout=30)
+
+    def _negotiate(self, text, flags):
+        # A malformed wish for structured replies, with a payload as long as a request's header.
+        self._send(b"IHAVEOPT" + struct.pack(">II", 8, 28) + bytes(28))
+        self._take(struct.unpack(">16xI", self._take(20))[0])
+        if self.option:
+            self._option(self.option)
+        self._option(7, struct.pack(">I", len(text)) + text + bytes(2))
+
+    def _send(self, data):
+        for at in range(0, len(data), self.step):
+            self._socket.sendall(data[at : at + self.step])
+            wait_for(
+                lambda: not any(fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))), 30, "a read", 0.001
+            )
+
+    def header(self, kind, offset, length):
+        if self.option == self.EXTENDED:
+            return struct.pack(">IHHQQQ", 0x21E41C71, 32 * (kind == WRITE), kind, 1, offset, length)
+        return struct.pack(">IHHQQI", 0x25609513, 0, kind, 1, offset, length)
+
+    def ask(self, kind, offset, length, data=b""):
+        """None for an error. A read has to come as one chunk of data: a hole shows a query of the status."""
+        self._send(self.header(kind, offset, length) + data)
+        if self._take(4) == bytes.fromhex("67446698"):
+            return None if any(self._take(12)[:4]) else self._take(length * (kind == READ))
+        form = ">HH16xQ" if self.option == self.EXTENDED else ">HH8xI"
+        is_done, chunk, size = struct.unpack(form, self._take(struct.calcsize(form)))
+        payload = self._take(size)
+        check(is_done and chunk != 2, "a read was split, or has a hole")
+        return None if chunk & 0x8000 else payload[8:]
+
+
+def requests_in_pieces(t, option):
+    cache, status = 5, 7
+    with served(t) as (host, a, b, c):
+        if option == PiecemealClient.EXTENDED and " version 7." in t.ok("qemu-img", "--version").out:
+            raise Skip("QEMU 7.2 has no extended headers")
+        spoil((a, b, c), PAGE)
+        with PiecemealClient(host, option) as client:
+            for client.step in (1, 6, 7, 1000):
+                check_equal(client.ask(READ, MIB, PAGE), bytes(PAGE))
+                check_equal(client.ask(READ, PAGE, PAGE), None)
+            # Data that looks like a request stays as it is.
+            for data in (client.header(READ, 0, PAGE), client.header(DISCONNECT, 0, 0)):
+                check_equal(client.ask(WRITE, 0, len(data), data), b"")
+                check_equal(client.ask(READ, 0, len(data)), data)
+            b.kill()
+            c.kill()
+            for kind in (READ, cache, status, TRIM, ZEROES, FLUSH):
+                client.ask(kind, 0, PAGE * (kind != FLUSH))
+            check_equal(client.ask(READ, 0, PAGE), None)
+            client.step = 5
+            client._send(client.header(DISCONNECT, 0, 0))
+        wait_for(lambda: not any((host.top / "vm@holder").read_bytes()), 30, "the release")
+
+
+cases(
+    "quorum/served",
+    [
+        ("requests in pieces get simple replies", requests_in_pieces, PiecemealClient.SIMPLE),
+        ("requests in pieces get structured replies", requests_in_pieces, PiecemealClient.STRUCTURED),
+        ("requests in pieces get extended replies", requests_in_pieces, PiecemealClient.EXTENDED),
+    ],
+)
+
+
+@test()
+def backup_and_convert_of_a_thin_set_read_only_its_data(t):
+    size, trace = 512 * MIB, ("--trace", "nbd_send_request")
+
+    def check_copy(name, log):
+        read = sum(map(int, re.findall(r"\.len = (\d+),.*\(read\)", log)))
+        allocated = os.stat(t.path(name)).st_blocks * 512
+        check(MIB <= read <= 2 * MIB and allocated <= 2 * MIB, f"{name}: {read} read, {allocated} allocated")
+        t.ok("qemu-io", "-f", "qcow2", "-c", "read -P 100 100M 1M", t.path(name))
+
+    with served(t, size=size) as (host, *_):
+        with host.guest() as guest:
+            guest.write(100 * MIB, b"d" * MIB)
+        address = f"nbd+unix:///vm?socket={host.top}/vm/nbd.sock"
+        check_copy(
+            "copy",
+            t.ok("qemu-img", *trace, "convert", "-O", "qcow2", address, t.path("copy"), quiet=False).err,
+        )
+        t.img("create", "-f", "qcow2", t.path("backup"), str(size))
+        with Daemon(t.stock, t.work, *trace) as vm:
+            vm.add(host.disk())
+            vm.add({"driver": "qcow2", "node-name": "b", "file": file_node(t.path("backup"))})
+            vm.job("blockdev-backup", {"device": "g", "target": "b", "sync": "full", "auto-dismiss": False})
+            vm.remove("b")
+            check_copy("backup", vm.output())
 
 
 @test()

@@ -127,8 +127,14 @@ class Admission:
         holder = self._holder(pid)
         if not pid:
             reason = "is served only to processes in the PID namespace of its daemon, or below"
-        elif self._connection or holder.pid not in (0, pid):
+        elif self._connection:
             reason = f"is in use by process {holder.pid}" if holder.pid else "is in use"
+        elif holder.pid not in (0, pid):
+            # Only the holder knows whether it has closed the disk while it had no connection.
+            reason = (
+                f"is in use by process {holder.pid}, which may reconnect; if that process no longer has the "
+                "disk, end it, or attach the disk to it and detach it again"
+            )
         else:
             return self._admit(client, _process(pid), holder)
         return _refuse(client, f"the set {self._name} {reason}".encode())
