@@ -43,6 +43,14 @@ pub enum Rival {
         /// The other client.
         user: String,
     },
+    /// It may have taken over from the node that the guest has moved here from.
+    #[error(
+        "image '{image}' may have another writer: this VM was fenced on its previous node. Restart the VM"
+    )]
+    Successor {
+        /// The image.
+        image: String,
+    },
     /// A tool would allocate clusters in an image, such as qcow2, that the live owner of the lock writes.
     #[error(
         "image '{image}' is in use by {holder}, and can't be grown by a write: two writers would corrupt it"
@@ -61,7 +69,7 @@ pub enum Error {
     /// A second connection has the options of the first one, but its files or monitors have changed.
     #[error("its configuration now leads to another cluster")]
     OtherCluster,
-    /// The roll call for the target of a backup has not decided.
+    /// The start of a backup, or the move of a guest to another node, has got no answer in time.
     #[error(
         "image '{0}' may be in use, as one of its clients or the cluster doesn't answer. Try again later"
     )]

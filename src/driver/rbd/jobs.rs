@@ -47,6 +47,8 @@ pub(crate) enum Job {
     WriteBack,
     /// Write all dirty objects back if the writes have paused.
     WriteBackIfIdle,
+    /// Ask whether this client still has the lock, if that is in doubt.
+    RenewTrust,
     /// Read the header again.
     Refresh,
     /// Try to acquire the exclusive lock, if this client wants it and can do without.
@@ -74,7 +76,7 @@ pub(crate) enum Job {
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 19] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -82,6 +84,7 @@ impl Job {
         Self::MakeRoom,
         Self::WriteBack,
         Self::WriteBackIfIdle,
+        Self::RenewTrust,
         Self::Refresh,
         Self::AcquireOptional,
         Self::Poll,

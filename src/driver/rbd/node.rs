@@ -337,11 +337,9 @@ impl Rbd {
     ///
     /// # Errors
     /// Only for a new writer, and at an activation: `EROFS` if another client uses the image; why the lock
-    /// can't be acquired; `ETIMEDOUT` if a guest moves here from another node, and the header is away.
+    /// can't be acquired; why a guest can't move here from another node.
     pub fn check_perm(&self, node: Bs, users: Users) -> Result<(), Error> {
-        if users.has_guest
-            && let Some(size) = self.image.take_size_over()?
-        {
+        if let Some(size) = self.image.take_size_over(users)? {
             node.set_length(size.saturating_sub(self.data_offset()).max(0));
         }
         self.image.check_perm(users)

@@ -4,6 +4,8 @@
 
 #include "map.h"
 
+#include <time.h>
+
 #define BLOCK 4096
 #define WRITE_THROUGH (QBR_O_RDWR | QBR_O_NOCACHE)
 #define CACHED (QBR_O_RDWR | QBR_O_NO_FLUSH)
@@ -99,6 +101,78 @@ TEST(rbd_fenced_vm_stays_down_through_reopens)
     CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 3), -ESHUTDOWN);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     rbd_close(&bs);
+}
+
+/* The successor has written and gone, and the old VM may not have noticed. */
+static void open_second_node_of_a_fenced_vm(BlockDriverState *old, BlockDriverState *second, bool has_expired)
+{
+    uint64_t client;
+
+    process_name = "VM web";
+    client = fence(old);
+    if (has_expired) {
+        ceph_unblock(client);
+    }
+    rbd_open_ok(second, IMAGE_OPTIONS, WRITE_THROUGH);
+}
+
+static void fenced_vm_does_not_move(bool has_expired)
+{
+    BlockDriverState old = { 0 }, second = { 0 };
+
+    open_second_node_of_a_fenced_vm(&old, &second, has_expired);
+    second.devices = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_FORMAT;
+    CHECK_INT(rbd_attach(&second, ALONE), -EROFS);
+    check_image(&second, 0, BLOCK, 2);
+    close_two(&old, &second);
+}
+
+TEST(rbd_fenced_vm_does_not_move_to_a_second_node)
+{
+    fenced_vm_does_not_move(false);
+}
+
+TEST(rbd_fenced_vm_whose_entry_has_expired_does_not_move_to_a_second_node)
+{
+    fenced_vm_does_not_move(true);
+}
+
+/* QEMU takes the guest from the old node first, and would abort if the new one failed. */
+static void fenced_vm_writes_nothing_after_a_mirror(bool has_expired)
+{
+    BlockDriverState old = { 0 }, second = { 0 };
+
+    open_second_node_of_a_fenced_vm(&old, &second, has_expired);
+    CHECK_INT(rbd_attach(&second, SHARED), 0);
+    rbd_unplug(&second);
+    rbd_unplug(&old);
+    second.devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), -EROFS);
+    check_image(&second, 0, BLOCK, 2);
+    close_two(&old, &second);
+}
+
+TEST(rbd_fenced_vm_writes_nothing_after_a_mirror_to_a_second_node)
+{
+    fenced_vm_writes_nothing_after_a_mirror(false);
+}
+
+TEST(rbd_fenced_vm_whose_entry_has_expired_writes_nothing_after_a_mirror)
+{
+    fenced_vm_writes_nothing_after_a_mirror(true);
+}
+
+TEST(rbd_new_device_writes_beside_the_node_of_a_fenced_one)
+{
+    BlockDriverState old = { 0 }, second = { 0 };
+
+    open_second_node_of_a_fenced_vm(&old, &second, false);
+    rbd_unplug(&old);
+    CHECK_INT(rbd_plug(&second, ALONE), 0);
+    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), 0);
+    close_two(&old, &second);
 }
 
 /* --- Activations ---------------------------------------------------------------------------------------- */
@@ -326,7 +400,11 @@ static void check_refusal_outlasts_the_rival(unsigned user)
     uint64_t client;
 
     mapped_image();
-    client = start_vm(&vm, ALONE, WRITE_THROUGH);
+    /* Without a device, or the guest would be moving from that node of its process. */
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&vm, ALONE), 0);
+    clock_pass(0);
+    client = ceph_last_client();
     ceph_freeze(client);
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
     CHECK_INT(rbd_attach(&bs, ALONE), 0);
@@ -368,6 +446,24 @@ TEST(rbd_guest_that_moves_to_a_second_node_keeps_its_length)
     second.devices = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_FORMAT;
     CHECK_INT(rbd_attach(&second, ALONE), 0);
     rbd_unplug(&first);
+    CHECK_INT(second.length, OBJECTS * OBJECT + BLOCK);
+    check_image(&second, OBJECTS * OBJECT, BLOCK, 7);
+    close_two(&first, &second);
+}
+
+TEST(rbd_base_that_moves_to_a_second_node_keeps_its_length)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    start_vm(&first, ALONE, WRITE_THROUGH);
+    rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(write_object(&first, 0), 0);
+    CHECK_INT(rbd_write_at(&first, OBJECTS * OBJECT, BLOCK, 7), 0);
+    rbd_unplug(&first);
+    second.devices = QBR_DEVICE_HAS_OVERLAY;
+    CHECK_INT(rbd.check_perm(&second, ALONE, ALONE, NULL), 0);
+    rbd.set_perm(&second, ALONE, ALONE);
     CHECK_INT(second.length, OBJECTS * OBJECT + BLOCK);
     check_image(&second, OBJECTS * OBJECT, BLOCK, 7);
     close_two(&first, &second);
@@ -448,9 +544,69 @@ TEST(rbd_backup_starts_only_when_a_silent_owner_is_dead)
     clock_pass(40);
     CHECK_INT(ceph_log_count("blocklist"), 0);
     CHECK_INT(start_backup(&target, 0), 0);
-    CHECK_INT(write_object(&target, 0), 0);
     ceph_return(client);
+    clock_pass(5);
+    CHECK_INT(write_object(&target, 0), 0);
     close_two(&vm, &target);
+}
+
+static void check_export_is_idle(BlockDriverState *export)
+{
+    BlockDriverState vm = { 0 };
+
+    clock_pass(5);
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&vm, 0), 0);
+    rbd.close(&vm);
+    CHECK_INT(write_object(export, 0), 0);
+    rbd_close(export);
+    warnings_keep(0);
+}
+
+TEST(rbd_backup_that_gets_no_answer_fails_soon_and_leaves_an_export_idle)
+{
+    BlockDriverState target = { 0 }, vm = { 0 };
+    struct timespec begun, ended;
+
+    mapped_image();
+    start_export(&target, WRITE_THROUGH);
+    /* Outdates the export's roll call. */
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    rbd.close(&vm);
+    vm_is_running = true;
+    ceph_hold_object(ceph_header(IMAGE));
+    clock_gettime(CLOCK_MONOTONIC, &begun);
+    CHECK_INT(start_backup(&target, 0), -EBUSY);
+    clock_gettime(CLOCK_MONOTONIC, &ended);
+    CHECK((ended.tv_sec - begun.tv_sec) * 1000 + (ended.tv_nsec - begun.tv_nsec) / 1000000 < 2900);
+    ceph_hold_object("");
+    ceph_release_all();
+    vm_is_running = false;
+    check_export_is_idle(&target);
+}
+
+TEST(rbd_backup_that_is_aborted_leaves_an_export_idle)
+{
+    BlockDriverState target = { 0 };
+
+    mapped_image();
+    start_export(&target, WRITE_THROUGH);
+    target.devices = QBR_USER_IS_BACKUP | QBR_USER_IS_LOOSE_BACKUP;
+    CHECK_INT(rbd.check_perm(&target, SHARED, SHARED, NULL), 0);
+    rbd.abort_perm_update(&target);
+    check_export_is_idle(&target);
+}
+
+TEST(rbd_backup_that_has_written_nothing_leaves_an_export_idle)
+{
+    BlockDriverState target = { 0 };
+
+    mapped_image();
+    start_export(&target, WRITE_THROUGH);
+    CHECK_INT(start_backup(&target, 0), 0);
+    target.devices = 0;
+    CHECK_INT(rbd_attach(&target, SHARED), 0);
+    check_export_is_idle(&target);
 }
 
 /* QEMU would abort. */

@@ -212,7 +212,7 @@ impl ExclusiveLock {
     }
 
     /// See [`Owner::renew_trust`]. Concurrent requests share the answer.
-    async fn renew_trust(&self, rq: &Request, came: Instant) -> Result<(), Error> {
+    pub(super) async fn renew_trust(&self, rq: &Request, came: Instant) -> Result<(), Error> {
         if self.owner().trust.is_valid() {
             return self.state.header().check_not_blocklisted();
         }

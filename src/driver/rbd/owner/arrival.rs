@@ -139,7 +139,7 @@ impl Owner {
     }
 
     /// Records a refusal, and returns it. The node's rival needs the lock.
-    pub(super) fn refuse(&self, rival: Rival) -> Error {
+    pub(crate) fn refuse(&self, rival: Rival) -> Error {
         let error = self.policy().refuse(rival);
         if self.lock.state() == State::Locked {
             self.jobs.add(Job::Release);

@@ -8,8 +8,8 @@
 //! disks for writing, too. QEMU's permission to write does, and QEMU locks files by it. The target of a
 //! migration gets that permission only when it becomes active.
 
-use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
 
 use super::wait::{ACTIVATIONS, TIMEOUT};
 use crate::driver::rbd::error::{Error, Rival, is_full};
@@ -23,6 +23,13 @@ use crate::host::{Request, qemu};
 
 /// How long a hot-plug waits for the claim. The VM stands still meanwhile.
 const HOT_PLUG_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same for the start of a backup, which fails without a result. A roll call waits 1 s for a silent
+/// client.
+const BACKUP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The same if a cluster that answers has shown a dead owner. That gets 3 s to renew its watch.
+const BREAK_TIMEOUT: Duration = Duration::from_secs(6);
+/// The roll calls that a dead owner costs: before its time to renew, before the break, and after it.
+const BREAK_CALLS: usize = 3;
 /// The pause before another attempt that no request waits for.
 const RETRY: Duration = Duration::from_secs(5);
 /// The time between two looks at another owner. Nobody notifies the death of a client.
@@ -35,23 +42,29 @@ const OWNER_CHECK: Duration = Duration::from_secs(60);
 /// As those; then nothing is changed.
 pub(super) fn prepare(image: &Image, users: Users) -> Result<(), Error> {
     prepare_writer(image, users)?;
-    if image.state.owner().policy().starts_backup(users) {
+    if image.state.owner().policy().is_backup_starting() {
         admit_backup(image).inspect_err(|_| image.state.owner().policy().abort_writer())?;
     }
     Ok(())
 }
 
 /// A backup starts only when its target is admitted. A later refusal would fail the guest's own write,
-/// together with the copy that precedes it. The wait costs the guest nothing, as that write would wait, too.
+/// together with the copy that precedes it.
 ///
 /// # Errors
-/// The node is refused; or the roll call has not decided within [`TIMEOUT`].
+/// The node is refused; or the roll call has not decided in time.
 fn admit_backup(image: &Image) -> Result<(), Error> {
-    let owner = image.state.owner();
-    // The target may have had an idle writer all along: an export, or a `-drive` without a device.
-    owner.policy().begin_change();
-    if owner.policy().is_in_doubt() {
-        start_roll_call(image).recv_timeout(TIMEOUT).unwrap_or_default();
+    let (owner, begun) = (image.state.owner(), Instant::now());
+    let mut timeout = if qemu::is_vm_running() { BACKUP_TIMEOUT } else { TIMEOUT };
+    for _ in 0..BREAK_CALLS {
+        if !owner.policy().is_in_doubt() {
+            break;
+        }
+        let called = start_roll_call(image).recv_timeout(timeout.saturating_sub(begun.elapsed()));
+        if called == Err(RecvTimeoutError::Timeout) || !owner.policy().awaits_dead_owner() {
+            break;
+        }
+        timeout = BREAK_TIMEOUT;
     }
     let policy = owner.policy();
     match policy.last_rival() {
@@ -73,6 +86,9 @@ fn prepare_writer(image: &Image, users: Users) -> Result<(), Error> {
     let owner = image.state.owner();
     // After a failed migration QEMU starts the VM whatever this returns, and would abort at its first write.
     let may_fail = owner.policy().prepare_writer(users) && !qemu::is_migration_ending();
+    owner.policy().prepare_backup(users);
+    // A backup has its own wait.
+    let may_fail = may_fail && !users.is_loose_backup;
     let begun = owner.policy().begin_for_writer();
     let is_first_claim = begun == Some(Motive::Claim) && !owner.policy().has_had_writer();
     let is_call_due = owner.policy().schedule_call(false);

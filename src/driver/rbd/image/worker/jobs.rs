@@ -154,6 +154,7 @@ impl Worker {
                 Job::MakeRoom if WriteBack::make_room(&image.cache, rq).await => continue,
                 Job::WriteBackIfIdle if !image.cache.have_writes_paused() => continue,
                 Job::MakeRoom | Job::WriteBack | Job::WriteBackIfIdle => self.write_back(rq).await,
+                Job::RenewTrust => image.lock.renew_trust(rq, Instant::now()).await,
                 Job::Refresh => {
                     let result = image.refresh.block_and_refresh(rq).await;
                     // The main loop may have stopped waiting.

@@ -26,6 +26,7 @@ mod claim;
 mod exit;
 mod jobs;
 mod maintenance;
+mod moves;
 mod switchover;
 mod wait;
 mod watchdog;
@@ -131,40 +132,22 @@ impl Image {
         Ok(())
     }
 
-    /// For a guest that moves here from another node of the image: the raw size that QEMU has for that node,
-    /// if it differs. QEMU doesn't ask for the length at a move, and takes all behind the old one for zeroes.
-    /// Main loop; blocks for [`TIMEOUT`] at most.
-    ///
-    /// # Errors
-    /// `ETIMEDOUT` if the header can't be read now.
-    // DIVERGES: with the C driver, a qcow2 image that has grown through the other node reads zeroes.
-    // Test: `rbd_guest_that_moves_to_a_second_node_keeps_its_length`.
-    pub(crate) fn take_size_over(&self) -> Result<Option<i64>, Error> {
-        let reported = |image: &Self| image.node.reported_size.load(Ordering::Acquire);
-        let has_writer = self.state.owner().policy().writes();
-        let size = switchover::other_writer(self).map(|other| reported(&other));
-        let Some(size) = size.filter(|size| !has_writer && *size != reported(self)) else { return Ok(None) };
-        if self.state.size() < size {
-            let (done, refreshed) = channel();
-            self.refresh.doubt_header();
-            self.state.owner().jobs.refresh(done);
-            refreshed.recv_timeout(TIMEOUT).map_err(|_| Errno::ETIMEDOUT)??;
-        }
-        self.node.reported_size.store(size, Ordering::Release);
-        Ok(Some(size))
-    }
-
     /// See [`Rbd::check_perm`](crate::driver::rbd::Rbd::check_perm).
     pub(crate) fn check_perm(&self, users: Users) -> Result<(), Error> {
-        match users.writing {
-            Writing::None => Ok(()),
-            _ => claim::prepare(self, users),
+        if users.writing == Writing::None {
+            return Ok(());
         }
+        let successor = moves::check_previous(self, users)?;
+        claim::prepare(self, users)?;
+        // The error is left to the first write.
+        drop(successor.map(|rival| self.state.owner().refuse(rival)));
+        Ok(())
     }
 
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
     pub(crate) fn set_perm(&self, users: Users) {
         self.state.owner().policy().commit_writer(users);
+        moves::follow_guest(self);
         self.chain.set_copied(users.is_copied && users.writing == Writing::None);
         // A device may be without its permission for a moment, which must not end its claim.
         if users.writing != Writing::None {

@@ -60,17 +60,23 @@ pub(super) fn remove(image: &Image) {
     NODES.lock().retain(|node| !node.is(image));
 }
 
-/// Another node of the same image that has a writer.
-pub(super) fn other_writer(image: &Image) -> Option<Arc<Image>> {
+/// The other nodes of the same image, or of the same snapshot.
+pub(super) fn siblings(image: &Image) -> Vec<Arc<Image>> {
     let own = image.state.header();
     let is_it = |other: &Arc<Image>| {
         let header = other.state.header();
         (header.pool.id(), header.pool.namespace(), &header.object)
             == (own.pool.id(), own.pool.namespace(), &own.object)
+            && other.state.data().snapshot == image.state.data().snapshot
             && header.pool.cluster().fsid() == own.pool.cluster().fsid()
-            && other.state.owner().policy().writes()
     };
-    NODES.lock().iter().filter(|node| !node.is(image)).filter_map(|node| node.image.upgrade()).find(is_it)
+    let nodes = NODES.lock();
+    nodes
+        .iter()
+        .filter(|node| !node.is(image))
+        .filter_map(|node| node.image.upgrade())
+        .filter(is_it)
+        .collect()
 }
 
 /// Waits until an inactive image has released its lock, which disconnects `released`. At the end of a

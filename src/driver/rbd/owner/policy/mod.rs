@@ -60,6 +60,26 @@ pub(super) struct Facts {
     pub(super) is_current: bool,
 }
 
+/// The backup that has the node as its target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Backup {
+    #[default]
+    None,
+    /// Its first permission is prepared, and may be refused.
+    Starting,
+    Running,
+}
+
+/// Whether the image's guest, or its format, writes through this node of the process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Guest {
+    #[default]
+    None,
+    Present,
+    /// It has done so, and through no other node since.
+    Left,
+}
+
 /// The decisions about the lock of an open image, and all that they remember.
 #[derive(Debug, Default)]
 pub(crate) struct Policy {
@@ -81,8 +101,10 @@ pub(crate) struct Policy {
     permission: Permission,
     /// See [`Users::is_base`].
     is_base: bool,
-    /// See [`Users::is_backup`].
-    has_backup: bool,
+    backup: Backup,
+    /// Only that backup has asked for the admission, and nothing has been written since.
+    is_asked_by_backup: bool,
+    guest: Guest,
     migration: Migration,
     admission: Admission,
     /// The writer that was last admitted, unless another one has replaced it.
@@ -120,7 +142,7 @@ impl Policy {
 
     /// Records a write or a discard. Needs no [`Facts`].
     pub(super) fn begin_write(&mut self) {
-        self.has_written = true;
+        (self.has_written, self.is_asked_by_backup) = (true, false);
         self.migration.run();
         // A write replaces any other motive.
         self.motive = self.motive.and(Some(Motive::Write));
@@ -331,14 +353,63 @@ impl Policy {
         (self.has_written, self.permission, self.is_base) = (old.has_written, old.permission, old.is_base);
         (self.migration, self.admission, self.admitted) = (old.migration, old.admission, old.admitted);
         (self.has_guest, self.is_stranger) = (old.has_guest, old.is_stranger);
-        self.has_backup = old.has_backup;
+        (self.backup, self.is_asked_by_backup, self.guest) = (old.backup, old.is_asked_by_backup, old.guest);
         self.refusal.clone_from(&old.refusal);
         self.lose_watch();
     }
 
     /// Whether a backup is getting the node as its target, and fails if it is refused.
-    pub(crate) fn starts_backup(&self, users: Users) -> bool {
-        users.is_loose_backup && !self.has_backup
+    fn starts_backup(&self, users: Users) -> bool {
+        users.is_loose_backup && self.backup != Backup::Running
+    }
+
+    /// Has a backup that starts judged like a write. The target may have had an idle writer all along: an
+    /// export, or a `-drive` without a device.
+    pub(crate) fn prepare_backup(&mut self, users: Users) {
+        if !self.starts_backup(users) {
+            return;
+        }
+        self.backup = Backup::Starting;
+        if self.admission == Admission::Idle {
+            self.apply(Event::Ask);
+            self.is_asked_by_backup = true;
+        }
+    }
+
+    /// Whether the prepared permission is the first one of a backup.
+    pub(crate) fn is_backup_starting(&self) -> bool {
+        self.backup == Backup::Starting
+    }
+
+    /// A backup that has written nothing leaves an idle writer idle.
+    fn end_backup(&mut self) {
+        self.backup = Backup::None;
+        if self.is_asked_by_backup {
+            self.withdraw_writer();
+        }
+    }
+
+    /// Whether the guest writes through this node.
+    pub(crate) fn guest(&self) -> Guest {
+        self.guest
+    }
+
+    /// Records that a guest writes through another node of the image.
+    pub(crate) fn forget_guest(&mut self) {
+        if self.guest == Guest::Left {
+            self.guest = Guest::None;
+        }
+    }
+
+    /// Whether these users may have written through another node of the image until now.
+    pub(crate) fn may_be_moving(&self, users: Users) -> bool {
+        let is_new = self.guest == Guest::None && !self.migration.is_activating();
+        is_new && users.writing != Writing::None && (users.has_guest || users.is_base)
+    }
+
+    /// See [`Users::is_base`].
+    pub(crate) fn is_base(&self) -> bool {
+        self.is_base
     }
 
     /// Prepares the permission to write. True if a roll call may refuse it, and QEMU can handle that.
@@ -357,8 +428,7 @@ impl Policy {
         }
         self.has_guest = users.has_guest;
         self.get_writer();
-        if is_plugged {
-            // If a backup were judged at its first write, its guest's request would fail with that write.
+        if users.is_plugged {
             self.begin_change();
         }
         if before == Writing::None {
@@ -374,7 +444,17 @@ impl Policy {
     pub(crate) fn commit_writer(&mut self, users: Users) {
         self.prepare_writer(users);
         self.permission.commit();
-        (self.is_base, self.has_backup) = (users.is_base, users.is_backup);
+        self.is_base = users.is_base;
+        if users.is_backup {
+            self.backup = Backup::Running;
+        } else {
+            self.end_backup();
+        }
+        if users.remembers && self.has_writer() {
+            self.guest = Guest::Present;
+        } else if self.guest == Guest::Present {
+            self.guest = Guest::Left;
+        }
         if self.has_writer() {
             self.migration.complete();
         } else if self.is_stranger && self.admission == Admission::Refused {
@@ -387,6 +467,9 @@ impl Policy {
         let prepared = self.permission.prepared;
         let is_new = self.permission.is_first(self.has_written) || prepared > self.admitted;
         self.permission.abort();
+        if self.is_backup_starting() {
+            self.end_backup();
+        }
         if prepared <= self.permission.committed {
             return;
         }

@@ -4,9 +4,9 @@
 //! The other writers of the image: when this node makes a roll call, what it answers to theirs, and what both
 //! mean for its [admission](super::admission) and its cache. No I/O.
 //!
-//! - A writer is judged when its device gets the disk, and at each activation. So is a backup when it gets
-//!   its target. An export or a tool is judged at its first write; until then it refuses nobody, and breaks
-//!   no lock.
+//! - A writer is judged when its device gets the disk, and at each activation. An export or a tool is
+//!   judged at its first write; until then it refuses nobody, and breaks no lock. The start of a backup
+//!   counts as a write to its target.
 //! - A writer that was admitted stays so, unless a successor was admitted without seeing it.
 //! - A node that was refused writes nothing, and takes no lock.
 //! - While another writer has the image, nothing is cached.
@@ -32,6 +32,7 @@ const COMPANY_CHECK: Duration = Duration::from_secs(10);
 impl Policy {
     pub(super) fn apply(&mut self, event: Event) {
         self.admission = self.admission.after(event);
+        self.is_asked_by_backup &= !matches!(event, Event::Ask | Event::Offer | Event::Withdraw);
         if matches!(self.admission, Admission::Absent | Admission::Idle) {
             (self.admitted, self.refusal) = (Writing::None, None);
         }
@@ -69,6 +70,7 @@ impl Policy {
 
     /// Records that the node is about to change data, or to claim the lock.
     pub(crate) fn begin_change(&mut self) {
+        self.is_asked_by_backup = false;
         if self.admission == Admission::Idle {
             self.apply(Event::Ask);
         }
@@ -105,10 +107,14 @@ impl Policy {
         self.admission.is_pending()
     }
 
-    /// Whether a live client may refuse the node's next write.
+    /// Whether another client may refuse the node's next write.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        let awaits_dead_owner = self.admission == Admission::Waiting && self.others.has_dead_owner;
-        !self.is_admitted() && !self.facts.is_shared && !awaits_dead_owner
+        !self.is_admitted() && !self.facts.is_shared
+    }
+
+    /// Whether only the lock of a dead owner keeps the node from its admission.
+    pub(crate) fn awaits_dead_owner(&self) -> bool {
+        self.admission == Admission::Waiting && self.others.has_dead_owner
     }
 
     /// Who has refused the node's writer, unless it has asked again since.
@@ -257,7 +263,8 @@ impl Policy {
             has_found_no_owner: self.others.has_found_no_owner,
             // A VM that restarts after its host was cut off may only read for a long time. The old VM has to
             // be blocklisted all the same before its host returns.
-            breaks: self.wants_for_writer() && (self.is_alone() || is_for_write && is_judged),
+            breaks: self.wants_for_writer()
+                && (self.is_alone() || (is_for_write || self.is_backup_starting()) && is_judged),
             awaits_caches: is_pending && self.facts.state == State::Disabled,
             target: self.migration.target,
             companions: self.others.companions.clone(),
@@ -296,7 +303,13 @@ impl Policy {
             Verdict::Admit if self.admission == Admission::Idle || self.is_early() => {
                 (self.others.unused, self.others.is_call_due) = (Some(roll.clone()), false);
             }
-            Verdict::Admit => self.pass(roll),
+            Verdict::Admit => {
+                if self.admission == Admission::Absent && !self.facts.is_exclusive {
+                    // A backup has stopped waiting for this result, and may try again.
+                    self.others.unused = Some(roll.clone());
+                }
+                self.pass(roll);
+            }
             Verdict::Wait(_) | Verdict::Verify | Verdict::Break => {
                 let is_owner_away = roll.owner.is_some_and(|(_, holder)| holder != Holder::Live);
                 self.others.has_found_no_owner |= !is_owner_away && self.withholds_lock();
