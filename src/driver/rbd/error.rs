@@ -43,9 +43,10 @@ pub enum Rival {
         /// The other client.
         user: String,
     },
-    /// It may have taken over from the node that the guest has moved here from.
+    /// It may have taken over from another node of this process.
     #[error(
-        "image '{image}' may have another writer: this VM was fenced on its previous node. Restart the VM"
+        "image '{image}' may have another writer: another node of it in this process was fenced. Restart the \
+         VM, or close all nodes of the image"
     )]
     Successor {
         /// The image.
@@ -69,7 +70,7 @@ pub enum Error {
     /// A second connection has the options of the first one, but its files or monitors have changed.
     #[error("its configuration now leads to another cluster")]
     OtherCluster,
-    /// The start of a backup, or the move of a guest to another node, has got no answer in time.
+    /// The start of a backup has got no answer in time.
     #[error(
         "image '{0}' may be in use, as one of its clients or the cluster doesn't answer. Try again later"
     )]

@@ -337,9 +337,9 @@ impl Rbd {
     ///
     /// # Errors
     /// Only for a new writer, and at an activation: `EROFS` if another client uses the image; why the lock
-    /// can't be acquired; why a guest can't move here from another node.
+    /// can't be acquired.
     pub fn check_perm(&self, node: Bs, users: Users) -> Result<(), Error> {
-        if let Some(size) = self.image.take_size_over(users)? {
+        if let Some(size) = users.remembers.then(|| self.image.take_size_over()).flatten() {
             node.set_length(size.saturating_sub(self.data_offset()).max(0));
         }
         self.image.check_perm(users)

@@ -42,13 +42,16 @@ static void close_two(BlockDriverState *first, BlockDriverState *second)
 static uint64_t fence(BlockDriverState *old)
 {
     BlockDriverState new = { 0 };
+    const char *name = process_name;
     uint64_t client;
 
     mapped_image();
     client = start_vm(old, ALONE, WRITE_THROUGH);
     ceph_freeze(client);
     clock_pass(40);
+    process_name = "VM successor";
     start_vm(&new, ALONE, WRITE_THROUGH);
+    process_name = name;
     CHECK_INT(rbd_write_at(&new, 0, BLOCK, 2), 0);
     rbd.close(&new);
     ceph_return(client);
@@ -116,25 +119,139 @@ static void open_second_node_of_a_fenced_vm(BlockDriverState *old, BlockDriverSt
     rbd_open_ok(second, IMAGE_OPTIONS, WRITE_THROUGH);
 }
 
-static void fenced_vm_does_not_move(bool has_expired)
+static void check_writes_nothing(BlockDriverState *bs)
+{
+    CHECK_INT(rbd_write_at(bs, 0, BLOCK, 3), -EROFS);
+    CHECK_INT(rbd_discard(bs, 0, OBJECT), -EROFS);
+    check_image(bs, 0, BLOCK, 2);
+}
+
+/* @before has the users that the second node gets before the guest. */
+static void fenced_vm_moves(bool has_expired, unsigned before)
 {
     BlockDriverState old = { 0 }, second = { 0 };
 
     open_second_node_of_a_fenced_vm(&old, &second, has_expired);
+    if (before) {
+        second.devices = before;
+        CHECK_INT(rbd_attach(&second, ALONE), 0);
+    }
     second.devices = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_FORMAT;
-    CHECK_INT(rbd_attach(&second, ALONE), -EROFS);
-    check_image(&second, 0, BLOCK, 2);
+    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    check_writes_nothing(&second);
     close_two(&old, &second);
 }
 
-TEST(rbd_fenced_vm_does_not_move_to_a_second_node)
+TEST(rbd_fenced_vm_writes_nothing_through_a_second_node)
 {
-    fenced_vm_does_not_move(false);
+    fenced_vm_moves(false, 0);
 }
 
-TEST(rbd_fenced_vm_whose_entry_has_expired_does_not_move_to_a_second_node)
+TEST(rbd_fenced_vm_whose_entry_has_expired_writes_nothing_through_a_second_node)
 {
-    fenced_vm_does_not_move(true);
+    fenced_vm_moves(true, 0);
+}
+
+TEST(rbd_fenced_vm_writes_nothing_through_a_format_on_a_second_node)
+{
+    fenced_vm_moves(false, QBR_USER_IS_FORMAT);
+}
+
+TEST(rbd_fenced_vm_commits_nothing_to_a_second_node_when_the_first_is_deleted)
+{
+    BlockDriverState old = { 0 }, second = { 0 };
+
+    open_second_node_of_a_fenced_vm(&old, &second, false);
+    old.devices = second.devices = QBR_DEVICE_HAS_OVERLAY;
+    rbd.set_perm(&old, ALONE, ALONE);
+    CHECK_INT(rbd.check_perm(&second, ALONE, ALONE, NULL), 0);
+    rbd.set_perm(&second, ALONE, ALONE);
+    rbd_unplug(&old);
+    rbd.close(&old);
+    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    check_writes_nothing(&second);
+    CHECK_INT(rbd_flush(&second), -EROFS);
+    CHECK_INT(rbd_inactivate(&second), -EROFS);
+    rbd_close(&second);
+    warnings_keep(0);
+}
+
+/* The old node is still cut off when the mirror ends. */
+static void mirror_ends_in_silence(bool has_successor)
+{
+    BlockDriverState old = { 0 }, new = { 0 }, second = { 0 };
+    uint64_t client;
+
+    process_name = "VM web";
+    mapped_image();
+    client = start_vm(&old, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_write_at(&old, 0, BLOCK, 2), 0);
+    rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
+    ceph_cut_off(client);
+    if (has_successor) {
+        clock_pass(40);
+        process_name = "VM successor";
+        start_vm(&new, ALONE, WRITE_THROUGH);
+        CHECK_INT(rbd_write_at(&new, 0, BLOCK, 2), 0);
+        rbd.close(&new);
+    }
+    rbd_unplug(&old);
+    second.devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    rbd.close(&old);
+    ceph_return(client);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), has_successor ? -EROFS : 0);
+    check_image(&second, 0, BLOCK, has_successor ? 2 : 3);
+    rbd_close(&second);
+    warnings_keep(0);
+}
+
+TEST(rbd_fenced_vm_writes_nothing_after_a_silent_mirror_to_a_second_node)
+{
+    mirror_ends_in_silence(true);
+}
+
+TEST(rbd_healthy_vm_writes_after_a_silent_mirror_to_a_second_node)
+{
+    mirror_ends_in_silence(false);
+}
+
+/* One VM has the image twice. The second disk is without its permission, as at the end of a job. */
+static void share_with_a_second_node(BlockDriverState *first, BlockDriverState *second)
+{
+    process_name = "VM web";
+    mapped_image();
+    start_vm(first, SHARED, WRITE_THROUGH);
+    start_vm(second, SHARED, WRITE_THROUGH);
+    vm_is_running = true;
+    CHECK_INT(write_object(first, 0), 0);
+    CHECK_INT(rbd_write_at(second, OBJECTS * OBJECT, BLOCK, 7), 0);
+    second->length = OBJECTS * OBJECT + BLOCK;
+    clock_pass(5);
+    rbd.set_perm(second, 0, QBR_PERM_WRITE);
+}
+
+TEST(rbd_second_node_regains_its_permission_in_an_outage)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    share_with_a_second_node(&first, &second);
+    ceph_hold_object(ceph_header(IMAGE));
+    CHECK_INT(rbd_attach(&second, SHARED), 0);
+    ceph_hold_object("");
+    ceph_release_all();
+    CHECK_INT(write_object(&second, 0), 0);
+    close_two(&first, &second);
+}
+
+TEST(rbd_second_node_takes_no_outdated_length)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    share_with_a_second_node(&first, &second);
+    CHECK_INT(rbd_attach(&second, SHARED), 0);
+    CHECK_INT(second.length, OBJECTS * OBJECT + BLOCK);
+    close_two(&first, &second);
 }
 
 /* QEMU takes the guest from the old node first, and would abort if the new one failed. */
@@ -163,16 +280,19 @@ TEST(rbd_fenced_vm_whose_entry_has_expired_writes_nothing_after_a_mirror)
     fenced_vm_writes_nothing_after_a_mirror(true);
 }
 
-TEST(rbd_new_device_writes_beside_the_node_of_a_fenced_one)
+TEST(rbd_fence_of_a_second_node_ends_when_all_nodes_are_closed)
 {
-    BlockDriverState old = { 0 }, second = { 0 };
+    BlockDriverState old = { 0 }, second = { 0 }, third = { 0 };
 
     open_second_node_of_a_fenced_vm(&old, &second, false);
-    rbd_unplug(&old);
+    rbd.close(&old);
     CHECK_INT(rbd_plug(&second, ALONE), 0);
-    CHECK_INT(rbd_attach(&second, ALONE), 0);
-    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), 0);
-    close_two(&old, &second);
+    check_writes_nothing(&second);
+    rbd.close(&second);
+    start_vm(&third, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_write_at(&third, 0, BLOCK, 3), 0);
+    rbd_close(&third);
+    warnings_keep(0);
 }
 
 /* --- Activations ---------------------------------------------------------------------------------------- */
@@ -400,11 +520,7 @@ static void check_refusal_outlasts_the_rival(unsigned user)
     uint64_t client;
 
     mapped_image();
-    /* Without a device, or the guest would be moving from that node of its process. */
-    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(rbd_attach(&vm, ALONE), 0);
-    clock_pass(0);
-    client = ceph_last_client();
+    client = start_vm(&vm, ALONE, WRITE_THROUGH);
     ceph_freeze(client);
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
     CHECK_INT(rbd_attach(&bs, ALONE), 0);
@@ -583,6 +699,25 @@ TEST(rbd_backup_that_gets_no_answer_fails_soon_and_leaves_an_export_idle)
     ceph_release_all();
     vm_is_running = false;
     check_export_is_idle(&target);
+}
+
+TEST(rbd_backup_starts_by_the_late_roll_call_of_its_last_attempt)
+{
+    BlockDriverState target = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH);
+    vm_is_running = true;
+    for (int attempt = 0; attempt < 2; attempt++) {
+        ceph_hold_object(ceph_header(IMAGE));
+        CHECK_INT(start_backup(&target, 0), attempt ? 0 : -EBUSY);
+        ceph_hold_object("");
+        ceph_release_all();
+        clock_pass(1);
+    }
+    CHECK_INT(write_object(&target, 0), 0);
+    rbd_close(&target);
+    warnings_keep(0);
 }
 
 TEST(rbd_backup_that_is_aborted_leaves_an_export_idle)

@@ -7,16 +7,18 @@
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use super::Image;
 use super::cache::{Admission, WriteBack};
 use super::chain::{BlockStatus, read_start};
+use super::fence::Standing;
 use super::objects::Journaled;
 use super::operations::{Progress, Task, find_snapshot};
 use super::state::{Purpose, SharedGuard};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::config::Config;
-use crate::driver::rbd::error::{Error, is_full};
+use crate::driver::rbd::error::{Error, Rival, is_full};
 use crate::driver::rbd::format::encryption::{PROBE_SIZE, Probe};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::RequestId;
@@ -260,7 +262,7 @@ impl Image {
             self.throttle(rq, node, io, &tracked).await?;
         }
         self.cache.complete_discards(rq, Some(range)).await?;
-        let rest = if self.state.owner().is_admitted() { self.cache.skip_hole(range) } else { range };
+        let rest = if self.is_admitted() { self.cache.skip_hole(range) } else { range };
         if rest.is_empty() && !range.is_empty() && range.end() <= self.state.size() {
             return Ok(());
         }
@@ -283,7 +285,7 @@ impl Image {
         let _sectors = self.lock_sectors(rq, range).await?;
         self.write_back_range(rq, range).await?;
         let owner = self.state.owner();
-        if self.cache.is_active() && owner.is_admitted() && owner.may_cache() && self.cache.discard(range) {
+        if self.cache.is_active() && self.is_admitted() && owner.may_cache() && self.cache.discard(range) {
             owner.begin_write();
             // As after a write, another writer may have come just now.
             if !owner.may_cache() {
@@ -317,7 +319,45 @@ impl Image {
         if !self.state.owner().is_admitted() {
             Box::pin(self.lock.admit(rq, true)).await?;
         }
+        self.confirm_siblings(rq).await
+    }
+
+    /// Whether [`Image::admit`] has nothing to do.
+    fn is_admitted(&self) -> bool {
+        self.state.owner().is_admitted() && !self.fence.is_due()
+    }
+
+    /// See [`Fence::confirm`](super::fence::Fence::confirm).
+    async fn confirm_siblings(&self, rq: &Request) -> Result<(), Error> {
+        if self.fence.is_due() {
+            let confirmed = Box::pin(self.fence.confirm(rq, self.state.owner())).await;
+            confirmed.inspect_err(|error| self.lock.report(error))?;
+        }
         Ok(())
+    }
+
+    /// Asks the cluster whether a writer of another process has taken over from this node's.
+    pub(super) async fn standing(&self, rq: &Request) -> Standing {
+        let (owner, header) = (self.state.owner(), self.state.header());
+        if !owner.policy().has_been_writer() {
+            return Standing::Good;
+        }
+        // A blocklisted client can't read the header. If its entry has expired, so has its trust.
+        let ask = async {
+            header.lock_info(rq).await?;
+            // A reader would continue without its lock.
+            if header.readiness.has(Reason::Blocklisted) && self.state.access() == Access::Write {
+                self.recovery.run(rq, &self.state, &self.lock, Access::Write).await?;
+            }
+            self.lock.renew_trust(rq, Instant::now()).await
+        };
+        match ask.await.map_err(|error| header.check_error(error)) {
+            Err(Error::Restart(Restart::LockLost)) => Standing::Fenced,
+            _ if header.readiness.has(Reason::Down) || owner.policy().is_ousted() => Standing::Fenced,
+            _ if header.readiness.has(Reason::Blocklisted) => Standing::Blocklisted,
+            Err(error) if error.errno() == Errno::ETIMEDOUT => Standing::Unknown,
+            _ => Standing::Good,
+        }
     }
 
     /// Takes a shared guard for a write of a range. Grows the image first if the range ends past its end.
@@ -366,7 +406,7 @@ impl Image {
         let _tracked = self.state.requests().track(Io::FLUSH);
         self.cache.saw_flush();
         self.make_durable(rq).await?;
-        if self.state.owner().is_admitted() && !self.state.header().readiness.has(Reason::Blocklisted) {
+        if self.is_admitted() && !self.state.header().readiness.has(Reason::Blocklisted) {
             return Ok(());
         }
         Box::pin(self.recover_writer(rq)).await
@@ -393,6 +433,9 @@ impl Image {
     // DIVERGES: a fenced writer fails each flush and inactivation. librbd's flush fails only while the
     // blocklist entry lasts. Test: `rbd_fenced_vm_is_neither_flushed_nor_inactivated`.
     pub(super) fn check_not_fenced(&self) -> Result<(), Error> {
+        if self.fence.inherited() == Standing::Fenced {
+            return Err(Rival::Successor { image: self.state.header().text() }.into());
+        }
         let policy = self.state.owner().policy();
         policy.check_admission()?;
         if policy.has_been_writer() { self.state.header().check_not_blocklisted() } else { Ok(()) }
@@ -520,6 +563,9 @@ impl Image {
                 // With a journal, a tool's first read has taken the lock from the VM.
                 if matches!(operation, Operation::Rollback(_)) && !state.owner().is_admitted() {
                     Box::pin(lock.admit(rq, false)).await?;
+                }
+                if is_repeatable {
+                    self.confirm_siblings(rq).await?;
                 }
                 if Box::pin(self.forward(rq, operation)).await? {
                     return Ok(Ok(None));

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`worker`] | the image's threads and notifications; open, reopen, migration and close |
 //! | [`dispatch`] | the path of each request through the layers; the one loop that starts a request again |
+//! | [`fence`] | the fence that the nodes of one image share in this process |
 //! | [`operations`] | resize, snapshots, flatten and other maintenance; the replay of a journal |
 //! | [`blocklist`] | continuing after a blocklisting that has ended |
 //! | [`exclusive_lock`] | guards under which the image may be changed; acquire and release |
@@ -23,6 +24,7 @@ mod cache;
 mod chain;
 mod dispatch;
 mod exclusive_lock;
+mod fence;
 mod objects;
 mod operations;
 mod refresh;
@@ -52,6 +54,7 @@ use blocklist::Recovery;
 use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
+use fence::Fence;
 use objects::{Objects, Writer};
 use operations::{Operations, Replay};
 use refresh::Refresh;
@@ -67,6 +70,7 @@ pub(crate) struct Image {
     refresh: Arc<Refresh>,
     lock: Arc<ExclusiveLock>,
     recovery: Recovery,
+    fence: Fence,
     operations: Operations,
     /// The encrypted sectors that the guest is changing.
     sectors: RangeLock,
@@ -116,6 +120,7 @@ impl Image {
         Self {
             writer: Writer::new(Arc::clone(&objects)),
             recovery: Recovery::default(),
+            fence: Fence::default(),
             operations: Operations::new(replay),
             sectors: RangeLock::default(),
             node: NodeState {
@@ -208,6 +213,7 @@ impl Image {
         }
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
+        self.fence.take_over(&old.fence);
         self.state.owner().policy().take_over(&old.state.owner().policy());
         Ok(())
     }

@@ -45,14 +45,14 @@ impl Owner {
                 return Ok(None);
             }
         }
-        let mut waiter = Some(waiter);
+        let (mut waiter, backup) = (Some(waiter), self.policy().backup_claim());
         for _ in 0..ATTEMPTS {
             let info = self.header.lock_info(rq).await?;
             if self.other_owner_in(&info).is_none() && !self.policy().needs_call() {
                 return Ok(None);
             }
             let requested = Instant::now();
-            let Some(mut roll) = self.collect(rq, &info).await? else { break };
+            let Some(mut roll) = self.collect(rq, &info, backup).await? else { break };
             let mut verdict = self.policy().conclude(&roll, occasion.is_for_write);
             if verdict == Verdict::Verify {
                 let absent = roll.owner.filter(|(_, holder)| *holder == Holder::Dead).map(|(owner, _)| owner);
@@ -89,10 +89,10 @@ impl Owner {
 
     /// Notifies the other clients. `info` is from before. `None` if this client had no watch: the list of
     /// watchers may lack others, too.
-    async fn collect(&self, rq: &Request, info: &Info) -> Result<Option<Roll>, Error> {
+    async fn collect(&self, rq: &Request, info: &Info, backup: Option<Role>) -> Result<Option<Roll>, Error> {
         let owner = self.other_owner_in(info);
         *self.other_owner.lock() = owner.and(info.auto_owner()).map(|(owner, _)| describe(owner));
-        let (card, roll) = self.policy().begin_call();
+        let (card, roll) = self.policy().begin_call(backup);
         let answers = self.header.notify(rq, &Message::RollCall(self.sign(card)), NOTIFY_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
         if !self.client().is_some_and(|client| reply.was_watching(client)) {

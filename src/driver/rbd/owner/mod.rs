@@ -120,6 +120,11 @@ impl Owner {
         policy
     }
 
+    /// Whether two clients give the same name for their process.
+    pub(super) fn is_in_process_of(&self, other: &Self) -> bool {
+        self.process == other.process
+    }
+
     /// Whether the node may change data without another look at the policy. Cheap enough for each write.
     pub(super) fn is_admitted(&self) -> bool {
         self.policy.lock().is_admitted()

@@ -15,6 +15,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{Message, encode_response};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::image::cache::WriteBack;
+use crate::driver::rbd::image::fence::Standing;
 use crate::driver::rbd::jobs::{Closing, Job, POLL, RETRY, Round};
 use crate::driver::rbd::owner::lock::GRACE;
 use crate::driver::rbd::owner::policy::Release;
@@ -54,6 +55,8 @@ impl Worker {
             // A panic has been printed, and any other failure shows at the next write.
             drop(block_on(async |rq| self.run_round(rq, round, closing.is_some()).await));
             if let Some(closing) = closing.take_if(|closing| self.may_end(closing)) {
+                // Also after a panic.
+                self.image.fence.leave();
                 // Without a watch a background job could write with an old snapshot context.
                 let gate = block_on(async |rq| self.image.state.block_background(rq).await);
                 self.end_threads(watch_thread);
@@ -126,6 +129,9 @@ impl Worker {
         }
         if is_closing {
             self.write_back_for_close(rq).await;
+            // The release would end the proof that the lock was never broken.
+            while self.testify(rq).await == Standing::Unknown && rq.sleep(RETRY).await.is_ok() {}
+            self.image.fence.leave();
             self.image
                 .state
                 .header()
@@ -154,7 +160,10 @@ impl Worker {
                 Job::MakeRoom if WriteBack::make_room(&image.cache, rq).await => continue,
                 Job::WriteBackIfIdle if !image.cache.have_writes_paused() => continue,
                 Job::MakeRoom | Job::WriteBack | Job::WriteBackIfIdle => self.write_back(rq).await,
-                Job::RenewTrust => image.lock.renew_trust(rq, Instant::now()).await,
+                Job::RenewTrust => {
+                    self.testify(rq).await;
+                    image.lock.renew_trust(rq, Instant::now()).await
+                }
                 Job::Refresh => {
                     let result = image.refresh.block_and_refresh(rq).await;
                     // The main loop may have stopped waiting.
@@ -192,6 +201,14 @@ impl Worker {
             }
             image.state.header().ignore(format_args!("the job {job:?}"), result);
         }
+    }
+
+    /// Asks the cluster whether this node is fenced, if another node of the image has to know.
+    async fn testify(&self, rq: &Request) -> Standing {
+        let Some(question) = self.image.fence.question() else { return Standing::Good };
+        let standing = self.image.standing(rq).await;
+        self.image.fence.testify(question, standing);
+        standing
     }
 
     /// Passes the result to the main loop. If that has stopped waiting, the log gets a failure.

@@ -25,8 +25,8 @@ mod background;
 mod claim;
 mod exit;
 mod jobs;
+mod length;
 mod maintenance;
-mod moves;
 mod switchover;
 mod wait;
 mod watchdog;
@@ -39,6 +39,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel, sync_channel};
 use std::time::Instant;
 
 use super::Image;
+use super::fence::Standing;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::{Error, is_full};
@@ -93,6 +94,9 @@ impl Image {
 
     /// Makes this the image of a node, which a migration inactivates or activates with the others. Main loop.
     pub(crate) fn prepare_migration(self: &Arc<Self>) {
+        let siblings = switchover::siblings(self);
+        let sibling = siblings.iter().find(|node| node.state.owner().is_in_process_of(self.state.owner()));
+        self.fence.join(self.state.owner(), sibling.map(|node| &node.fence));
         switchover::add(self);
     }
 
@@ -137,17 +141,13 @@ impl Image {
         if users.writing == Writing::None {
             return Ok(());
         }
-        let successor = moves::check_previous(self, users)?;
-        claim::prepare(self, users)?;
-        // The error is left to the first write.
-        drop(successor.map(|rival| self.state.owner().refuse(rival)));
-        Ok(())
+        claim::prepare(self, users)
     }
 
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
     pub(crate) fn set_perm(&self, users: Users) {
         self.state.owner().policy().commit_writer(users);
-        moves::follow_guest(self);
+        self.fence.set_users(users);
         self.chain.set_copied(users.is_copied && users.writing == Writing::None);
         // A device may be without its permission for a moment, which must not end its claim.
         if users.writing != Writing::None {
@@ -199,7 +199,10 @@ impl Image {
 
     /// Checks that the node's VM may continue in another process.
     fn check_may_leave(&self) -> Result<(), Error> {
-        let checked = self.check_not_fenced();
+        let checked = self.check_not_fenced().and_then(|()| match self.fence.inherited() {
+            Standing::Good => Ok(()),
+            _ => Err(Errno::ETIMEDOUT.into()),
+        });
         if checked.is_err() {
             self.state.stats().error(&format!(
                 "rbd image '{}' stays active, as another client may have taken over: its VM can't be saved \
@@ -384,6 +387,7 @@ impl Image {
     /// is unreachable. The exit of the process waits for the rest.
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         switchover::remove(&self);
+        self.fence.begin_close();
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries
         // and reports a failure.
         drop(run(async |rq| self.flush_when_there_is_space(rq).await));

@@ -70,16 +70,6 @@ enum Backup {
     Running,
 }
 
-/// Whether the image's guest, or its format, writes through this node of the process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Guest {
-    #[default]
-    None,
-    Present,
-    /// It has done so, and through no other node since.
-    Left,
-}
-
 /// The decisions about the lock of an open image, and all that they remember.
 #[derive(Debug, Default)]
 pub(crate) struct Policy {
@@ -104,7 +94,6 @@ pub(crate) struct Policy {
     backup: Backup,
     /// Only that backup has asked for the admission, and nothing has been written since.
     is_asked_by_backup: bool,
-    guest: Guest,
     migration: Migration,
     admission: Admission,
     /// The writer that was last admitted, unless another one has replaced it.
@@ -116,6 +105,8 @@ pub(crate) struct Policy {
     is_stranger: bool,
     /// Why the node is refused.
     refusal: Option<Rival>,
+    /// The last roll call that has found a rival has found a node of this process.
+    has_local_rival: bool,
     others: Others,
 }
 
@@ -353,7 +344,8 @@ impl Policy {
         (self.has_written, self.permission, self.is_base) = (old.has_written, old.permission, old.is_base);
         (self.migration, self.admission, self.admitted) = (old.migration, old.admission, old.admitted);
         (self.has_guest, self.is_stranger) = (old.has_guest, old.is_stranger);
-        (self.backup, self.is_asked_by_backup, self.guest) = (old.backup, old.is_asked_by_backup, old.guest);
+        (self.backup, self.is_asked_by_backup) = (old.backup, old.is_asked_by_backup);
+        self.has_local_rival = old.has_local_rival;
         self.refusal.clone_from(&old.refusal);
         self.lose_watch();
     }
@@ -387,29 +379,6 @@ impl Policy {
         if self.is_asked_by_backup {
             self.withdraw_writer();
         }
-    }
-
-    /// Whether the guest writes through this node.
-    pub(crate) fn guest(&self) -> Guest {
-        self.guest
-    }
-
-    /// Records that a guest writes through another node of the image.
-    pub(crate) fn forget_guest(&mut self) {
-        if self.guest == Guest::Left {
-            self.guest = Guest::None;
-        }
-    }
-
-    /// Whether these users may have written through another node of the image until now.
-    pub(crate) fn may_be_moving(&self, users: Users) -> bool {
-        let is_new = self.guest == Guest::None && !self.migration.is_activating();
-        is_new && users.writing != Writing::None && (users.has_guest || users.is_base)
-    }
-
-    /// See [`Users::is_base`].
-    pub(crate) fn is_base(&self) -> bool {
-        self.is_base
     }
 
     /// Prepares the permission to write. True if a roll call may refuse it, and QEMU can handle that.
@@ -449,11 +418,6 @@ impl Policy {
             self.backup = Backup::Running;
         } else {
             self.end_backup();
-        }
-        if users.remembers && self.has_writer() {
-            self.guest = Guest::Present;
-        } else if self.guest == Guest::Present {
-            self.guest = Guest::Left;
         }
         if self.has_writer() {
             self.migration.complete();

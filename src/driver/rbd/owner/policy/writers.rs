@@ -102,6 +102,11 @@ impl Policy {
         self.admission.allows_writes()
     }
 
+    /// Whether a writer of another process has replaced one that was admitted.
+    pub(crate) fn is_ousted(&self) -> bool {
+        self.admission == Admission::Refused && self.admitted != Writing::None && !self.has_local_rival
+    }
+
     /// Whether writes wait for a roll call.
     pub(crate) fn is_pending(&self) -> bool {
         self.admission.is_pending()
@@ -234,10 +239,17 @@ impl Policy {
         }
     }
 
-    /// Begins a roll call: the node's card, and a roll without answers.
-    pub(crate) fn begin_call(&self) -> (Card, Roll) {
+    /// The claim of a backup that is waiting for its start.
+    pub(crate) fn backup_claim(&self) -> Option<Role> {
+        self.is_backup_starting().then(|| self.claim())
+    }
+
+    /// Begins a roll call: the node's card, and a roll without answers. If a `backup` has stopped waiting,
+    /// the call keeps its claim, and so can admit its next attempt.
+    pub(crate) fn begin_call(&self, backup: Option<Role>) -> (Card, Roll) {
         let is_activating = self.is_early() || self.migration.is_activating();
-        let roll = Roll { claim: self.claim(), heard: self.others.heard, ..Roll::default() };
+        let claim = backup.filter(|_| !self.writes()).unwrap_or_else(|| self.claim());
+        let roll = Roll { claim, heard: self.others.heard, ..Roll::default() };
         (Card { is_activating, ..Card::of(roll.claim) }, roll)
     }
 
@@ -315,7 +327,8 @@ impl Policy {
                 self.others.has_found_no_owner |= !is_owner_away && self.withholds_lock();
                 self.apply(Event::Wait);
             }
-            Verdict::Refuse(_) | Verdict::Repeat(_) => {}
+            Verdict::Refuse(ref rival) => self.has_local_rival = rival.is_local,
+            Verdict::Repeat(_) => {}
         }
         verdict
     }

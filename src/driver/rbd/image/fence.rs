@@ -1,0 +1,237 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The fence that the nodes of one image share in this process. No I/O.
+//!
+//! QEMU can hand a guest from one node to another without a request, and may abort if that fails. So:
+//!
+//! - A node that has had a guest, a format or an overlay is a *witness*.
+//! - After a change of its users, a node writes only when the other witnesses have asked the cluster, and are
+//!   not fenced. A witness that has no such user any more is dismissed then.
+//! - A witness asks once more when it is closed. Its fence lasts until all nodes of the image are closed.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use crate::driver::rbd::error::{Error, Rival};
+use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::owner::Owner;
+use crate::driver::rbd::refusal::Users;
+use crate::errno::Errno;
+use crate::host::stats::Wait;
+use crate::host::{Mutex, Request};
+
+/// The first and the longest pause between two looks at the answers.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// How long the main loop waits for them. A witness may need it to complete a request.
+const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a witness has learned from the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Standing {
+    #[default]
+    Good,
+    /// The question has timed out.
+    Unknown,
+    /// The witness continues if it still has the lock when the entry is gone.
+    Blocklisted,
+    Fenced,
+}
+
+#[derive(Debug, Default)]
+struct Member {
+    /// Upgraded only under the group's mutex, as the worker has to drop the last reference.
+    owner: Weak<Owner>,
+    /// A reopen on a new connection makes a second member for the same node.
+    node: u64,
+    users: Users,
+    /// The number of the last change of the users.
+    changed: u64,
+    is_witness: bool,
+    is_closing: bool,
+    /// The numbers of the last question, and of the last one that `standing` answers.
+    asked: u64,
+    answered: u64,
+    standing: Standing,
+}
+
+/// The nodes of one image.
+#[derive(Debug, Default)]
+struct Group {
+    members: HashMap<u64, Member>,
+    /// Numbers members, changes and questions in their order.
+    counter: u64,
+    is_fenced: bool,
+}
+
+impl Group {
+    fn next_number(&mut self) -> u64 {
+        self.counter = self.counter.saturating_add(1);
+        self.counter
+    }
+
+    fn witnesses_for(&mut self, id: u64) -> impl Iterator<Item = &mut Member> {
+        let node = self.members.get(&id).map(|own| own.node);
+        self.members.values_mut().filter(move |other| other.is_witness && Some(other.node) != node)
+    }
+
+    fn ask(&mut self, id: u64) -> u64 {
+        let question = self.next_number();
+        for witness in self.witnesses_for(id) {
+            witness.asked = question;
+            witness.owner.upgrade().inspect(|owner| owner.jobs.add(Job::RenewTrust));
+        }
+        question
+    }
+
+    /// The worst answer to a question; `None` while one is missing.
+    fn answer(&mut self, id: u64, question: u64) -> Option<Standing> {
+        if self.is_fenced {
+            return Some(Standing::Fenced);
+        }
+        self.witnesses_for(id).filter(|it| it.asked >= question).try_fold(Standing::Good, |worst, it| {
+            (it.answered >= question).then_some(if worst == Standing::Good { it.standing } else { worst })
+        })
+    }
+}
+
+/// One node's part in the fence of its image.
+#[derive(Debug, Default)]
+pub(super) struct Fence {
+    /// Unset if the image is open for no node.
+    membership: OnceLock<(Arc<Mutex<Group>>, u64)>,
+    is_due: AtomicBool,
+}
+
+impl Fence {
+    /// Joins the group of another node, or begins one.
+    pub(super) fn join(&self, owner: &Arc<Owner>, sibling: Option<&Self>) {
+        let group = sibling.and_then(|it| it.membership.get()).map(|(group, _)| Arc::clone(group));
+        let group = group.unwrap_or_default();
+        let id = group.lock().next_number();
+        let member = Member { owner: Arc::downgrade(owner), node: id, ..Member::default() };
+        group.lock().members.insert(id, member);
+        self.membership.get_or_init(|| (group, id));
+        self.is_due.store(sibling.is_some(), Ordering::Release);
+    }
+
+    fn with_group<T>(&self, act: impl FnOnce(&mut Group, u64) -> T) -> Option<T> {
+        self.membership.get().map(|(group, id)| act(&mut group.lock(), *id))
+    }
+
+    fn with_member<T>(&self, act: impl FnOnce(&mut Member) -> T) -> Option<T> {
+        self.with_group(|group, id| group.members.get_mut(&id).map(act)).flatten()
+    }
+
+    /// Makes this the same node as `old`, on a new connection.
+    pub(super) fn take_over(&self, old: &Self) {
+        if let Some(history) = old.with_member(|old| (old.node, old.users, old.is_witness)) {
+            self.with_member(|own| (own.node, own.users, own.is_witness) = history);
+            self.is_due.store(old.is_due(), Ordering::Release);
+        }
+    }
+
+    /// Records the users that QEMU has committed.
+    pub(super) fn set_users(&self, users: Users) {
+        self.with_group(|group, id| {
+            let (number, is_shared) = (group.next_number(), group.members.len() > 1 || group.is_fenced);
+            if let Some(own) = group.members.get_mut(&id).filter(|own| own.users != users) {
+                (own.users, own.changed) = (users, number);
+                own.is_witness |= users.remembers;
+                self.is_due.fetch_or(is_shared, Ordering::AcqRel);
+            }
+        });
+    }
+
+    /// Whether a change of data has to wait for [`Fence::confirm`]. Cheap enough for each write.
+    pub(super) fn is_due(&self) -> bool {
+        self.is_due.load(Ordering::Acquire)
+    }
+
+    /// What is known without a question: whether the node's guest has inherited a fence, or may yet inherit
+    /// that of a node which is being closed.
+    pub(super) fn inherited(&self) -> Standing {
+        if !self.is_due() || self.with_member(|own| own.is_witness) != Some(true) {
+            return Standing::Good;
+        }
+        let judge = |group: &mut Group, id| {
+            let may_inherit = group.witnesses_for(id).any(|it| it.is_closing);
+            match () {
+                () if group.is_fenced => Standing::Fenced,
+                () if may_inherit => Standing::Unknown,
+                () => Standing::Good,
+            }
+        };
+        self.with_group(judge).unwrap_or_default()
+    }
+
+    /// Waits for the other witnesses.
+    ///
+    /// # Errors
+    /// [`Rival::Successor`]; `ETIMEDOUT` after the user's timeout for operations, or in the main loop.
+    // DIVERGES: a fenced guest can't write through a second node. With the C driver it overwrites its
+    // successor. Test: `rbd_fenced_vm_writes_nothing_through_a_second_node`.
+    pub(super) async fn confirm(&self, rq: &Request, owner: &Owner) -> Result<(), Error> {
+        let Some(question) = self.with_group(Group::ask) else { return Ok(()) };
+        let (begun, mut pause, _waiting) = (Instant::now(), FIRST_PAUSE, rq.wait_for(Wait::Lock));
+        let timeout = owner.header.pool.cluster().op_timeout();
+        let timeout = timeout.or_else(|| (!rq.is_coroutine()).then_some(MAIN_LOOP_TIMEOUT));
+        loop {
+            match self.with_group(|group, id| self.conclude(group, id, question)).flatten() {
+                Some(Standing::Good) => return Ok(()),
+                Some(Standing::Blocklisted | Standing::Fenced) => {
+                    return Err(Rival::Successor { image: owner.header.text() }.into());
+                }
+                None if timeout.is_none_or(|timeout| begun.elapsed() < timeout) => rq.sleep(pause).await?,
+                None | Some(Standing::Unknown) => return Err(Errno::ETIMEDOUT.into()),
+            }
+            pause = pause.saturating_mul(2).min(LONGEST_PAUSE);
+        }
+    }
+
+    fn conclude(&self, group: &mut Group, id: u64, question: u64) -> Option<Standing> {
+        let standing = group.answer(id, question)?;
+        if standing == Standing::Good && group.members.get(&id).is_some_and(|own| own.changed < question) {
+            self.is_due.store(false, Ordering::Release);
+            for witness in group.witnesses_for(id).filter(|it| it.changed < question) {
+                witness.is_witness = witness.users.remembers;
+            }
+        }
+        Some(standing)
+    }
+
+    /// Records that the node is being closed.
+    pub(super) fn begin_close(&self) {
+        self.with_member(|own| own.is_closing = true);
+    }
+
+    /// The number of the question that this node has to answer, if any.
+    pub(super) fn question(&self) -> Option<u64> {
+        self.with_group(|group, id| {
+            let own = group.members.get(&id)?;
+            let open = || group.members.values().filter(|it| !it.is_closing);
+            let has_heirs = open().next().is_some() && open().all(|it| it.node != own.node);
+            let is_due = if own.is_closing { own.is_witness && has_heirs } else { own.asked > own.answered };
+            is_due.then_some(own.asked)
+        })
+        .flatten()
+    }
+
+    /// Answers a question with what the cluster has said since.
+    pub(super) fn testify(&self, question: u64, standing: Standing) {
+        self.with_group(|group, id| {
+            let Some(own) = group.members.get_mut(&id) else { return };
+            (own.answered, own.standing) = (question, standing);
+            group.is_fenced |=
+                standing == Standing::Fenced || standing == Standing::Blocklisted && own.is_closing;
+        });
+    }
+
+    /// Leaves the group, after the last answer.
+    pub(super) fn leave(&self) {
+        self.with_group(|group, id| group.members.remove(&id));
+    }
+}
