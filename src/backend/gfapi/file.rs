@@ -233,12 +233,12 @@ impl File {
         unsafe { locks::set(self.connection.volume()?, self.fd(), byte, lock, holder) }
     }
 
-    /// The holder of another owner's lock of one byte. Of replicas, only the last one that is connected
+    /// Another owner's lock of one byte, with its holder. Of replicas, only the last one that is connected
     /// counts. Blocks on the network.
     ///
     /// # Errors
     /// The server's; `EIO` if the bricks of a dispersed set disagree, and the byte may then be unlocked.
-    pub fn holder(&self, byte: i64) -> Result<Option<Holder>, Error> {
+    pub fn holder(&self, byte: i64) -> Result<Option<(Holder, Lock)>, Error> {
         // SAFETY: the descriptor is valid (type invariant).
         unsafe { locks::get(self.connection.volume()?, self.fd(), byte) }
     }

@@ -69,10 +69,18 @@ pub(super) unsafe fn set(
 
 /// # Safety
 /// `fd` is a valid descriptor of `volume`.
-pub(super) unsafe fn get(volume: &Volume, fd: NonNull<glfs_fd>, byte: i64) -> Result<Option<Holder>, Error> {
+pub(super) unsafe fn get(
+    volume: &Volume,
+    fd: NonNull<glfs_fd>,
+    byte: i64,
+) -> Result<Option<(Holder, Lock)>, Error> {
     // SAFETY: the caller's promise.
     let found = unsafe { call(volume, fd, libc::F_GETLK, description(byte, 1, Lock::Write, Holder(0))) }?;
-    Ok((c_int::from(found.l_type) != libc::F_UNLCK).then_some(Holder(found.l_pid)))
+    Ok(match c_int::from(found.l_type) {
+        libc::F_UNLCK => None,
+        libc::F_WRLCK => Some((Holder(found.l_pid), Lock::Write)),
+        _ => Some((Holder(found.l_pid), Lock::Read)),
+    })
 }
 
 /// Unlocks the file in the name of an owner that has no locks. The bricks then keep the locks of `owner`, but

@@ -5,6 +5,9 @@
 //!
 //! The locks are the bytes of QEMU's file driver, so they also hold against QEMU on a mount. They end with
 //! their connection. The token stays on the bricks, and shows whether another writer has been there since.
+//!
+//! A writer at work has read locks. A write lock is that of a writer which begins or recovers, or was cut off
+//! while it did, and may be the node's own. It says nothing about the image, so the node waits for its end.
 
 use std::ffi::CStr;
 use std::time::{Duration, Instant};
@@ -26,6 +29,9 @@ const ALONE: &str = "alone:";
 /// How long a conflict has to last. A writer that is closing, or that is being refused, has locks for a
 /// moment.
 const PATIENCE: Duration = Duration::from_secs(2);
+
+const RIVAL: Error = Error { op: "glfs_posix_lock", errno: Errno::EAGAIN };
+const WRITE_LOCK: Error = Error { errno: Errno::EBUSY, ..RIVAL };
 
 const THREAD: &str = "qbr-gluster-lock";
 
@@ -100,6 +106,9 @@ impl Claim {
     }
 
     /// Takes the locks again, unless a rival has been there. The flag says that the bricks lack the token.
+    ///
+    /// # Errors
+    /// `EBUSY` while a write lock is in the way; the server's.
     // DIVERGES: a node whose image another writer has taken during an outage never writes again. With the C
     // driver it overwrites its successor. Test: `host_that_returns_leaves_its_successor_alone`.
     pub(super) fn renew(&self, file: &File, writing: Writing) -> Result<(Others, bool), Error> {
@@ -114,7 +123,8 @@ impl Claim {
                 // Behind another holder's read lock, a brick would add ours to its list once more.
                 file.lock(WRITES, Lock::None, self.holder())?;
             }
-            self.hold(file, writing)?;
+            self.hold(file, writing)
+                .map_err(|error| if error.errno == Errno::EAGAIN { WRITE_LOCK } else { error })?;
             self.check_rival(file, writing)?;
             let token = file.attribute(TOKEN)?;
             Ok((self.judge(token.as_deref(), writing).max(by_locks), token == self.previous))
@@ -141,8 +151,8 @@ impl Claim {
         if self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared) != Others::None {
             return Ok(false);
         }
-        let holders: Vec<_> = [file.holder(WRITES)?, file.holder(EXCLUDES)?].into_iter().flatten().collect();
-        Ok(!holders.is_empty() && holders.iter().all(|holder| *holder == self.holder()))
+        let locks: Vec<_> = [file.holder(WRITES)?, file.holder(EXCLUDES)?].into_iter().flatten().collect();
+        Ok(!locks.is_empty() && locks.iter().all(|(holder, _)| *holder == self.holder()))
     }
 
     /// Who the token stands for.
@@ -179,12 +189,15 @@ impl Claim {
             // A reader on a mount has only that lock, and is no reason to stop a writer that runs.
             self.is_locked_by_other(file, EXCLUDES)? && self.is_locked_by_other(file, WRITES)?
         };
-        if is_there { Err(Error { op: "glfs_posix_lock", errno: Errno::EAGAIN }) } else { Ok(()) }
+        if is_there { Err(RIVAL) } else { Ok(()) }
     }
 
     /// A brick keeps the node's own lock from an earlier connection until it notices the connection's end.
     fn is_locked_by_other(&self, file: &File, byte: i64) -> Result<bool, Error> {
-        Ok(file.holder(byte)?.is_some_and(|holder| holder != self.holder()))
+        match file.holder(byte)? {
+            Some((_, Lock::Write)) => Err(WRITE_LOCK),
+            found => Ok(found.is_some_and(|(holder, _)| holder != self.holder())),
+        }
     }
 
     /// A number beyond the IDs of processes.
@@ -193,7 +206,7 @@ impl Claim {
         Holder(i32::try_from(self.number >> 98).unwrap_or(0) | BEYOND)
     }
 
-    /// Repeats `attempt` while it fails with `EAGAIN`, for up to [`PATIENCE`].
+    /// Repeats `attempt` while a lock is in its way, for up to [`PATIENCE`].
     fn patiently<T>(&self, attempt: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
         const MAX_PAUSE: Duration = Duration::from_millis(250);
         // Two writers that start together would otherwise refuse each other in each attempt.
@@ -201,7 +214,7 @@ impl Claim {
         let (began, mut pause) = (Instant::now(), jitter.saturating_add(Duration::from_millis(1)));
         loop {
             match attempt() {
-                Err(error) if error.errno == Errno::EAGAIN && began.elapsed() < PATIENCE => {}
+                Err(Error { errno: Errno::EAGAIN | Errno::EBUSY, .. }) if began.elapsed() < PATIENCE => {}
                 result => return result,
             }
             #[expect(clippy::disallowed_methods, reason = "a lock that waits could not be cancelled")]

@@ -298,7 +298,8 @@ impl Ledger {
         let mut new = Self { keeps, claim, inherited: self.acknowledged, ..self };
         if self.phase != Phase::Ended {
             if !is_writable {
-                return Self::new(keeps);
+                let claim = Claim { has_company: claim.has_company, ..Claim::default() };
+                return Self { claim, ..Self::new(keeps) };
             }
             if self.phase != Phase::Ready {
                 new.apply(Event::Fault(self.fault.max(Fault::Outage), self.errno));
@@ -521,8 +522,10 @@ impl Ledger {
 
     /// Whether a claim that the bricks haven't answered counts as one whose locks an outage has ended. QEMU
     /// aborts if a guest can't get its image back, at the end of a job or from a snapshot that has failed.
-    pub(super) fn may_presume(&self, writing: Writing) -> bool {
-        self.claim.has_past && !(self.claim.has_company && writing == Writing::Alone)
+    /// The same holds for a claim that only the locks of the node's earlier connection refuse,
+    /// `is_in_own_way`.
+    pub(super) fn may_presume(&self, writing: Writing, is_in_own_way: bool) -> bool {
+        (self.claim.has_past || is_in_own_way) && !(self.claim.has_company && writing == Writing::Alone)
     }
 
     /// The work for the background. `is_memory_due` says that the copies have grown by much.

@@ -119,10 +119,11 @@ pub(super) fn presume_claim(
             false
         })
     };
-    if !ledger.may_presume(writing) || error.errno == Errno::EAGAIN && !is_in_own_way() {
+    let is_refused = error.errno == Errno::EAGAIN;
+    if !ledger.may_presume(writing, is_refused) || is_refused && !is_in_own_way() {
         return Err(error);
     }
-    let errno = if error.errno == Errno::EAGAIN { Errno::EIO } else { error.errno };
+    let errno = if is_refused { Errno::EIO } else { error.errno };
     image.apply(Event::Fault(Fault::Outage, errno));
     image.apply(Event::Claimed(ledger.mark(), writing));
     drop(claim);
@@ -168,7 +169,14 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
     if held == Writing::None {
         return Ok(());
     }
-    let (others, lacks_token) = claim.renew(&image.file, held)?;
+    let (others, lacks_token) = claim.renew(&image.file, held).inspect_err(|error| {
+        if error.errno == Errno::EBUSY && is_after_fault {
+            image.warn_once(
+                image.ledger().mark(),
+                "has a lock of a connection that may be dead. Requests fail until the bricks have dropped it",
+            );
+        }
+    })?;
     record(image, others);
     if others != Others::Rival && (is_after_fault || lacks_token) {
         sign(image, &mut claim)?;

@@ -337,6 +337,51 @@ TEST(wider_claim_is_refused_for_a_sharer_behind_the_locks_of_its_old_connection)
     gluster.close(&bs);
 }
 
+/* The target of a migration is refused for the same locks, so its source comes back. */
+TEST(node_that_has_left_is_not_refused_for_the_locks_of_its_old_connection)
+{
+    for (int reopens = 0; reopens < 2; reopens++) {
+        BlockDriverState bs = { 0 };
+
+        open_beside_old_connection(&bs);
+        if (reopens) {
+            reopen(&bs, 0);
+        }
+        bs.inactive = !reopens;
+        qbr_gluster_set_perm(&bs, 0, QBR_PERM_WRITE);
+        bs.inactive = false;
+        CHECK_INT(qbr_gluster_check_perm(&bs, QBR_PERM_WRITE, 0, NULL), 0);
+        if (reopens) {
+            reopen(&bs, QBR_O_RDWR);
+        }
+        qbr_gluster_set_perm(&bs, QBR_PERM_WRITE, 0);
+        CHECK_INT(write_sector(&bs), 0);
+        CHECK_TEXT(fake_locks(IMAGE), ALONE);
+        gluster.close(&bs);
+        fake_drop_old_connections();
+    }
+}
+
+TEST(node_waits_for_the_end_of_a_write_lock_and_continues)
+{
+    for (int is_shared = 0; is_shared < 2; is_shared++) {
+        BlockDriverState bs = { 0 };
+
+        open_writer(&bs, is_shared);
+        fake_outage(false, true);
+        clock_pass(3);
+        fake_other_begins_claim(IMAGE);
+        fake_reconnect();
+        CHECK_INT(write_sector(&bs), -EBUSY);
+        CHECK_CONTAINS(warning_take(), "a connection that may be dead");
+        messages_forget();
+        fake_other_ends();
+        CHECK_INT(write_sector(&bs), 0);
+        CHECK_TEXT(fake_locks(IMAGE), is_shared ? SHARED : ALONE);
+        gluster.close(&bs);
+    }
+}
+
 TEST(first_claim_fails_during_an_outage)
 {
     BlockDriverState bs = { 0 };

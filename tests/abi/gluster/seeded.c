@@ -285,6 +285,7 @@ static void step(void)
 static void check_end(void)
 {
     drain();
+    fake_drop_old_connections();
     if (!taken) {
         fake_other_ends();
         has_other = false;

@@ -218,6 +218,22 @@ void fake_forget_locks(void)
     fake_release_lock();
 }
 
+void fake_drop_old_connections(void)
+{
+    fake_acquire();
+    REMOVE_IF(!lock->fs && lock->pid != OTHER_PID);
+    fake_release_lock();
+}
+
+void fake_other_begins_claim(const char *path)
+{
+    fake_acquire();
+    for (off_t byte = 101; byte <= 201; byte += 100) {
+        add((struct lock){ .image = fake_find(path), .byte = byte, .type = F_WRLCK, .pid = OTHER_PID });
+    }
+    fake_release_lock();
+}
+
 void fake_without_hooks(void)
 {
     fake_acquire();

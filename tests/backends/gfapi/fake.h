@@ -188,7 +188,11 @@ enum fake_writer {
 };
 /* Returns false if a lock refuses the writer. */
 bool fake_other_starts(const char *path, enum fake_writer writer);
+/* The other host has the write locks with which a claim begins, and gets no further. */
+void fake_other_begins_claim(const char *path);
 void fake_other_ends(void);
+/* The bricks notice the end of the connections that the clients have given up. */
+void fake_drop_old_connections(void);
 /* The locks of the clients' present connections, such as "101r 201w". */
 const char *fake_locks(const char *path);
 /* The clients' locks are gone without a sign, as after a rebalance. */
@@ -227,7 +231,7 @@ void fake_disconnect(void);
 /*
  * All clients have lost their brick, and their calls fail. With @holds_back they acknowledge writes, and send
  * them at their first call after the outage, unless an fsync has failed before. Without @bricks_notice the
- * locks of the old connections stay until fake_forget_locks().
+ * locks of the old connections stay until fake_drop_old_connections().
  */
 void fake_outage(bool holds_back, bool bricks_notice);
 /* All clients have a new connection to their last brick. If that is the only one, it has no locks. */

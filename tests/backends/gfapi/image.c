@@ -442,7 +442,14 @@ void fake_image_overwrite(const char *path, int64_t offset, int64_t bytes, int b
     make_room(image, offset + bytes);
     mark(image, offset, bytes, true);
     memset(image->bytes + offset, byte, bytes);
-    if (offset + bytes <= image->synced.length) {
+    if (image->synced.bytes) {
+        int64_t growth = offset + bytes - image->synced.length;
+
+        if (growth > 0) {
+            image->synced.bytes = realloc(image->synced.bytes, offset + bytes);
+            memset(image->synced.bytes + image->synced.length, 0, growth);
+            image->synced.length += growth;
+        }
         memset(image->synced.bytes + offset, byte, bytes);
     }
     fake_release_lock();
