@@ -12,7 +12,7 @@
 use std::ffi::CStr;
 use std::time::{Duration, Instant};
 
-use super::ledger::Writing;
+use super::ledger::{Obstacle, Writing};
 use crate::backend::gfapi::{Error, File, Holder, Lock};
 use crate::errno::Errno;
 use crate::host::{random, run_both};
@@ -53,6 +53,8 @@ pub(super) struct Claim {
     signatures: u64,
     /// The token that the claim has found. A power cut can bring it back.
     previous: Option<Vec<u8>>,
+    /// Whether a write lock has outlasted the last renewal. The requests behind it then don't each wait too.
+    is_blocked: bool,
 }
 
 impl Claim {
@@ -111,7 +113,7 @@ impl Claim {
     /// `EBUSY` while a write lock is in the way; the server's.
     // DIVERGES: a node whose image another writer has taken during an outage never writes again. With the C
     // driver it overwrites its successor. Test: `host_that_returns_leaves_its_successor_alone`.
-    pub(super) fn renew(&self, file: &File, writing: Writing) -> Result<(Others, bool), Error> {
+    pub(super) fn renew(&mut self, file: &File, writing: Writing) -> Result<(Others, bool), Error> {
         let attempt = || {
             // The token and the search come first, as a rival that renews its own claim would end at our
             // locks.
@@ -129,7 +131,9 @@ impl Claim {
             let token = file.attribute(TOKEN)?;
             Ok((self.judge(token.as_deref(), writing).max(by_locks), token == self.previous))
         };
-        match self.patiently(attempt) {
+        let renewed = self.patiently(attempt);
+        self.is_blocked = renewed.as_ref().is_err_and(|error| error.errno == Errno::EBUSY);
+        match renewed {
             Err(error) if error.errno == Errno::EAGAIN => Ok((Others::Rival, false)),
             result => result,
         }
@@ -145,14 +149,19 @@ impl Claim {
         Ok(self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared))
     }
 
-    /// Whether the locks in the way are those of the node's own earlier connection. The bricks report one
-    /// lock of a byte, so only the token shows a writer behind it.
-    pub(super) fn is_in_own_way(&self, file: &File) -> Result<bool, Error> {
+    /// What has refused a claim. The bricks report one lock of a byte, and of one replica, so only the token
+    /// shows a writer behind it.
+    pub(super) fn obstacle(&self, file: &File) -> Result<Obstacle, Error> {
         if self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared) != Others::None {
-            return Ok(false);
+            return Ok(Obstacle::Writer);
         }
-        let locks: Vec<_> = [file.holder(WRITES)?, file.holder(EXCLUDES)?].into_iter().flatten().collect();
-        Ok(!locks.is_empty() && locks.iter().all(|(holder, _)| *holder == self.holder()))
+        let kinds =
+            [file.holder(WRITES)?, file.holder(EXCLUDES)?].into_iter().flatten().map(|found| match found {
+                (holder, _) if holder != self.holder() => Obstacle::Writer,
+                (_, Lock::Read) => Obstacle::OldLocks,
+                _ => Obstacle::Outage,
+            });
+        Ok(kinds.max().unwrap_or(Obstacle::Outage))
     }
 
     /// Who the token stands for.
@@ -213,9 +222,12 @@ impl Claim {
         let jitter = Duration::from_micros(u64::try_from(self.number % 2000).unwrap_or(0));
         let (began, mut pause) = (Instant::now(), jitter.saturating_add(Duration::from_millis(1)));
         loop {
-            match attempt() {
-                Err(Error { errno: Errno::EAGAIN | Errno::EBUSY, .. }) if began.elapsed() < PATIENCE => {}
-                result => return result,
+            let result = attempt();
+            let may_pass = |error: &Error| {
+                error.errno == Errno::EAGAIN || error.errno == Errno::EBUSY && !self.is_blocked
+            };
+            if !result.as_ref().is_err_and(may_pass) || began.elapsed() >= PATIENCE {
+                return result;
             }
             #[expect(clippy::disallowed_methods, reason = "a lock that waits could not be cancelled")]
             std::thread::sleep(pause);
@@ -230,7 +242,8 @@ mod tests {
 
     #[test]
     fn token_of_another_claim_is_a_rival_unless_both_share() {
-        let claim = Claim { number: 7, signatures: 2, previous: Some(b"alone:old".to_vec()) };
+        let claim =
+            Claim { number: 7, signatures: 2, previous: Some(b"alone:old".to_vec()), is_blocked: false };
         let own = format!("alone:{:032x}:1", 7);
         for (token, if_alone, if_shared) in [
             (Some(own.as_str()), Others::None, Others::None),

@@ -58,6 +58,18 @@ pub enum Writing {
     Alone,
 }
 
+/// Why a claim has failed, from the least to the most serious.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Obstacle {
+    /// The read locks of the node's earlier connection. A recovery passes them at once.
+    OldLocks,
+    /// The bricks don't answer, or have a lock that no other writer accounts for. A recovery may have to
+    /// wait.
+    Outage,
+    /// Another writer's lock or token.
+    Writer,
+}
+
 /// A place in the order of the node's changes: the sum of their bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position(u64);
@@ -520,12 +532,12 @@ impl Ledger {
         self.claim.held != Writing::None && !matches!(self.phase, Phase::Ready | Phase::Ended)
     }
 
-    /// Whether a claim that the bricks haven't answered counts as one whose locks an outage has ended. QEMU
-    /// aborts if a guest can't get its image back, at the end of a job or from a snapshot that has failed.
-    /// The same holds for a claim that only the locks of the node's earlier connection refuse,
-    /// `is_in_own_way`.
-    pub(super) fn may_presume(&self, writing: Writing, is_in_own_way: bool) -> bool {
-        (self.claim.has_past || is_in_own_way) && !(self.claim.has_company && writing == Writing::Alone)
+    /// Whether a claim that has failed counts as one whose locks an outage has ended. QEMU aborts if a guest
+    /// can't get its image back, at the end of a job or from a snapshot that has failed. It does survive the
+    /// refusal of an activation, but qcow2 doesn't survive a read that fails in it.
+    pub(super) fn may_presume(&self, writing: Writing, obstacle: Obstacle) -> bool {
+        let worst = if self.claim.has_past { Obstacle::Outage } else { Obstacle::OldLocks };
+        obstacle <= worst && !(self.claim.has_company && writing == Writing::Alone)
     }
 
     /// The work for the background. `is_memory_due` says that the copies have grown by much.

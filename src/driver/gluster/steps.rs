@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::claim::{Claim, Others};
 use super::copies::{Copy, Kind, agrees};
 use super::image::{Effect, Image};
-use super::ledger::{Actor, Event, Fault, Ledger, Mark, Outcome, Phase, Step, Treatment, Writing};
+use super::ledger::{Actor, Event, Fault, Ledger, Mark, Obstacle, Outcome, Phase, Step, Treatment, Writing};
 use crate::backend::gfapi::{self, Source, is_disconnected};
 use crate::errno::Errno;
 use crate::host::{Request, spawn_blocking};
@@ -112,15 +112,13 @@ pub(super) fn presume_claim(
 ) -> Result<(), gfapi::Error> {
     let claim = image.claim.lock();
     let ledger = image.ledger();
-    let is_in_own_way = || {
-        claim.is_in_own_way(&image.file).unwrap_or_else(|_| {
-            // A search that fails can remove a lock.
-            image.apply(Event::LocksUnsure);
-            false
-        })
-    };
     let is_refused = error.errno == Errno::EAGAIN;
-    if !ledger.may_presume(writing, is_refused) || is_refused && !is_in_own_way() {
+    let obstacle = if is_refused { claim.obstacle(&image.file) } else { Ok(Obstacle::Outage) };
+    // A search that fails can remove a lock.
+    if obstacle.is_err() {
+        image.apply(Event::LocksUnsure);
+    }
+    if !obstacle.is_ok_and(|obstacle| ledger.may_presume(writing, obstacle)) {
         return Err(error);
     }
     let errno = if is_refused { Errno::EIO } else { error.errno };

@@ -326,6 +326,34 @@ TEST(wider_claim_is_not_refused_for_the_locks_of_its_old_connection)
     gluster.close(&bs);
 }
 
+TEST(wider_claim_is_not_refused_for_an_old_lock_that_only_another_replica_has)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_hide_old_locks();
+    open_beside_old_connection(&bs);
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
+/* qcow2 gives up its disk if the activation succeeds, and its first read fails. */
+TEST(activation_is_refused_until_the_write_locks_of_its_old_connection_are_gone)
+{
+    BlockDriverState bs = { 0 };
+
+    open_beside_old_connection(&bs);
+    bs.inactive = true;
+    qbr_gluster_set_perm(&bs, 0, QBR_PERM_WRITE);
+    fake_leave_write_locks();
+    bs.inactive = false;
+    CHECK_INT(node_writes(&bs, false), -EAGAIN);
+    fake_drop_old_connections();
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
 TEST(wider_claim_is_refused_for_a_sharer_behind_the_locks_of_its_old_connection)
 {
     BlockDriverState bs = { 0 };
@@ -366,6 +394,7 @@ TEST(node_waits_for_the_end_of_a_write_lock_and_continues)
 {
     for (int is_shared = 0; is_shared < 2; is_shared++) {
         BlockDriverState bs = { 0 };
+        double began;
 
         open_writer(&bs, is_shared);
         fake_outage(false, true);
@@ -373,6 +402,12 @@ TEST(node_waits_for_the_end_of_a_write_lock_and_continues)
         fake_other_begins_claim(IMAGE);
         fake_reconnect();
         CHECK_INT(write_sector(&bs), -EBUSY);
+        /* A drain waits for all requests. */
+        began = test_now();
+        for (int i = 0; i < 12; i++) {
+            CHECK_INT(write_sector(&bs), -EBUSY);
+        }
+        CHECK(test_now() - began < 1);
         CHECK_CONTAINS(warning_take(), "a connection that may be dead");
         messages_forget();
         fake_other_ends();

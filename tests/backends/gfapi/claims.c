@@ -25,7 +25,7 @@ static struct lock {
     pid_t pid;
 } *locks;
 static struct fake_image *opened_by_other;
-static bool lacks_hooks;
+static bool lacks_hooks, hides_old_locks;
 
 static bool is_own(const struct lock *lock, const struct glfs_fd *fd)
 {
@@ -100,6 +100,7 @@ int glfs_posix_lock(struct glfs_fd *fd, int cmd, struct flock *flock)
     }
     other = conflict(fd->image, fd, flock->l_start, flock->l_type);
     if (cmd == F_GETLK) {
+        other = other && hides_old_locks && !other->fs && other->pid != OTHER_PID ? NULL : other;
         flock->l_type = other ? other->type : F_UNLCK;
         flock->l_pid = other ? other->pid : flock->l_pid;
         return fake_end(0);
@@ -222,6 +223,22 @@ void fake_drop_old_connections(void)
 {
     fake_acquire();
     REMOVE_IF(!lock->fs && lock->pid != OTHER_PID);
+    fake_release_lock();
+}
+
+void fake_hide_old_locks(void)
+{
+    fake_acquire();
+    hides_old_locks = true;
+    fake_release_lock();
+}
+
+void fake_leave_write_locks(void)
+{
+    fake_acquire();
+    for (struct lock *lock = locks; lock; lock = lock->next) {
+        lock->type = lock->fs ? lock->type : F_WRLCK;
+    }
     fake_release_lock();
 }
 

@@ -193,6 +193,10 @@ void fake_other_begins_claim(const char *path);
 void fake_other_ends(void);
 /* The bricks notice the end of the connections that the clients have given up. */
 void fake_drop_old_connections(void);
+/* The locks of those connections are on a replica that no search asks. */
+void fake_hide_old_locks(void);
+/* They are write locks, as if the outage had met the beginning of a claim. */
+void fake_leave_write_locks(void);
 /* The locks of the clients' present connections, such as "101r 201w". */
 const char *fake_locks(const char *path);
 /* The clients' locks are gone without a sign, as after a rebalance. */
