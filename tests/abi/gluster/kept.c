@@ -614,6 +614,23 @@ TEST(guest_that_never_flushes_does_not_wait_for_a_slow_fsync)
     qiov_free(qiov);
 }
 
+TEST(writes_that_have_lost_their_copies_are_synced_next)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, LENGTH);
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_close_gate(FAKE_FSYNC);
+    for (unsigned i = 0; i < 65; i++) {
+        write_byte(&bs, 0, LENGTH, 'a', 0);
+        clock_pass(0);
+    }
+    fake_open_gate(FAKE_FSYNC);
+    clock_pass(0);
+    CHECK_INT(fake_count(FAKE_FSYNC), 2);
+    gluster.close(&bs);
+}
+
 /* A backup has 64 MiB in flight, and would otherwise pause for each answer of the bricks. */
 TEST(shared_node_has_room_for_twice_as_many_copies)
 {
