@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Keeps the lookups of a shard apart from its creation, and gives shards the flags of a request. make-hooks
- * builds this file.
+/* Keeps the lookups of a shard apart from its creation, gives shards the flags of a request, and tells their
+ * size. make-hooks builds this file.
  *
  * Each request for a new shard looks the shard up, offers a random GFID, and then tries to create it.
  *
@@ -24,6 +24,8 @@
 
 /* One request can look up thousands of shards at once. */
 #define QUEUES 1024
+/* No brick has this attribute. Its value is the size of the file's shards in decimal, or 0 without shards. */
+#define SHARD_SIZE "user.qbr.shard-size"
 
 /* A lookup or mknod that waits or is in flight, with the callback and the cookie of its frame. */
 struct call {
@@ -229,6 +231,29 @@ static int32_t writev_marking(call_frame_t *frame, xlator_t *this, fd_t *fd, str
     return shard.writev(frame, this, fd, vector, count, offset, flags, iobref, xdata);
 }
 
+/* A file keeps the size of its creation, whatever the volume's option says later. */
+static int32_t fgetxattr_sizing(call_frame_t *frame, xlator_t *this, fd_t *fd, const char *name,
+                                dict_t *xdata)
+{
+    uint64_t context = 0, size;
+    dict_t *answer;
+    int ret;
+
+    if (!name || strcmp(name, SHARD_SIZE) != 0) {
+        return shard.fgetxattr(frame, this, fd, name, xdata);
+    }
+    /* In Gluster 10 and 11, shard_inode_ctx_t begins with that size. */
+    inode_ctx_get(fd->inode, this, &context);
+    size = context ? *(uint64_t *)(uintptr_t)context : 0;
+    answer = dict_new();
+    ret = answer && !dict_set_uint64(answer, SHARD_SIZE, size) ? 0 : -1;
+    STACK_UNWIND_STRICT(fgetxattr, frame, ret, ret ? ENOMEM : 0, answer, NULL);
+    if (answer) {
+        dict_unref(answer);
+    }
+    return 0;
+}
+
 /* Copies a translator's calls to `calls`, and replaces those that `hooks` has. */
 static void hook(const char *path, struct xlator_fops *calls, struct xlator_fops hooks)
 {
@@ -240,6 +265,7 @@ static void hook(const char *path, struct xlator_fops *calls, struct xlator_fops
         *calls = *api->fops;
         __atomic_store_n(&api->fops->lookup, hooks.lookup ?: calls->lookup, __ATOMIC_RELEASE);
         __atomic_store_n(&api->fops->mknod, hooks.mknod ?: calls->mknod, __ATOMIC_RELEASE);
+        __atomic_store_n(&api->fops->fgetxattr, hooks.fgetxattr ?: calls->fgetxattr, __ATOMIC_RELEASE);
         __atomic_store_n(&api->fops->readv, hooks.readv ?: calls->readv, __ATOMIC_RELEASE);
         __atomic_store_n(&api->fops->writev, hooks.writev ?: calls->writev, __ATOMIC_RELEASE);
     }
@@ -257,5 +283,6 @@ void qbr_hook_shards(void)
     hook(TRANSLATORS "/cluster/distribute.so", &distribute,
          (struct xlator_fops){ .lookup = lookup, .mknod = create });
     hook(TRANSLATORS "/features/shard.so", &shard,
-         (struct xlator_fops){ .readv = readv_marking, .writev = writev_marking });
+         (struct xlator_fops){
+             .fgetxattr = fgetxattr_sizing, .readv = readv_marking, .writev = writev_marking });
 }

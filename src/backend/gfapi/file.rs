@@ -87,6 +87,8 @@ pub struct File {
     seekers: Seekers,
     /// The flags of `open(2)` for another descriptor.
     flags: i32,
+    /// The bytes in a shard of this file, if it is writable and the client can tell.
+    shard_size: Option<i64>,
     position: Position,
     /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates
     /// since then.
@@ -127,7 +129,20 @@ impl File {
         if connection.was_idle() {
             file.check_unchanged()?;
         }
-        Ok(file.listed())
+        Ok(file.with_shard_size()?.listed())
+    }
+
+    /// Asks `shard-hooks.c`, which answers without the bricks.
+    fn with_shard_size(mut self) -> Result<Self, Error> {
+        if self.flags & libc::O_ACCMODE != libc::O_RDONLY
+            && translator::has_hooks()
+            && self.shard_size().is_some()
+        {
+            let answer = self.attribute(c"user.qbr.shard-size")?.unwrap_or_default();
+            let size = String::from_utf8_lossy(&answer).trim_end_matches('\0').parse();
+            self.shard_size = size.ok().filter(|size| *size > 0);
+        }
+        Ok(self)
     }
 
     /// Fails if the client has seen another version of the file. The client never forgets a shard, and can't
@@ -152,7 +167,7 @@ impl File {
         let volume = connection.volume()?;
         let fd = volume.create(path, flags)?;
         path.clone_into(&mut volume.last_created.lock());
-        Ok(Self::new(fd, connection, path, flags).listed())
+        Ok(Self::new(fd, connection, path, flags).with_shard_size()?.listed())
     }
 
     /// Whether this file is the last one that its client has created.
@@ -173,6 +188,7 @@ impl File {
             owner,
             seekers: Seekers::default(),
             flags: flags & (libc::O_ACCMODE | libc::O_DIRECT),
+            shard_size: None,
             position: Position::new(),
             known_length: AtomicI64::new(0),
             allocated: Mutex::new(None),
@@ -335,7 +351,7 @@ impl File {
     /// The bytes in a shard, if the volume has shards.
     #[must_use]
     pub fn shard_size(&self) -> Option<i64> {
-        self.connection.volume().ok()?.graph().shard_size()
+        self.shard_size.or_else(|| self.connection.volume().ok()?.graph().shard_size())
     }
 
     /// Takes the lock that [`File::zero`] and [`File::truncate`] need on a file with concurrent requests.
@@ -709,7 +725,7 @@ impl File {
                 }
             }
         };
-        let result = self.missed.write(request, &self.connection, range, write).await;
+        let result = self.missed.write(request, &self.connection, range, self.shard_size, write).await;
         self.state.held_back.add(range);
         self.state.count_change();
         result

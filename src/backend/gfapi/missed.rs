@@ -113,12 +113,13 @@ impl Missed {
         }
     }
 
-    /// Runs `write`, which returns how many bytes of `range` it has written.
+    /// Runs `write`, which returns how many bytes of `range` it has written. `shard_size` is the file's own.
     pub(super) async fn write(
         &self,
         request: &Request,
         connection: &Connection,
         range: ByteRange,
+        shard_size: Option<i64>,
         write: impl Future<Output = Result<i64, Errno>>,
     ) -> Result<i64, Errno> {
         let Some(graph) = connection.volume().ok().and_then(unprotected_graph) else { return write.await };
@@ -126,7 +127,7 @@ impl Missed {
         let done = write.await?;
         drop(guard);
         let end = range.offset().saturating_add(done.min(range.bytes()));
-        if self.add(range.offset(), end, graph.shard_size().unwrap_or(i64::MAX)) {
+        if self.add(range.offset(), end, shard_size.or_else(|| graph.shard_size()).unwrap_or(i64::MAX)) {
             self.record(request, connection).await?;
         }
         Ok(done)

@@ -18,12 +18,14 @@ from .test_reboots import MIB, SIZE, Volume
 from .test_returns import without
 
 
-def changelog_records_zeroes(t, kind, files, flags=NO_HOLE):
+def changelog_records_zeroes(t, kind, files, flags=NO_HOLE, later_shards=None):
     """Geo-replication copies the files and shards that have a record of data."""
     with Volume(t, kind) as volume, Daemon(t.cell, t.work) as daemon:
         volume.create()
         t.io(t.url("a.img", volume.name), f"write -P 1 0 {SIZE}")
         t.gluster.volume_set(volume.name, "changelog.changelog", "on")
+        if later_shards:
+            t.gluster.volume_set(volume.name, "features.shard-block-size", later_shards)
         daemon.add(volume.node() | {"discard": "unmap"})
         with Client(t.work, daemon.export()) as client:
             # The second request crosses into the next shard.
@@ -80,6 +82,14 @@ cases(
         ("changelog records zeroes", changelog_records_zeroes, "replica3", 1),
         ("changelog records zeroes in each shard", changelog_records_zeroes, "shard", 2),
         ("changelog records zeroes that unmap", changelog_records_zeroes, "shard", 2, 0),
+        (
+            "changelog records zeroes in shards of an earlier size",
+            changelog_records_zeroes,
+            "shard",
+            2,
+            0,
+            "64MB",
+        ),
         ("few zeroes are data unless they are concurrent", few_zeroes_are_data_unless_they_are_concurrent),
         ("hooks work without the translator", hooks_work_without_the_translator),
     ],
