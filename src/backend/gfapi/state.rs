@@ -4,9 +4,9 @@
 //! The state of the calls and writes of an open file, and the list of all open files.
 //!
 //! The client acknowledges writes before they are on the bricks. It reports a lost write only once, in the
-//! result of the next *sync call*: an fsync or a close of the file. That call may belong to another node, or
-//! to an earlier flush of the same node that has not resumed yet. So a flush must not succeed while an
-//! earlier sync call of the same image is in flight.
+//! result of the next *sync call*: an fsync, a write with `O_DSYNC` or a close of the file. That call may
+//! belong to another node, or to an earlier flush of the same node that has not resumed yet. So a flush must
+//! not succeed while an earlier sync call of the same image is in flight.
 
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
@@ -72,7 +72,7 @@ pub(super) struct State {
 /// and so close the file.
 type Open = (Arc<State>, Weak<dyn Unblock>);
 
-/// An fsync or a close in flight. Its result may report lost writes.
+/// A sync call in flight. Its result may report lost writes.
 #[derive(Debug)]
 struct SyncCall {
     /// Identifies the call: an address that the caller owns until the call ends.

@@ -97,21 +97,26 @@ impl Transfer {
         .await?
     }
 
+    /// For a write with `O_DSYNC` a brick syncs the whole file, so that write gets the error of any other.
+    fn syncs(self) -> bool {
+        matches!(self.1, Operation::Sync | Operation::Write(_, libc::O_DSYNC))
+    }
+
     fn begin(self, state: &Arc<State>, id: usize) {
-        if matches!(self.1, Operation::Sync) {
+        if self.syncs() {
             State::begin_sync(state, id);
         }
     }
 
     fn end(self, id: usize, error: Option<Errno>) {
-        if matches!(self.1, Operation::Sync) {
+        if self.syncs() {
             State::end_sync(id, error);
         }
     }
 
     /// Starts the operation, which completes the token `data`.
     fn submit(self, data: *mut c_void) -> ssize_t {
-        let fd = self.0.as_ptr();
+        let (fd, written) = (self.0.as_ptr(), if self.syncs() { synced } else { completed });
         let ret = match self.1 {
             // SAFETY: the descriptor and the memory are valid (type invariant).
             Operation::Read(Vector { elements, count, offset }, flags) => unsafe {
@@ -119,7 +124,7 @@ impl Transfer {
             },
             // SAFETY: as above.
             Operation::Write(Vector { elements, count, offset }, flags) => unsafe {
-                glfs_pwritev_async(fd, elements, count, offset, flags, Some(completed), data)
+                glfs_pwritev_async(fd, elements, count, offset, flags, Some(written), data)
             },
             // SAFETY: as above.
             Operation::Sync => unsafe { glfs_fsync_async(fd, Some(synced), data) },
@@ -161,7 +166,7 @@ fn widen(ret: c_int) -> ssize_t {
     ret.try_into().unwrap_or(-1)
 }
 
-/// The callback of every asynchronous call except fsync. libgfapi calls it on one of its threads.
+/// The callback of every asynchronous call that syncs nothing. libgfapi calls it on one of its threads.
 unsafe extern "C" fn completed(
     _fd: *mut glfs_fd,
     ret: ssize_t,
@@ -175,7 +180,7 @@ unsafe extern "C" fn completed(
     unsafe { Token::complete(data, result) }
 }
 
-/// The callback of fsync. It records the result at once, without waiting for the request to resume.
+/// The callback of the others. It records the result at once, without waiting for the request to resume.
 unsafe extern "C" fn synced(
     _fd: *mut glfs_fd,
     ret: ssize_t,

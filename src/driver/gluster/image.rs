@@ -228,8 +228,9 @@ impl Image {
         iov: &GuestIov<'_>,
     ) -> Result<bool, Errno> {
         // Each resize is synced. But only an fsync syncs a growth by writes to shards.
-        let is_length_durable = self.ledger().length() == 0 && range.end() <= self.file.known_length();
-        let doubts = self.file.doubts().filter(|_| is_length_durable);
+        let ledger = self.ledger();
+        let is_length_durable = ledger.length() == 0 && range.end() <= self.file.known_length();
+        let doubts = self.file.doubts().filter(|_| is_length_durable && ledger.may_sync_in_write());
         let source = if doubts.is_some() { Source::Stable(iov) } else { Source::Guest(iov) };
         self.send(rq, Kind::Data, range, source).await?;
         Ok(doubts.is_some() && doubts == self.file.doubts())

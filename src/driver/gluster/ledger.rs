@@ -614,6 +614,11 @@ impl Ledger {
         self.keeps && self.changed > self.synced
     }
 
+    /// Whether a write may ask for its own sync. Any failure of it then counts as that of an fsync.
+    pub(super) fn may_sync_in_write(&self) -> bool {
+        self.keeps && (self.claim.held == Writing::Alone || !self.is_at_risk())
+    }
+
     fn unsynced_bytes(&self) -> u64 {
         self.acknowledged.0.saturating_sub(self.synced.0)
     }

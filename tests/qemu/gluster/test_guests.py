@@ -1,16 +1,19 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Guests need a fraction of the round trips of QEMU's driver, and the shortcuts keep their promises."""
 
+import contextlib
 import os
 import re
 import subprocess
+from pathlib import Path
 
 from lib import jobs
-from lib.guests import DISKS, GUESTS
-from lib.harness import NO_CELL, Skip, cases, check, wait_for
+from lib.guests import DEVICE, DISKS, GUESTS
+from lib.harness import NO_CELL, Skip, cases, check, check_equal, wait_for
 from lib.nbd import FUA, WRITE, Client
 from lib.qmp import Daemon
 
+from .machines import Vm
 from .test_jobs import ROUND_TRIP, new_run
 from .test_reboots import Volume
 from .test_returns import VIRT, configure, with_translator
@@ -45,6 +48,53 @@ cases("gluster/guests", rows("virt", GAINS | {"first-writes": 1.3}), alone=True)
 cases("gluster/guests", rows("a default volume", GAINS), alone=True, only_in=NO_CELL)
 
 
+@contextlib.contextmanager
+def traced(pid, log, *expressions):
+    options = [word for expression in (*expressions, "signal=none") for word in ("-e", expression)]
+    words = ["strace", "-f", "-o", log, *options, "-p", str(pid)]
+    with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as tracer:
+        try:
+            if "attached" not in tracer.stderr.readline():
+                raise Skip("no process can be traced here")
+            yield
+        finally:
+            tracer.terminate()
+
+
+def write_with_fua_hides_no_failure_of_an_earlier_write(t):
+    """A brick syncs the whole file for it, and Linux reports a failed writeback only once."""
+    with Volume(t, "replica3") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
+
+        def io(command):
+            vm.guest.command("human-monitor-command", command_line=f'qemu-io -d {DEVICE} "{command}"')
+
+        volume.create()
+        vm.start()
+        for command in "write -P 1 0 4k", "flush", "write -P 2 0 4k", "read 0 4k":
+            io(command)
+        files = [Path(t.brick("a.img", volume.name, brick)) for brick in volume.bricks]
+        with contextlib.ExitStack() as stack:
+            for file, pid in zip(files, t.gluster.brick_pids(volume.name)):
+                with file.open("r+b") as stale:
+                    stale.write(b"\1" * 4096)
+                stack.enter_context(traced(pid, os.devnull, "trace=fsync", "inject=fsync:error=EIO"))
+            io("write -f 1M 4k")
+        io("flush")
+        check_equal([file.read_bytes()[:4096] for file in files], [b"\2" * 4096] * 3)
+
+
+cases(
+    "gluster/guests",
+    [
+        (
+            "write with fua hides no failure of an earlier write",
+            write_with_fua_hides_no_failure_of_an_earlier_write,
+        )
+    ],
+    alone=True,
+)
+
+
 def bricks_sync_a_write_with_fua_before_they_answer(t, settings, is_brick_down):
     """The first brick is traced. Its last call for each write has to be a sync."""
     with Volume(t, "replica3") as volume, Daemon(with_translator(t), t.work) as daemon:
@@ -57,25 +107,16 @@ def bricks_sync_a_write_with_fua_before_they_answer(t, settings, is_brick_down):
             client.flush()
             log, pid = t.path("calls"), t.gluster.brick_pids(volume.name)[0]
             calls = "trace=fsync,fdatasync,pwrite64,pwritev,io_submit,fsetxattr,lsetxattr"
-            words = ["strace", "-f", "-o", log, "-e", calls, "-e", "signal=none", "-p", str(pid)]
-            with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as tracer:
-                try:
-                    if "attached" not in tracer.stderr.readline():
-                        raise Skip("no process can be traced here")
-                    if is_brick_down:
-                        volume.kill(2)
-                    for offset in 8192, 5 << 20, 5 << 20:
-                        before = os.path.getsize(log)
-                        client.submit(WRITE, offset, data=b"b" * 4096, flags=FUA)
-                        check(client.receive()[1] == 0, daemon.output())
-                        wait_for(
-                            lambda at=before: is_synced(log, at, is_brick_down),
-                            0.5,
-                            f"a sync for {offset}",
-                            0.01,
-                        )
-                finally:
-                    tracer.terminate()
+            with traced(pid, log, calls):
+                if is_brick_down:
+                    volume.kill(2)
+                for offset in 8192, 5 << 20, 5 << 20:
+                    before = os.path.getsize(log)
+                    client.submit(WRITE, offset, data=b"b" * 4096, flags=FUA)
+                    check(client.receive()[1] == 0, daemon.output())
+                    wait_for(
+                        lambda at=before: is_synced(log, at, is_brick_down), 0.5, f"a sync for {offset}", 0.01
+                    )
 
 
 def is_synced(log, start, is_brick_down):
