@@ -13,18 +13,23 @@
 
 /* No brick has this attribute. Its value is "1" if another client has the file open, and otherwise "0". */
 #define OTHER_CLIENTS "user.qbr.other-clients"
+/* The holder of an unlock that is meant only for the client's list of locks; see locks.rs. */
+#define ONLY_FOR_CLIENT (-1)
 
 /* In shard-hooks.c. */
 void qbr_hook_shards(void);
 
 /* The calls of Gluster's translator protocol/client, which sends requests to one brick. */
 static fop_fgetxattr_t send_fgetxattr;
+static fop_lk_t send_lk;
 static fop_readv_t send_readv;
 static fop_seek_t send_seek;
 static fop_zerofill_t send_zerofill;
 static int32_t (*init_client)(xlator_t *this);
 static event_notify_fn_t notify_client;
 static void (*report_new_graph)(uint64_t fs);
+/* That of cluster/disperse. */
+static fop_lk_t disperse_lk;
 
 /* A copy of `xdata` with one more key; the replicas of a request share `xdata`. */
 static dict_t *with_key(dict_t *xdata, char *key)
@@ -157,6 +162,88 @@ static int32_t seek_in_all(call_frame_t *frame, xlator_t *this, fd_t *fd, off_t 
     return 0;
 }
 
+/* Gluster 10 would take a brick's answer for one more lock, and keep it until the close. */
+static int32_t lk_unless_for_client(call_frame_t *frame, xlator_t *this, fd_t *fd, int32_t cmd,
+                                    struct gf_flock *lock, dict_t *xdata)
+{
+    if (lock->l_type != F_UNLCK || lock->l_pid != ONLY_FOR_CLIENT) {
+        return send_lk(frame, this, fd, cmd, lock, xdata);
+    }
+    STACK_UNWIND_STRICT(lk, frame, 0, 0, lock, NULL);
+    return 0;
+}
+
+/* A search for a lock on all bricks of a dispersed set. */
+struct lock_search {
+    pid_t asker;
+    int waiting;
+    /* How many more bricks have to answer, so that one of them has each lock that the set has granted. */
+    int lacking;
+    int error;
+    struct gf_flock worst;
+    pthread_mutex_t lock;
+};
+
+/* The locks of the asker's earlier connections count least, and a write lock more than a read lock. */
+static int rank(const struct gf_flock *lock, pid_t asker)
+{
+    return lock->l_type == F_UNLCK ? 0 : 1 + 2 * (lock->l_pid != asker) + (lock->l_type == F_WRLCK);
+}
+
+static int32_t lock_searched(call_frame_t *frame, void *cookie, xlator_t *this, int32_t op_ret,
+                             int32_t op_errno, struct gf_flock *found, dict_t *xdata)
+{
+    struct lock_search *search = cookie;
+    int waiting;
+
+    pthread_mutex_lock(&search->lock);
+    if (op_ret >= 0) {
+        search->lacking--;
+        if (rank(found, search->asker) > rank(&search->worst, search->asker)) {
+            search->worst = *found;
+        }
+    } else if (op_errno != ENOTCONN) {
+        search->error = op_errno;
+    }
+    waiting = --search->waiting;
+    pthread_mutex_unlock(&search->lock);
+    if (!waiting) {
+        op_errno = search->lacking > 0 ? search->error ?: ENOTCONN : 0;
+        STACK_UNWIND_STRICT(lk, frame, op_errno ? -1 : 0, op_errno, &search->worst, NULL);
+        free(search);
+    }
+    return 0;
+}
+
+/* The set itself fails a search if its bricks answer differently, and then unlocks the byte. They do so
+ * whenever one has restarted, or has dropped a dead connection before the others. */
+static int32_t lk_in_all(call_frame_t *frame, xlator_t *this, fd_t *fd, int32_t cmd, struct gf_flock *lock,
+                         dict_t *xdata)
+{
+    struct lock_search *search;
+
+    if (cmd != F_GETLK) {
+        return disperse_lk(frame, this, fd, cmd, lock, xdata);
+    }
+    search = malloc(sizeof(*search));
+    if (!search) {
+        STACK_UNWIND_STRICT(lk, frame, -1, ENOMEM, NULL, NULL);
+        return 0;
+    }
+    *search = (struct lock_search){
+        .asker = lock->l_pid, .worst = { .l_type = F_UNLCK }, .lock = PTHREAD_MUTEX_INITIALIZER
+    };
+    for (xlator_list_t *brick = this->children; brick; brick = brick->next) {
+        search->waiting++;
+    }
+    search->lacking = (search->waiting + 1) / 2;
+    for (xlator_list_t *brick = this->children; brick; brick = brick->next) {
+        STACK_WIND_COOKIE(frame, lock_searched, search, brick->xlator, brick->xlator->fops->lk, fd, cmd, lock,
+                          xdata);
+    }
+    return 0;
+}
+
 /* A read from each replica in turn, and last from the one that the set has asked. */
 struct comparison {
     xlator_list_t *next;
@@ -264,15 +351,22 @@ static int32_t notify_reporting(xlator_t *this, int32_t event, void *data, ...)
     return notify_client(this, event, data);
 }
 
+static xlator_api_t *api_of(const char *path)
+{
+    /* The handle stays open, so libglusterfs gets the same object. */
+    void *translator = dlopen(path, RTLD_NOW);
+
+    return translator ? dlsym(translator, "xlator_api") : NULL;
+}
+
 /* Hooks all clients of the process. Returns whether the hooks are in place; then don't call it again.
  *
  * `new_graph` gets the address of a glfs_t, before a graph other than its first becomes the newest, and again
  * before that graph is connected. */
 int qbr_hook_translators(void (*new_graph)(uint64_t fs))
 {
-    /* The handle stays open, so libglusterfs gets the same object. */
-    void *client = dlopen(TRANSLATORS "/protocol/client.so", RTLD_NOW);
-    xlator_api_t *api = client ? dlsym(client, "xlator_api") : NULL;
+    xlator_api_t *api = api_of(TRANSLATORS "/protocol/client.so");
+    xlator_api_t *disperse = api_of(TRANSLATORS "/cluster/disperse.so");
 
     if (!api) {
         return 0;
@@ -281,15 +375,21 @@ int qbr_hook_translators(void (*new_graph)(uint64_t fs))
     init_client = api->init;
     notify_client = api->notify;
     send_fgetxattr = api->fops->fgetxattr;
+    send_lk = api->fops->lk;
     send_readv = api->fops->readv;
     send_seek = api->fops->seek;
     send_zerofill = api->fops->zerofill;
     __atomic_store_n(&api->init, init_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->notify, notify_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->fgetxattr, fgetxattr_counting, __ATOMIC_RELEASE);
+    __atomic_store_n(&api->fops->lk, lk_unless_for_client, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->readv, readv_comparing, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->seek, seek_in_all, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->zerofill, zerofill, __ATOMIC_RELEASE);
+    if (disperse) {
+        disperse_lk = disperse->fops->lk;
+        __atomic_store_n(&disperse->fops->lk, lk_in_all, __ATOMIC_RELEASE);
+    }
     qbr_hook_shards();
     return 1;
 }

@@ -245,18 +245,36 @@ impl File {
     /// `EAGAIN` if another owner's lock on any brick conflicts; the byte may then be unlocked. Else the
     /// server's.
     pub fn lock(&self, byte: i64, lock: Lock, holder: Holder) -> Result<(), Error> {
+        let volume = self.connection.volume()?;
         // SAFETY: the descriptor is valid (type invariant).
-        unsafe { locks::set(self.connection.volume()?, self.fd(), byte, lock, holder) }
+        self.on_all_bricks(&[libc::EIO], || unsafe { locks::set(volume, self.fd(), byte, lock, holder) })
     }
 
     /// Another owner's lock of one byte, with its holder. Of replicas, only the last one that is connected
-    /// counts. Blocks on the network.
+    /// counts; in a dispersed set, a lock of `asker` counts least. Blocks on the network.
     ///
     /// # Errors
-    /// The server's; `EIO` if the bricks of a dispersed set disagree, and the byte may then be unlocked.
-    pub fn holder(&self, byte: i64) -> Result<Option<(Holder, Lock)>, Error> {
+    /// The server's. Without our hooks `EIO` if the bricks of a dispersed set disagree, and the byte may then
+    /// be unlocked.
+    pub fn holder(&self, byte: i64, asker: Holder) -> Result<Option<(Holder, Lock)>, Error> {
+        let volume = self.connection.volume()?;
         // SAFETY: the descriptor is valid (type invariant).
-        unsafe { locks::get(self.connection.volume()?, self.fd(), byte) }
+        self.on_all_bricks(&[], || unsafe { locks::get(volume, self.fd(), byte, asker) })
+    }
+
+    /// Repeats `call` with a new descriptor if a dispersed set has failed it with `EBADFD` or one of `codes`.
+    /// Only a change opens the file on a brick that was down at the open.
+    fn on_all_bricks<T>(&self, codes: &[i32], call: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+        let graph = self.connection.volume()?.graph();
+        call().or_else(|error| {
+            let code = error.errno.code();
+            let is_unopened = code == libc::EBADFD || graph.is_dispersed() && codes.contains(&code);
+            if code != libc::EBADF && !(is_unopened && graph.replica_sets().next().is_none()) {
+                return Err(error);
+            }
+            self.renew();
+            call()
+        })
     }
 
     /// Makes the client forget the file's locks, which stay on the bricks (see `locks.rs`). No other call for
@@ -279,16 +297,7 @@ impl File {
         let (start, bytes) = (value.as_mut_ptr().cast(), value.len());
         // SAFETY: the descriptor is valid (type invariant), and the buffer has room for `bytes` bytes.
         let get = || unsafe { glfs_fgetxattr(self.fd().as_ptr(), name.as_ptr(), start, bytes) };
-        let mut length = volume.call("glfs_fgetxattr", get);
-        // A dispersed set may ask a brick that was down at the open. Only a change would open the file there.
-        let is_unopened = |code| code == libc::EBADFD && volume.graph().replica_sets().next().is_none();
-        if let Err(error) = &length
-            && (error.errno.code() == libc::EBADF || is_unopened(error.errno.code()))
-        {
-            self.renew();
-            length = volume.call("glfs_fgetxattr", get);
-        }
-        match length {
+        match self.on_all_bricks(&[], || volume.call("glfs_fgetxattr", get)) {
             Ok(length) => Ok(value.get(..usize::try_from(length).unwrap_or(0)).map(<[u8]>::to_vec)),
             Err(error) if [libc::ENODATA, libc::ENOTSUP].contains(&error.errno.code()) => Ok(None),
             Err(error) => Err(error),

@@ -29,6 +29,9 @@ pub enum Lock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder(pub i32);
 
+/// `client-hooks.c` sends no unlock of this holder to the bricks.
+const ONLY_FOR_CLIENT: Holder = Holder(-1);
+
 fn description(start: i64, bytes: i64, lock: Lock, holder: Holder) -> libc::flock {
     let kind = match lock {
         Lock::None => libc::F_UNLCK,
@@ -73,9 +76,10 @@ pub(super) unsafe fn get(
     volume: &Volume,
     fd: NonNull<glfs_fd>,
     byte: i64,
+    asker: Holder,
 ) -> Result<Option<(Holder, Lock)>, Error> {
     // SAFETY: the caller's promise.
-    let found = unsafe { call(volume, fd, libc::F_GETLK, description(byte, 1, Lock::Write, Holder(0))) }?;
+    let found = unsafe { call(volume, fd, libc::F_GETLK, description(byte, 1, Lock::Write, asker)) }?;
     Ok(match c_int::from(found.l_type) {
         libc::F_UNLCK => None,
         libc::F_WRLCK => Some((Holder(found.l_pid), Lock::Write)),
@@ -95,7 +99,7 @@ pub(super) unsafe fn hide(volume: &Volume, fd: NonNull<glfs_fd>, owner: Owner) -
     // SAFETY: the caller's promise.
     unsafe { Owner::new().assign(fd) };
     // SAFETY: as above.
-    let unlocked = unsafe { call(volume, fd, libc::F_SETLK, description(0, 0, Lock::None, Holder(0))) };
+    let unlocked = unsafe { call(volume, fd, libc::F_SETLK, description(0, 0, Lock::None, ONLY_FOR_CLIENT)) };
     // SAFETY: as above.
     unsafe { owner.assign(fd) };
     unlocked.map(drop)

@@ -155,8 +155,10 @@ impl Claim {
         if self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared) != Others::None {
             return Ok(Obstacle::Writer);
         }
-        let kinds =
-            [file.holder(WRITES)?, file.holder(EXCLUDES)?].into_iter().flatten().map(|found| match found {
+        let kinds = [file.holder(WRITES, self.holder())?, file.holder(EXCLUDES, self.holder())?]
+            .into_iter()
+            .flatten()
+            .map(|found| match found {
                 (holder, _) if holder != self.holder() => Obstacle::Writer,
                 (_, Lock::Read) => Obstacle::OldLocks,
                 _ => Obstacle::Outage,
@@ -180,7 +182,8 @@ impl Claim {
     fn search(&self, file: &File, writing: Writing) -> Result<Others, Error> {
         let is_shared = writing == Writing::Shared
             && match self.is_locked_by_other(file, WRITES) {
-                // The bricks of a dispersed set list several holders in different orders.
+                // Without our hooks a dispersed set fails so if its bricks list several holders in different
+                // orders.
                 Err(error) if error.errno == Errno::EIO => true,
                 found => found?,
             };
@@ -203,7 +206,7 @@ impl Claim {
 
     /// A brick keeps the node's own lock from an earlier connection until it notices the connection's end.
     fn is_locked_by_other(&self, file: &File, byte: i64) -> Result<bool, Error> {
-        match file.holder(byte)? {
+        match file.holder(byte, self.holder())? {
             Some((_, Lock::Write)) => Err(WRITE_LOCK),
             found => Ok(found.is_some_and(|(holder, _)| holder != self.holder())),
         }

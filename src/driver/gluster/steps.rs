@@ -118,7 +118,7 @@ pub(super) fn presume_claim(
     if obstacle.is_err() {
         image.apply(Event::LocksUnsure);
     }
-    if !obstacle.is_ok_and(|obstacle| ledger.may_presume(writing, obstacle)) {
+    if !ledger.may_presume(writing, obstacle.unwrap_or(Obstacle::Outage)) {
         return Err(error);
     }
     let errno = if is_refused { Errno::EIO } else { error.errno };

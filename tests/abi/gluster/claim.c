@@ -337,6 +337,17 @@ TEST(wider_claim_is_not_refused_for_an_old_lock_that_only_another_replica_has)
     gluster.close(&bs);
 }
 
+TEST(wider_claim_is_not_refused_if_the_search_for_its_obstacle_fails)
+{
+    BlockDriverState bs = { 0 };
+
+    open_beside_old_connection(&bs);
+    fake_fail(FAKE_GET_ATTRIBUTE, ENOTCONN);
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(write_sector(&bs), -ENOTCONN);
+    gluster.close(&bs);
+}
+
 /* qcow2 gives up its disk if the activation succeeds, and its first read fails. */
 TEST(activation_is_refused_until_the_write_locks_of_its_old_connection_are_gone)
 {

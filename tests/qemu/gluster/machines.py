@@ -69,10 +69,10 @@ class Link:
             self._nft(f"delete table {table}")
 
 
-def reset_connections(vms):
-    """Both sides of the VMs' connections get a reset."""
+def reset_connections(vms, *others):
+    """Both sides of the connections of the VMs, and of the processes `others`, get a reset."""
     sockets = subprocess.run(["ss", "-Htnp"], capture_output=True, text=True, check=True).stdout
-    pids = "|".join(str(vm.guest.pid) for vm in vms)
+    pids = "|".join(map(str, [vm.guest.pid for vm in vms] + list(others)))
     ports = re.findall(rf":(\d+) +\S+ +users:.*pid=(?:{pids}),", sockets)
     check(ports, sockets)
     selection = " or ".join(f"sport = {port}" for port in ports)

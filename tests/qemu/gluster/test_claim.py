@@ -388,9 +388,9 @@ def mirror_job_of_a_disk_that_has_ended_can_be_cancelled(t):
 
 
 @contextlib.contextmanager
-def commit_into_a_raw_image(t, settings, cell=None):
+def commit_into_a_raw_image(t, settings, cell=None, kind="plain"):
     """The job shares the image, and the guest doesn't. QEMU aborts unless the guest gets its permissions."""
-    with Volume(t, "plain") as volume:
+    with Volume(t, kind) as volume:
         configure(t, volume, settings)
         volume.create()
         with Vm(t, volume, "a.img", cell=cell).start() as vm:
@@ -423,16 +423,50 @@ def commit_into_a_raw_image_is_completed_during_an_outage(t):
         t.gluster.restart_bricks(volume.name)
 
 
-@test(alone=True)
-def commit_into_a_raw_image_is_completed_beside_the_lock_of_an_old_connection(t):
+def commit_is_completed_beside_old_locks(t, kind):
+    """Of three bricks, the last one forgets them."""
     link = Link(t, t.cell)
-    with commit_into_a_raw_image(t, {"server.keepalive-time": "600"}, link.cell) as (_, vm):
-        wait, connections = disconnecting([vm], 1), vm.logged("Connected, attached")
+    with commit_into_a_raw_image(t, {"server.keepalive-time": "600"}, link.cell, kind) as (volume, vm):
+        bricks = len(t.gluster.bricks(volume.name))
+        wait, goal = disconnecting([vm], bricks), vm.logged("Connected, attached") + bricks
         with link.broken():
-            reset_connections([vm])
+            reset_connections([vm], *t.gluster.brick_pids(volume.name)[2:])
             wait()
-        wait_for(lambda: vm.logged("Connected, attached") > connections, 90, "the reconnection", LONG_PAUSE)
+        wait_for(lambda: vm.logged("Connected, attached") >= goal, 90, "the reconnection", LONG_PAUSE)
+        # Otherwise the claim might be one of an outage.
+        vm.write(3, flush=True)
         complete(vm)
+        vm.write(3, flush=True)
+        if bricks > 1:
+            # The judge's search fails while the bricks of a dispersed set differ.
+            reset_connections([], *t.gluster.brick_pids(volume.name))
+            check(vm.resume(), vm.guest.output())
+
+
+cases(
+    "gluster/claim",
+    [
+        (
+            f"commit into a raw image on {kind} is completed beside the locks of an old connection",
+            commit_is_completed_beside_old_locks,
+            kind,
+        )
+        for kind in ("plain", "replica3", "disperse")
+    ],
+    alone=True,
+)
+
+
+@test(alone=True)
+def claim_sends_two_locks_for_each_byte_and_no_unlock(t):
+    """The client of Gluster 10 would keep the answer to an unlock until the close."""
+    with Volume(t, "plain") as volume:
+        volume.create()
+        t.gluster.cli("volume", "profile", volume.name, "start")
+        with Vm(t, volume, "a.img").start() as vm:
+            vm.write(0, flush=True)
+            vm.quit()
+        check_equal(t.gluster.operations(volume.name)["lk"], 4)
 
 
 def empty_the_brick_of_the_image(t, volume):
@@ -512,4 +546,26 @@ def disk_that_was_opened_without_a_dispersed_brick_survives_an_outage(t):
         volume.heal()
         bricks_restart(t, volume, vms, None)
         wait_for_bricks(vms)
+        check_equal([vm.name for vm in vms if not vm.resume()], [])
+
+
+@test(alone=True)
+def locks_are_taken_again_with_a_dispersed_brick_that_was_down_at_the_open(t):
+    with usual_volume(t, "a dispersed volume") as volume, contextlib.ExitStack() as stack:
+        vms = [stack.enter_context(Vm(t, volume, f"{number}.img")) for number in range(6)]
+        for vm in vms:
+            volume.create(vm.name)
+        volume.kill(2)
+        for vm in vms:
+            vm.start().write(0, flush=True)
+        t.gluster.restart_bricks(volume.name)
+        wait_for_bricks(vms)
+        volume.heal()
+        volume.kill(1)
+        wait = disconnecting(vms, 2)
+        goals = [vm.logged("Connected, attached") + 2 for vm in vms]
+        reset_connections(vms)
+        wait()
+        for vm, goal in zip(vms, goals):
+            wait_for(lambda vm=vm, goal=goal: vm.logged("Connected, attached") >= goal, 90, "two bricks")
         check_equal([vm.name for vm in vms if not vm.resume()], [])
