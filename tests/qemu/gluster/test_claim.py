@@ -3,6 +3,7 @@
 
 import contextlib
 import os
+import socket
 import subprocess
 import time
 from pathlib import Path
@@ -423,23 +424,47 @@ def commit_into_a_raw_image_is_completed_during_an_outage(t):
         t.gluster.restart_bricks(volume.name)
 
 
+def half_open_peers(*pids):
+    """The ports of the clients whose end those processes haven't noticed."""
+    sockets = subprocess.run(["ss", "-Htnp"], capture_output=True, text=True, check=True).stdout
+    pairs = {tuple(line.split()[3:5]): line for line in sockets.splitlines()}
+    return {
+        int(peer.rsplit(":", 1)[1])
+        for (own, peer), line in pairs.items()
+        if (peer, own) not in pairs and any(f"pid={pid}," in line for pid in pids)
+    }
+
+
 def commit_is_completed_beside_old_locks(t, kind):
     """Of three bricks, the last one forgets them."""
     link = Link(t, t.cell)
-    with commit_into_a_raw_image(t, {"server.keepalive-time": "600"}, link.cell, kind) as (volume, vm):
-        bricks = len(t.gluster.bricks(volume.name))
+    # A brick would ask the old connection for an eager lock, and so notice its end.
+    eager = {
+        "replica3": ["cluster.eager-lock"],
+        "disperse": ["disperse.eager-lock", "disperse.other-eager-lock"],
+    }
+    settings = {"server.keepalive-time": "600"} | dict.fromkeys(eager.get(kind, []), "off")
+    with commit_into_a_raw_image(t, settings, link.cell, kind) as (volume, vm):
+        pids = t.gluster.brick_pids(volume.name)
+        bricks = len(pids)
         wait, goal = disconnecting([vm], bricks), vm.logged("Connected, attached") + bricks
-        with link.broken():
-            reset_connections([vm], *t.gluster.brick_pids(volume.name)[2:])
-            wait()
-        wait_for(lambda: vm.logged("Connected, attached") >= goal, 90, "the reconnection", LONG_PAUSE)
+        with contextlib.ExitStack() as stack:
+            with link.broken():
+                reset_connections([vm], *pids[2:])
+                wait()
+                # A new connection from the same port would end the old one.
+                stale = half_open_peers(*pids)
+                for port in stale:
+                    stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
+            wait_for(lambda: vm.logged("Connected, attached") >= goal, 90, "the reconnection", LONG_PAUSE)
+        check(stale & half_open_peers(pids[0]), "the first brick has noticed the reset")
         # Otherwise the claim might be one of an outage.
         vm.write(3, flush=True)
         complete(vm)
         vm.write(3, flush=True)
         if bricks > 1:
             # The judge's search fails while the bricks of a dispersed set differ.
-            reset_connections([], *t.gluster.brick_pids(volume.name))
+            reset_connections([], *pids)
             check(vm.resume(), vm.guest.output())
 
 
