@@ -57,12 +57,32 @@ static int32_t zerofill(call_frame_t *frame, xlator_t *this, fd_t *fd, off_t off
     return 0;
 }
 
+/* How often this client has a file open on the brick. A descriptor lacks a brick that was down at its
+ * open. */
+static uint32_t count_own(inode_t *inode, xlator_t *brick)
+{
+    uint32_t count = 0;
+    fd_t *fd;
+
+    LOCK(&inode->lock);
+    list_for_each_entry(fd, &inode->fd_list, inode_list) {
+        LOCK(&fd->lock);
+        /* fd_ctx_get() has other arguments in each version. */
+        for (int i = 0; i < fd->xl_count; i++) {
+            count += fd->_ctx[i].xl_key == brick;
+        }
+        UNLOCK(&fd->lock);
+    }
+    UNLOCK(&inode->lock);
+    return count;
+}
+
 static int32_t counted(call_frame_t *frame, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
                        struct iatt *stat, dict_t *xdata)
 {
     inode_t *inode = cookie;
     dict_t *answer = op_ret < 0 ? NULL : dict_new();
-    uint32_t all, own = __atomic_load_n(&inode->active_fd_count, __ATOMIC_RELAXED);
+    uint32_t all, own = count_own(inode, this);
 
     inode_unref(inode);
     if (op_ret >= 0 && (!answer || !xdata || dict_get_uint32(xdata, GLUSTERFS_ACTIVE_FD_COUNT, &all) ||

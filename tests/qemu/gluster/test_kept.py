@@ -39,8 +39,8 @@ class Vm:
             os.kill(pid, signal.SIGKILL)
         wait_for(lambda: not self.t.gluster.brick_pids(self.volume.name), 60, "the end of the bricks")
 
-    def wait_for_bricks(self):
-        bricks = len(self.volume.bricks)
+    def wait_for_bricks(self, unopened=0):
+        bricks = len(self.volume.bricks) - unopened
         wait_for(lambda: self.logged("notifying CHILD_UP") >= bricks, 90, "the reconnection", LONG_PAUSE)
 
 
@@ -49,7 +49,8 @@ class Image:
 
     def __init__(self, vm, name, image_format="raw", **device):
         self._vm, self.name, self.format, self.data = vm, name, image_format, bytearray(SIZE)
-        vm.volume.create(name, image_format)
+        if not Path(vm.t.brick(name, vm.volume.name, 0)).exists():
+            vm.volume.create(name, image_format)
         file = vm.volume.node(name, f"{name}-file") | {"debug": 7, "logfile": str(vm.log)}
         vm.guest.add({"driver": image_format, "node-name": name, "file": file, "discard": "unmap"})
         device = {"write-cache": "on", "werror": "report", **device}
@@ -161,10 +162,17 @@ def no_flush_of_a_shared_disk_succeeds_after_a_power_cut(t):
         check(flushed.flush(), vm.guest.output())
 
 
-def cut_off(t, kind):
+def cut_off(t, kind, is_brick_down=False):
     """The VM is frozen while another host starts to write with QEMU's driver, which takes no lock."""
     with Volume(t, kind) as volume, Vm(t, volume) as vm:
-        quiet, flushing, holding = (Image(vm, name) for name in ("quiet", "flushing", "holding"))
+        names = "quiet", "flushing", "holding"
+        if is_brick_down:
+            # The file decides which brick is asked for its other clients.
+            names += tuple(f"more{number}" for number in range(5))
+            for name in names:
+                volume.create(name)
+            volume.kill(2)
+        _, flushing, holding, *_ = (Image(vm, name) for name in names)
         for image in vm.disks:
             image.change()
         for pid in t.gluster.brick_pids(volume.name):
@@ -176,6 +184,8 @@ def cut_off(t, kind):
         check(not holding.flush(), "a flush succeeds without bricks")
         os.kill(vm.guest.pid, signal.SIGSTOP)
         t.gluster.restart_bricks(volume.name)
+        if is_brick_down:
+            volume.heal()
         with Daemon(t.stock, t.work) as other:
             for image in vm.disks:
                 other.add(volume.node(image.name, image.name))
@@ -183,8 +193,8 @@ def cut_off(t, kind):
                     client.write(0, b"o" * 65536)
                     client.flush()
             os.kill(vm.guest.pid, signal.SIGCONT)
-            vm.wait_for_bricks()
-            for image in quiet, flushing, holding:
+            vm.wait_for_bricks(is_brick_down)
+            for image in vm.disks:
                 warning = f"{t.image(image.name)}' lacks unflushed changes"
                 wait_for(
                     lambda i=image, text=warning: i.flush() or text in vm.guest.output(), 30, "the refusal"
@@ -199,6 +209,14 @@ cases(
     [
         (f"host that was cut off from a {kind} volume spares a writer without a lock", cut_off, kind)
         for kind in ("replica3", "shard", "disperse")
+    ]
+    + [
+        (
+            "host that has opened its disks without a brick spares a writer without a lock",
+            cut_off,
+            "disperse",
+            True,
+        )
     ],
     alone=True,
 )
