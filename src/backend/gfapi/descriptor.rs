@@ -56,7 +56,7 @@ pub(super) unsafe fn close(
 ) -> Result<(), Error> {
     // A close is a sync call (see `state.rs`): its error may report lost writes.
     let id = ptr::from_ref(&connection).addr();
-    State::begin_sync(state, id);
+    State::begin_sync(state, id, false);
     // SAFETY: the caller's promise.
     let result = unsafe { close_unrecorded(connection, descriptors) };
     State::end_sync(id, result.as_ref().err().map(|error| error.errno));

@@ -737,6 +737,9 @@ impl File {
         let result = self.missed.write(request, &self.connection, range, self.shard_size, write).await;
         self.state.held_back.add(range);
         self.state.count_change();
+        if result.is_ok() && matches!(source, Source::Stable(_)) {
+            self.wait_for_syncs(request).await?;
+        }
         result
     }
 
@@ -770,7 +773,11 @@ impl File {
     async fn sync_once(&self, request: &Request) -> Result<(), Errno> {
         // SAFETY: the operation has no memory.
         unsafe { self.transfer(request, Operation::Sync) }.await?;
-        // The client may have reported a lost write to another fsync, or to a close.
+        self.wait_for_syncs(request).await
+    }
+
+    /// Waits for the sync calls of the same image that are in flight. A lost write is reported to only one.
+    async fn wait_for_syncs(&self, request: &Request) -> Result<(), Errno> {
         let others_ended = request.submit(|token| {
             State::wake_after_syncs(&self.state, token.signal());
             Ok(())

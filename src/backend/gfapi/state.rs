@@ -79,6 +79,7 @@ struct SyncCall {
     id: usize,
     /// The sequence number of the call.
     number: u64,
+    is_write: bool,
     state: Arc<State>,
 }
 
@@ -183,11 +184,11 @@ impl State {
     }
 
     /// Registers a sync call before it begins. `id` is an address that the caller owns until the call ends.
-    pub(super) fn begin_sync(this: &Arc<Self>, id: usize) {
+    pub(super) fn begin_sync(this: &Arc<Self>, id: usize, is_write: bool) {
         let mut files = files();
         let number = files.next_number;
         files.next_number = number.saturating_add(1);
-        files.syncs.push(SyncCall { id, number, state: Arc::clone(this) });
+        files.syncs.push(SyncCall { id, number, is_write, state: Arc::clone(this) });
     }
 
     /// Records the result of the sync call `id`; an unknown `id` is ignored. An error applies to all open
@@ -222,9 +223,9 @@ impl State {
         SyncFailures { count, code: self.last_failure.load(Ordering::Relaxed) }
     }
 
-    /// Whether a sync call of the same image is in flight.
+    /// Whether an fsync or a close of the same image is in flight.
     pub(super) fn is_sync_in_flight(&self) -> bool {
-        files().has_sync_before(self, u64::MAX)
+        files().syncs.iter().any(|sync| !sync.is_write && sync.state.is_same_file(self))
     }
 
     /// Drops `wake` once the sync calls of the same image that are in flight now have ended; at once if there

@@ -104,7 +104,7 @@ impl Transfer {
 
     fn begin(self, state: &Arc<State>, id: usize) {
         if self.syncs() {
-            State::begin_sync(state, id);
+            State::begin_sync(state, id, matches!(self.1, Operation::Write(..)));
         }
     }
 

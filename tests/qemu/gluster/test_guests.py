@@ -9,11 +9,11 @@ from pathlib import Path
 
 from lib import jobs
 from lib.guests import DEVICE, DISKS, GUESTS
-from lib.harness import NO_CELL, Skip, cases, check, check_equal, wait_for
+from lib.harness import NO_CELL, Skip, cases, check, check_equal, test, wait_for
 from lib.nbd import FUA, WRITE, Client
 from lib.qmp import Daemon
 
-from .machines import Vm
+from .machines import Vm, usual_volume
 from .test_jobs import ROUND_TRIP, new_run
 from .test_reboots import Volume
 from .test_returns import VIRT, configure, with_translator
@@ -49,9 +49,9 @@ cases("gluster/guests", rows("a default volume", GAINS), alone=True, only_in=NO_
 
 
 @contextlib.contextmanager
-def traced(pid, log, *expressions):
+def traced(pid, log, *expressions, only=()):
     options = [word for expression in (*expressions, "signal=none") for word in ("-e", expression)]
-    words = ["strace", "-f", "-o", log, *options, "-p", str(pid)]
+    words = ["strace", "-f", "-o", log, *options, *only, "-p", str(pid)]
     with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as tracer:
         try:
             if "attached" not in tracer.stderr.readline():
@@ -61,38 +61,60 @@ def traced(pid, log, *expressions):
             tracer.terminate()
 
 
+def opened_as(pid, path):
+    """A brick opens a file by another of its links."""
+    return next(os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir() if fd.samefile(path))
+
+
+def io(vm, *commands):
+    for command in commands:
+        vm.guest.command("human-monitor-command", command_line=f'qemu-io -d {DEVICE} "{command}"')
+
+
+@test(alone=True)
+def write_with_fua_waits_for_a_flush_that_may_get_its_error(t):
+    with usual_volume(t, "virt") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
+        volume.create()
+        io(vm.start(), "write 5M 4k", "flush", "write 0 4k")
+        log, pid = Path(t.path("calls")), t.gluster.brick_pids(volume.name)[0]
+        first_shard = "-P", opened_as(pid, t.brick("a.img", volume.name, 0))
+        with traced(pid, log, "trace=fsync", "inject=fsync:delay_enter=2s", only=first_shard):
+            vm.submit_flush()
+            wait_for(lambda: "fsync(" in log.read_text(), 30, "the fsync", 0.01)
+            io(vm, "write -f 5M 4k")
+            check("= 0" in log.read_text(), "the write has ended before the fsync")
+
+
+@test(alone=True)
+def write_with_fua_makes_no_flush_sync_twice(t):
+    with Volume(t, "replica3") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
+        volume.create()
+        t.gluster.cli("volume", "profile", volume.name, "start")
+        io(vm.start(), "write 0 4k", "read 0 4k")
+        log, pid = Path(t.path("calls")), t.gluster.brick_pids(volume.name)[0]
+        before = t.gluster.operations(volume.name)["fsync"]
+        with traced(pid, log, "trace=pwrite64", "inject=pwrite64:delay_enter=500ms"):
+            io(vm, "aio_write -f 1M 4k")
+            wait_for(lambda: "pwrite" in log.read_text(), 30, "the write", 0.01)
+            io(vm, "flush")
+        check_equal(t.gluster.operations(volume.name)["fsync"] - before, len(volume.bricks))
+
+
+@test(alone=True)
 def write_with_fua_hides_no_failure_of_an_earlier_write(t):
     """A brick syncs the whole file for it, and Linux reports a failed writeback only once."""
     with Volume(t, "replica3") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
-
-        def io(command):
-            vm.guest.command("human-monitor-command", command_line=f'qemu-io -d {DEVICE} "{command}"')
-
         volume.create()
-        vm.start()
-        for command in "write -P 1 0 4k", "flush", "write -P 2 0 4k", "read 0 4k":
-            io(command)
+        io(vm.start(), "write -P 1 0 4k", "flush", "write -P 2 0 4k", "read 0 4k")
         files = [Path(t.brick("a.img", volume.name, brick)) for brick in volume.bricks]
         with contextlib.ExitStack() as stack:
             for file, pid in zip(files, t.gluster.brick_pids(volume.name)):
                 with file.open("r+b") as stale:
                     stale.write(b"\1" * 4096)
                 stack.enter_context(traced(pid, os.devnull, "trace=fsync", "inject=fsync:error=EIO"))
-            io("write -f 1M 4k")
-        io("flush")
+            io(vm, "write -f 1M 4k")
+        io(vm, "flush")
         check_equal([file.read_bytes()[:4096] for file in files], [b"\2" * 4096] * 3)
-
-
-cases(
-    "gluster/guests",
-    [
-        (
-            "write with fua hides no failure of an earlier write",
-            write_with_fua_hides_no_failure_of_an_earlier_write,
-        )
-    ],
-    alone=True,
-)
 
 
 def bricks_sync_a_write_with_fua_before_they_answer(t, settings, is_brick_down):
