@@ -77,20 +77,40 @@ static uint32_t count_own(inode_t *inode, xlator_t *brick)
     return count;
 }
 
+/* A question to all bricks of a set: another client lacks those that were down at its open, too. */
+struct census {
+    inode_t *inode;
+    int waiting;
+    /* That of the brick which the set has asked. */
+    int error;
+    gf_boolean_t has_others;
+};
+
 static int32_t counted(call_frame_t *frame, void *cookie, xlator_t *this, int32_t op_ret, int32_t op_errno,
                        struct iatt *stat, dict_t *xdata)
 {
-    inode_t *inode = cookie;
-    dict_t *answer = op_ret < 0 ? NULL : dict_new();
-    uint32_t all, own = count_own(inode, this);
+    struct census *census = frame->local;
+    dict_t *answer;
+    uint32_t all;
 
-    inode_unref(inode);
-    if (op_ret >= 0 && (!answer || !xdata || dict_get_uint32(xdata, GLUSTERFS_ACTIVE_FD_COUNT, &all) ||
-                        dict_set_static_bin(answer, OTHER_CLIENTS, all > own ? "1" : "0", 1))) {
-        op_ret = -1;
-        op_errno = EIO;
+    if (op_ret < 0 || !xdata || dict_get_uint32(xdata, GLUSTERFS_ACTIVE_FD_COUNT, &all)) {
+        if (cookie == this) {
+            census->error = op_ret < 0 ? op_errno : EIO;
+        }
+    } else if (all > count_own(census->inode, cookie)) {
+        __atomic_store_n(&census->has_others, _gf_true, __ATOMIC_RELAXED);
     }
-    STACK_UNWIND_STRICT(fgetxattr, frame, op_ret, op_errno, answer, NULL);
+    if (__atomic_sub_fetch(&census->waiting, 1, __ATOMIC_ACQ_REL)) {
+        return 0;
+    }
+    answer = dict_new();
+    op_errno = answer && !dict_set_static_bin(answer, OTHER_CLIENTS, census->has_others ? "1" : "0", 1)
+                   ? census->error
+                   : ENOMEM;
+    frame->local = NULL;
+    inode_unref(census->inode);
+    free(census);
+    STACK_UNWIND_STRICT(fgetxattr, frame, op_errno ? -1 : 0, op_errno, op_errno ? NULL : answer, NULL);
     if (answer) {
         dict_unref(answer);
     }
@@ -101,17 +121,35 @@ static int32_t counted(call_frame_t *frame, void *cookie, xlator_t *this, int32_
 static int32_t fgetxattr_counting(call_frame_t *frame, xlator_t *this, fd_t *fd, const char *name,
                                   dict_t *xdata)
 {
+    xlator_list_t alone = { .xlator = this }, *bricks = &alone;
+    struct census *census;
     dict_t *counting;
+    xlator_t *set;
 
     if (!name || strcmp(name, OTHER_CLIENTS) != 0) {
         return send_fgetxattr(frame, this, fd, name, xdata);
     }
-    counting = with_key(NULL, GLUSTERFS_ACTIVE_FD_COUNT);
+    set = this->parents->xlator;
+    if (strcmp(set->type, "cluster/replicate") == 0 || strcmp(set->type, "cluster/disperse") == 0) {
+        bricks = set->children;
+    }
+    census = calloc(1, sizeof(*census));
+    counting = census ? with_key(NULL, GLUSTERFS_ACTIVE_FD_COUNT) : NULL;
     if (!counting) {
+        free(census);
         STACK_UNWIND_STRICT(fgetxattr, frame, -1, ENOMEM, NULL, NULL);
         return 0;
     }
-    STACK_WIND_COOKIE(frame, counted, inode_ref(fd->inode), this, this->fops->fstat, fd, counting);
+    census->inode = inode_ref(fd->inode);
+    for (xlator_list_t *brick = bricks; brick; brick = brick->next) {
+        census->waiting++;
+    }
+    frame->local = census;
+    for (xlator_list_t *brick = bricks; brick; brick = brick->next) {
+        xlator_t *client = brick->xlator;
+
+        STACK_WIND_COOKIE(frame, counted, client, client, client->fops->fstat, fd, counting);
+    }
     dict_unref(counting);
     return 0;
 }

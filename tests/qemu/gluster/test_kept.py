@@ -162,11 +162,19 @@ def no_flush_of_a_shared_disk_succeeds_after_a_power_cut(t):
         check(flushed.flush(), vm.guest.output())
 
 
-def cut_off(t, kind, is_brick_down=False):
+def is_brick_accused(path):
+    """Whether the second brick has missed data of that file."""
+    return any(any(os.getxattr(path, key)[:4]) for key in os.listxattr(path) if key.endswith("client-1"))
+
+
+def cut_off(t, kind, lacks_brick=None):
     """The VM is frozen while another host starts to write with QEMU's driver, which takes no lock."""
     with Volume(t, kind) as volume, Vm(t, volume) as vm:
         names = "quiet", "flushing", "holding"
-        if is_brick_down:
+        if lacks_brick == "writer":
+            t.gluster.volume_set(volume.name, "cluster.read-subvolume-index", "1")
+            t.gluster.volume_set(volume.name, "cluster.choose-local", "off")
+        if lacks_brick == "host":
             # The file decides which brick is asked for its other clients.
             names += tuple(f"more{number}" for number in range(5))
             for name in names:
@@ -184,16 +192,24 @@ def cut_off(t, kind, is_brick_down=False):
         check(not holding.flush(), "a flush succeeds without bricks")
         os.kill(vm.guest.pid, signal.SIGSTOP)
         t.gluster.restart_bricks(volume.name)
-        if is_brick_down:
+        if lacks_brick:
             volume.heal()
+        if lacks_brick == "writer":
+            volume.kill(1)
         with Daemon(t.stock, t.work) as other:
             for image in vm.disks:
                 other.add(volume.node(image.name, image.name))
                 with Client(t.work, other.export(image.name), image.name) as client:
                     client.write(0, b"o" * 65536)
                     client.flush()
+            if lacks_brick == "writer":
+                # QEMU's driver records late what a brick has missed.
+                files = [t.brick(name, volume.name, 0) for name in names]
+                wait_for(lambda: all(map(is_brick_accused, files)), 30, "the records")
+                t.gluster.restart_bricks(volume.name)
+                volume.heal()
             os.kill(vm.guest.pid, signal.SIGCONT)
-            vm.wait_for_bricks(is_brick_down)
+            vm.wait_for_bricks(lacks_brick == "host")
             for image in vm.disks:
                 warning = f"{t.image(image.name)}' lacks unflushed changes"
                 wait_for(
@@ -212,11 +228,12 @@ cases(
     ]
     + [
         (
-            "host that has opened its disks without a brick spares a writer without a lock",
+            f"host spares a writer without a lock if the {who} has opened the disks without a brick",
             cut_off,
-            "disperse",
-            True,
+            kind,
+            who,
         )
+        for kind, who in (("disperse", "host"), ("replica3", "writer"))
     ],
     alone=True,
 )
