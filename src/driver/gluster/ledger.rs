@@ -614,9 +614,10 @@ impl Ledger {
         self.keeps && self.changed > self.synced
     }
 
-    /// Whether a write may ask for its own sync. Any failure of it then counts as that of an fsync.
+    /// Whether a write may ask for its own sync. Any failure of it then counts as that of an fsync, so the
+    /// changes at risk would have to be sent again, which a full volume or a sharer prevents.
     pub(super) fn may_sync_in_write(&self) -> bool {
-        self.keeps && (self.claim.held == Writing::Alone || !self.is_at_risk())
+        self.keeps && self.claim.held == Writing::Alone && !self.is_at_risk()
     }
 
     fn unsynced_bytes(&self) -> u64 {

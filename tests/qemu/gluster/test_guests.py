@@ -10,8 +10,6 @@ from pathlib import Path
 from lib import jobs
 from lib.guests import DEVICE, DISKS, GUESTS
 from lib.harness import NO_CELL, Skip, cases, check, check_equal, test, wait_for
-from lib.nbd import FUA, WRITE, Client
-from lib.qmp import Daemon
 
 from .machines import Vm, usual_volume
 from .test_jobs import ROUND_TRIP, new_run
@@ -72,14 +70,14 @@ def io(vm, *commands):
 
 
 @test(alone=True)
-def write_with_fua_waits_for_a_flush_that_may_get_its_error(t):
+def write_with_fua_waits_for_another_that_may_get_its_error(t):
     with usual_volume(t, "virt") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
         volume.create()
-        io(vm.start(), "write 5M 4k", "flush", "write 0 4k")
+        io(vm.start(), "write 5M 4k", "flush")
         log, pid = Path(t.path("calls")), t.gluster.brick_pids(volume.name)[0]
         first_shard = "-P", opened_as(pid, t.brick("a.img", volume.name, 0))
         with traced(pid, log, "trace=fsync", "inject=fsync:delay_enter=2s", only=first_shard):
-            vm.submit_flush()
+            io(vm, "aio_write -f 0 4k")
             wait_for(lambda: "fsync(" in log.read_text(), 30, "the fsync", 0.01)
             io(vm, "write -f 5M 4k")
             check("= 0" in log.read_text(), "the write has ended before the fsync")
@@ -90,13 +88,13 @@ def write_with_fua_makes_no_flush_sync_twice(t):
     with Volume(t, "replica3") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
         volume.create()
         t.gluster.cli("volume", "profile", volume.name, "start")
-        io(vm.start(), "write 0 4k", "read 0 4k")
+        io(vm.start(), "write 0 4k", "flush")
         log, pid = Path(t.path("calls")), t.gluster.brick_pids(volume.name)[0]
         before = t.gluster.operations(volume.name)["fsync"]
         with traced(pid, log, "trace=pwrite64", "inject=pwrite64:delay_enter=500ms"):
             io(vm, "aio_write -f 1M 4k")
             wait_for(lambda: "pwrite" in log.read_text(), 30, "the write", 0.01)
-            io(vm, "flush")
+            io(vm, "write 0 4k", "flush")
         check_equal(t.gluster.operations(volume.name)["fsync"] - before, len(volume.bricks))
 
 
@@ -105,40 +103,56 @@ def write_with_fua_hides_no_failure_of_an_earlier_write(t):
     """A brick syncs the whole file for it, and Linux reports a failed writeback only once."""
     with Volume(t, "replica3") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
         volume.create()
-        io(vm.start(), "write -P 1 0 4k", "flush", "write -P 2 0 4k", "read 0 4k")
+        io(vm.start(), "write -P 1 0 4k", "flush")
         files = [Path(t.brick("a.img", volume.name, brick)) for brick in volume.bricks]
+        log, failing = Path(t.path("calls")), "inject=fsync:error=EIO:delay_enter=2s"
         with contextlib.ExitStack() as stack:
-            for file, pid in zip(files, t.gluster.brick_pids(volume.name)):
+            for pid in t.gluster.brick_pids(volume.name):
+                stack.enter_context(traced(pid, log, "trace=fsync", failing))
+            io(vm, "aio_write -f 1M 4k")
+            wait_for(lambda: "fsync(" in log.read_text(), 30, "the fsync", 0.01)
+            io(vm, "write -P 2 0 4k", "read 0 4k")
+            for file in files:
                 with file.open("r+b") as stale:
                     stale.write(b"\1" * 4096)
-                stack.enter_context(traced(pid, os.devnull, "trace=fsync", "inject=fsync:error=EIO"))
-            io(vm, "write -f 1M 4k")
+            io(vm, "aio_flush")
         io(vm, "flush")
         check_equal([file.read_bytes()[:4096] for file in files], [b"\2" * 4096] * 3)
 
 
+@test(alone=True)
+def write_with_fua_that_is_refused_leaves_the_disk_readable(t):
+    """A quota refuses overwrites too, so the unflushed writes could not be sent again."""
+    with usual_volume(t, "virt") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
+        volume.create()
+        vm.start().write(0)
+        vm.check_reads()
+        with contextlib.ExitStack() as stack:
+            for pid in t.gluster.brick_pids(volume.name):
+                stack.enter_context(traced(pid, os.devnull, "trace=pwrite64", "inject=pwrite64:error=EDQUOT"))
+            io(vm, "write -f 1M 4k")
+            vm.check_reads()
+
+
 def bricks_sync_a_write_with_fua_before_they_answer(t, settings, is_brick_down):
     """The first brick is traced. Its last call for each write has to be a sync."""
-    with Volume(t, "replica3") as volume, Daemon(with_translator(t), t.work) as daemon:
+    with Volume(t, "replica3") as volume, Vm(t, volume, "a.img", cell=with_translator(t)) as vm:
         configure(t, volume, {"performance.open-behind": "off"} | settings)
         volume.create()
         # With linux-aio a brick fails unaligned buffers for O_DIRECT.
-        daemon.add(volume.node() | {"cache": {"direct": "storage.linux-aio" not in settings}})
-        with Client(t.work, daemon.export()) as client:
-            client.write(0, b"a" * 4096)
-            client.flush()
-            log, pid = t.path("calls"), t.gluster.brick_pids(volume.name)[0]
-            calls = "trace=fsync,fdatasync,pwrite64,pwritev,io_submit,fsetxattr,lsetxattr"
-            with traced(pid, log, calls):
-                if is_brick_down:
-                    volume.kill(2)
-                for offset in 8192, 5 << 20, 5 << 20:
-                    before = os.path.getsize(log)
-                    client.submit(WRITE, offset, data=b"b" * 4096, flags=FUA)
-                    check(client.receive()[1] == 0, daemon.output())
-                    wait_for(
-                        lambda at=before: is_synced(log, at, is_brick_down), 0.5, f"a sync for {offset}", 0.01
-                    )
+        vm.node["file"]["cache"] = {"direct": "storage.linux-aio" not in settings}
+        io(vm.start(), "write 0 4k", "flush")
+        log, pid = t.path("calls"), t.gluster.brick_pids(volume.name)[0]
+        with traced(pid, log, "trace=fsync,fdatasync,pwrite64,pwritev,io_submit,fsetxattr,lsetxattr"):
+            if is_brick_down:
+                volume.kill(2)
+            for offset in 8192, 5 << 20, 5 << 20:
+                before = os.path.getsize(log)
+                io(vm, f"write -f {offset} 4k")
+                check("write failed" not in vm.guest.output(), vm.guest.output())
+                wait_for(
+                    lambda at=before: is_synced(log, at, is_brick_down), 0.5, f"a sync for {offset}", 0.01
+                )
 
 
 def is_synced(log, start, is_brick_down):
