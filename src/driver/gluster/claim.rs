@@ -53,6 +53,8 @@ pub(super) struct Claim {
     signatures: u64,
     /// The token that the claim has found. A power cut can bring it back.
     previous: Option<Vec<u8>>,
+    /// The writer that this one has replaced. A brick that was cut off with it can return with its locks.
+    predecessor: Option<Holder>,
     /// Whether a write lock has outlasted the last renewal. The requests behind it then don't each wait too.
     is_blocked: bool,
 }
@@ -85,6 +87,9 @@ impl Claim {
             others.and_then(|others| Ok((others, token?))).inspect_err(|_| drop(self.hold(file, held)))
         };
         let (others, token) = self.patiently(attempt)?;
+        if self.judge(token.as_deref(), wanted) == Others::Rival {
+            self.predecessor = number_in(token.as_deref()).map(holder_of);
+        }
         self.previous = token;
         Ok(others)
     }
@@ -108,26 +113,41 @@ impl Claim {
     }
 
     /// Takes the locks again, unless a rival has been there. The flag says that the bricks lack the token.
+    /// `is_after_fault` is false if a quorum has kept the locks, so that no rival can have got any.
     ///
     /// # Errors
     /// `EBUSY` while a write lock is in the way; the server's.
     // DIVERGES: a node whose image another writer has taken during an outage never writes again. With the C
     // driver it overwrites its successor. Test: `host_that_returns_leaves_its_successor_alone`.
-    pub(super) fn renew(&mut self, file: &File, writing: Writing) -> Result<(Others, bool), Error> {
+    pub(super) fn renew(
+        &mut self,
+        file: &File,
+        writing: Writing,
+        is_after_fault: bool,
+    ) -> Result<(Others, bool), Error> {
         let attempt = || {
             // The token and the search come first, as a rival that renews its own claim would end at our
             // locks.
-            if self.judge(file.attribute(TOKEN)?.as_deref(), writing) == Others::Rival {
+            let token = file.attribute(TOKEN)?;
+            if self.judge(token.as_deref(), writing) == Others::Rival {
                 return Ok((Others::Rival, false));
             }
-            let by_locks = self.search(file, writing)?;
+            let ended = self.ended(token.as_deref());
+            let check_rival = || match self.check_rival(file, writing, ended) {
+                Err(RIVAL) if !is_after_fault => Ok(()),
+                checked => checked,
+            };
+            let by_locks = self.search(file, writing, ended)?;
+            if writing == Writing::Alone || by_locks == Others::Sharers {
+                check_rival()?;
+            }
             if by_locks == Others::Sharers {
                 // Behind another holder's read lock, a brick would add ours to its list once more.
                 file.lock(WRITES, Lock::None, self.holder())?;
             }
             self.hold(file, writing)
                 .map_err(|error| if error.errno == Errno::EAGAIN { WRITE_LOCK } else { error })?;
-            self.check_rival(file, writing)?;
+            check_rival()?;
             let token = file.attribute(TOKEN)?;
             Ok((self.judge(token.as_deref(), writing).max(by_locks), token == self.previous))
         };
@@ -152,13 +172,15 @@ impl Claim {
     /// What has refused a claim. The bricks report one lock of a byte, and of one replica, so only the token
     /// shows a writer behind it.
     pub(super) fn obstacle(&self, file: &File) -> Result<Obstacle, Error> {
-        if self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared) != Others::None {
+        let token = file.attribute(TOKEN)?;
+        if self.judge(token.as_deref(), Writing::Shared) != Others::None {
             return Ok(Obstacle::Writer);
         }
         let kinds = [file.holder(WRITES, self.holder())?, file.holder(EXCLUDES, self.holder())?]
             .into_iter()
             .flatten()
             .map(|found| match found {
+                (holder, _) if Some(holder) == self.ended(token.as_deref()) => Obstacle::Outage,
                 (holder, _) if holder != self.holder() => Obstacle::Writer,
                 (_, Lock::Read) => Obstacle::OldLocks,
                 _ => Obstacle::Outage,
@@ -168,54 +190,51 @@ impl Claim {
 
     /// Who the token stands for.
     fn judge(&self, token: Option<&[u8]>, writing: Writing) -> Others {
-        let text = String::from_utf8_lossy(token.unwrap_or_default());
-        if token == self.previous.as_deref() || text.contains(&format!(":{:032x}:", self.number)) {
+        if token == self.previous.as_deref() || number_in(token) == Some(self.number) {
             Others::None
-        } else if writing == Writing::Alone || text.starts_with(ALONE) {
+        } else if writing == Writing::Alone || token.is_some_and(|token| token.starts_with(ALONE.as_bytes()))
+        {
             Others::Rival
         } else {
             Others::Sharers
         }
     }
 
-    /// Searches for the locks of other writers. Fails with `EAGAIN` for those of a rival.
-    fn search(&self, file: &File, writing: Writing) -> Result<Others, Error> {
+    /// The predecessor, if the token is one at which it ends before it writes.
+    fn ended(&self, token: Option<&[u8]>) -> Option<Holder> {
+        self.predecessor.filter(|_| number_in(token) == Some(self.number))
+    }
+
+    /// Searches for the locks of sharers.
+    fn search(&self, file: &File, writing: Writing, ended: Option<Holder>) -> Result<Others, Error> {
         let is_shared = writing == Writing::Shared
-            && match self.is_locked_by_other(file, WRITES) {
+            && match self.is_locked_by_other(file, WRITES, ended) {
                 // Without our hooks a dispersed set fails so if its bricks list several holders in different
                 // orders.
                 Err(error) if error.errno == Errno::EIO => true,
                 found => found?,
             };
-        if writing == Writing::Alone || is_shared {
-            self.check_rival(file, writing)?;
-        }
         Ok(if is_shared { Others::Sharers } else { Others::None })
     }
 
     /// Fails with `EAGAIN` if a rival has a lock.
-    fn check_rival(&self, file: &File, writing: Writing) -> Result<(), Error> {
-        let is_there = if writing == Writing::Alone {
-            self.is_locked_by_other(file, WRITES)?
-        } else {
-            // A reader on a mount has only that lock, and is no reason to stop a writer that runs.
-            self.is_locked_by_other(file, EXCLUDES)? && self.is_locked_by_other(file, WRITES)?
-        };
+    fn check_rival(&self, file: &File, writing: Writing, ended: Option<Holder>) -> Result<(), Error> {
+        let is_locked = |byte| self.is_locked_by_other(file, byte, ended);
+        // A reader on a mount has only the second lock, and is no reason to stop a writer that runs.
+        let is_there = (writing == Writing::Alone || is_locked(EXCLUDES)?) && is_locked(WRITES)?;
         if is_there { Err(RIVAL) } else { Ok(()) }
     }
 
     /// A brick keeps the node's own lock from an earlier connection until it notices the connection's end.
-    fn is_locked_by_other(&self, file: &File, byte: i64) -> Result<bool, Error> {
+    fn is_locked_by_other(&self, file: &File, byte: i64, ended: Option<Holder>) -> Result<bool, Error> {
         match file.holder(byte, self.holder())? {
             Some((_, Lock::Write)) => Err(WRITE_LOCK),
-            found => Ok(found.is_some_and(|(holder, _)| holder != self.holder())),
+            found => Ok(found.is_some_and(|(holder, _)| holder != self.holder() && Some(holder) != ended)),
         }
     }
 
-    /// A number beyond the IDs of processes.
     fn holder(&self) -> Holder {
-        const BEYOND: i32 = 1 << 30;
-        Holder(i32::try_from(self.number >> 98).unwrap_or(0) | BEYOND)
+        holder_of(self.number)
     }
 
     /// Repeats `attempt` while a lock is in its way, for up to [`PATIENCE`].
@@ -239,14 +258,24 @@ impl Claim {
     }
 }
 
+/// The number of the node that has stored a token.
+fn number_in(token: Option<&[u8]>) -> Option<u128> {
+    u128::from_str_radix(str::from_utf8(token?).ok()?.split(':').nth(1)?, 16).ok()
+}
+
+/// A number beyond the IDs of processes.
+fn holder_of(number: u128) -> Holder {
+    const BEYOND: i32 = 1 << 30;
+    Holder(i32::try_from(number >> 98).unwrap_or(0) | BEYOND)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn token_of_another_claim_is_a_rival_unless_both_share() {
-        let claim =
-            Claim { number: 7, signatures: 2, previous: Some(b"alone:old".to_vec()), is_blocked: false };
+        let claim = Claim { number: 7, previous: Some(b"alone:old".to_vec()), ..Claim::default() };
         let own = format!("alone:{:032x}:1", 7);
         for (token, if_alone, if_shared) in [
             (Some(own.as_str()), Others::None, Others::None),

@@ -82,7 +82,7 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
     if ledger.held() < writing {
         if ledger.is_claim_in_doubt() {
             // The wider claim would take any token for that of an earlier writer.
-            let (others, _) = claim.renew(&image.file, ledger.held())?;
+            let (others, _) = claim.renew(&image.file, ledger.held(), true)?;
             record(image, others);
             if others == Others::Rival {
                 return Ok(());
@@ -167,7 +167,7 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
     if held == Writing::None {
         return Ok(());
     }
-    let (others, lacks_token) = claim.renew(&image.file, held).inspect_err(|error| {
+    let (others, lacks_token) = claim.renew(&image.file, held, is_after_fault).inspect_err(|error| {
         if error.errno == Errno::EBUSY && is_after_fault {
             image.warn_once(
                 image.ledger().mark(),

@@ -428,6 +428,64 @@ TEST(node_waits_for_the_end_of_a_write_lock_and_continues)
     }
 }
 
+static void open_successor(BlockDriverState *bs, bool is_shared)
+{
+    node_with_image(bs, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_other_ends();
+    CHECK_INT(node_writes(bs, is_shared), 0);
+    CHECK_INT(write_sector(bs), 0);
+}
+
+TEST(locks_of_any_earlier_writer_end_no_node_that_has_kept_its_own)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_second_set();
+    open_successor(&bs, false);
+    fake_other_returns(IMAGE, 77);
+    clock_pass(40);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
+TEST(locks_of_its_predecessor_end_no_node_after_an_outage_and_refuse_no_wider_claim)
+{
+    for (int is_shared = 0; is_shared < 2; is_shared++) {
+        BlockDriverState bs = { 0 };
+
+        open_successor(&bs, is_shared);
+        fake_outage(false, true);
+        clock_pass(3);
+        fake_other_returns(IMAGE, FAKE_HOLDER);
+        fake_reconnect();
+        CHECK_INT(write_sector(&bs), 0);
+        CHECK_INT(node_writes(&bs, false), 0);
+        CHECK_INT(write_sector(&bs), 0);
+        gluster.close(&bs);
+        fake_drop_old_connections();
+    }
+}
+
+TEST(predecessor_whose_token_a_power_cut_has_brought_back_is_a_rival)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_other_ends();
+    fake_image_has_cache(IMAGE);
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_outage(false, true);
+    clock_pass(3);
+    fake_image_lose_cache(IMAGE, UINT32_MAX);
+    fake_other_returns(IMAGE, FAKE_HOLDER);
+    fake_reconnect();
+    CHECK(write_sector(&bs) < 0);
+    CHECK_CONTAINS(last_error_reported(), "another writer has taken");
+    gluster.close(&bs);
+}
+
 TEST(first_claim_fails_during_an_outage)
 {
     BlockDriverState bs = { 0 };

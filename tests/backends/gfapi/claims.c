@@ -177,7 +177,7 @@ bool fake_other_starts(const char *path, enum fake_writer writer)
         add((struct lock){ .image = image, .byte = byte, .type = F_RDLCK, .pid = OTHER_PID });
     }
     if (is_free && (writer == FAKE_SUCCESSOR || writer == FAKE_SHARER)) {
-        snprintf(fake_token(image), TOKEN_SIZE, "%s:other:%u", is_alone ? "alone" : "shared", ++claims);
+        snprintf(fake_token(image), TOKEN_SIZE, "%s:0:%u", is_alone ? "alone" : "shared", ++claims);
         fake_sync_token(image);
     }
     fake_release_lock();
@@ -238,6 +238,15 @@ void fake_leave_write_locks(void)
     fake_acquire();
     for (struct lock *lock = locks; lock; lock = lock->next) {
         lock->type = lock->fs ? lock->type : F_WRLCK;
+    }
+    fake_release_lock();
+}
+
+void fake_other_returns(const char *path, int holder)
+{
+    fake_acquire();
+    for (off_t byte = 101; byte <= 201; byte += 100) {
+        add((struct lock){ .image = fake_find(path), .byte = byte, .type = F_RDLCK, .pid = holder });
     }
     fake_release_lock();
 }

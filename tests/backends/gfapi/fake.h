@@ -190,6 +190,10 @@ enum fake_writer {
 bool fake_other_starts(const char *path, enum fake_writer writer);
 /* The other host has the write locks with which a claim begins, and gets no further. */
 void fake_other_begins_claim(const char *path);
+/* A brick returns with the locks of a writer that was cut off with it. They count as an old connection's. */
+void fake_other_returns(const char *path, int holder);
+/* The holder that the driver derives from the tokens of the other host. */
+#define FAKE_HOLDER (1 << 30)
 void fake_other_ends(void);
 /* The bricks notice the end of the connections that the clients have given up. */
 void fake_drop_old_connections(void);

@@ -3,6 +3,7 @@
 
 import contextlib
 import os
+import signal
 import socket
 import subprocess
 import time
@@ -594,3 +595,28 @@ def locks_are_taken_again_with_a_dispersed_brick_that_was_down_at_the_open(t):
         for vm, goal in zip(vms, goals):
             wait_for(lambda vm=vm, goal=goal: vm.logged("Connected, attached") >= goal, 90, "two bricks")
         check_equal([vm.name for vm in vms if not vm.resume()], [])
+
+
+@test(alone=True)
+def brick_that_returns_with_the_locks_of_a_predecessor_ends_no_disk(t):
+    """The old VM ran on the host of the last brick, so their connection has outlasted the cut."""
+    with replicas(t) as (volume, vm):
+        # A frozen VM would keep an eager lock.
+        configure(t, volume, SHORT_TIMEOUTS | {"cluster.eager-lock": "off"})
+        old, new, pids = vm().start(), vm(), t.gluster.brick_pids(volume.name)
+        old.write(0, flush=True)
+        new.versions = old.versions
+        try:
+            for pid in old.guest.pid, pids[2]:
+                os.kill(pid, signal.SIGSTOP)
+            reset_connections([], *pids[:2])
+            new.start().write(1, flush=True)
+        finally:
+            os.kill(pids[2], signal.SIGCONT)
+        wait_for_bricks([new])
+        new.write(2, flush=True)
+        bricks_restart(t, volume, [new], None, [0, 1])
+        wait_for_bricks([new])
+        check(new.resume(), new.guest.output())
+        new.check_reads()
+        os.kill(old.guest.pid, signal.SIGKILL)
