@@ -15,6 +15,10 @@
 #define OTHER_CLIENTS "user.qbr.other-clients"
 /* The holder of an unlock that is meant only for the client's list of locks; see locks.rs. */
 #define ONLY_FOR_CLIENT (-1)
+/* The length of a lock that a search has found, if too few bricks have one for the set to have granted it. */
+#define ON_MINORITY (-1)
+/* The holders of the driver's locks have this bit, and processes on a mount don't; see claim.rs. */
+#define OF_DRIVER (1 << 30)
 
 /* In shard-hooks.c. */
 void qbr_hook_shards(void);
@@ -154,6 +158,16 @@ static int32_t fgetxattr_counting(call_frame_t *frame, xlator_t *this, fd_t *fd,
     return 0;
 }
 
+static int count_bricks(xlator_t *set)
+{
+    int count = 0;
+
+    for (xlator_list_t *brick = set->children; brick; brick = brick->next) {
+        count++;
+    }
+    return count;
+}
+
 /* A search for data on all bricks of a dispersed set. */
 struct search {
     /* The brick that the set has asked, whose fragment is up to date. */
@@ -207,10 +221,9 @@ static int32_t seek_in_all(call_frame_t *frame, xlator_t *this, fd_t *fd, off_t 
         STACK_UNWIND_STRICT(seek, frame, -1, ENOMEM, 0, NULL);
         return 0;
     }
-    *search = (struct search){ .asked = this, .first = -1, .lock = PTHREAD_MUTEX_INITIALIZER };
-    for (xlator_list_t *brick = set->children; brick; brick = brick->next) {
-        search->waiting++;
-    }
+    *search = (struct search){
+        .asked = this, .waiting = count_bricks(set), .first = -1, .lock = PTHREAD_MUTEX_INITIALIZER
+    };
     frame->local = search;
     for (xlator_list_t *brick = set->children; brick; brick = brick->next) {
         xlator_t *client = brick->xlator;
@@ -220,32 +233,26 @@ static int32_t seek_in_all(call_frame_t *frame, xlator_t *this, fd_t *fd, off_t 
     return 0;
 }
 
-/* Gluster 10 would take a brick's answer for one more lock, and keep it until the close. */
-static int32_t lk_unless_for_client(call_frame_t *frame, xlator_t *this, fd_t *fd, int32_t cmd,
-                                    struct gf_flock *lock, dict_t *xdata)
-{
-    if (lock->l_type != F_UNLCK || lock->l_pid != ONLY_FOR_CLIENT) {
-        return send_lk(frame, this, fd, cmd, lock, xdata);
-    }
-    STACK_UNWIND_STRICT(lk, frame, 0, 0, lock, NULL);
-    return 0;
-}
-
-/* A search for a lock on all bricks of a dispersed set. */
+/* A search for a lock on all bricks of a set. */
 struct lock_search {
     pid_t asker;
-    int waiting;
-    /* How many more bricks have to answer, so that one of them has each lock that the set has granted. */
+    int bricks, waiting;
+    /* How many more bricks have to answer. */
     int lacking;
+    /* The bricks with a lock of another holder. */
+    int locked;
     int error;
     struct gf_flock worst;
     pthread_mutex_t lock;
 };
 
-/* The locks of the asker's earlier connections count least, and a write lock more than a read lock. */
+/* The locks of the asker's earlier connections count least. Those from a mount count most, as no token shows
+ * their writer. */
 static int rank(const struct gf_flock *lock, pid_t asker)
 {
-    return lock->l_type == F_UNLCK ? 0 : 1 + 2 * (lock->l_pid != asker) + (lock->l_type == F_WRLCK);
+    int holder = lock->l_pid == asker ? 0 : lock->l_pid & OF_DRIVER ? 1 : 2;
+
+    return lock->l_type == F_UNLCK ? 0 : 1 + 2 * holder + (lock->l_type == F_WRLCK);
 }
 
 static int32_t lock_searched(call_frame_t *frame, void *cookie, xlator_t *this, int32_t op_ret,
@@ -257,6 +264,7 @@ static int32_t lock_searched(call_frame_t *frame, void *cookie, xlator_t *this, 
     pthread_mutex_lock(&search->lock);
     if (op_ret >= 0) {
         search->lacking--;
+        search->locked += found->l_type != F_UNLCK && found->l_pid != search->asker;
         if (rank(found, search->asker) > rank(&search->worst, search->asker)) {
             search->worst = *found;
         }
@@ -267,38 +275,66 @@ static int32_t lock_searched(call_frame_t *frame, void *cookie, xlator_t *this, 
     pthread_mutex_unlock(&search->lock);
     if (!waiting) {
         op_errno = search->lacking > 0 ? search->error ?: ENOTCONN : 0;
+        /* A missing brick counts as one without a lock; its return starts another search. */
+        if (2 * search->locked <= search->bricks) {
+            search->worst.l_len = ON_MINORITY;
+        }
         STACK_UNWIND_STRICT(lk, frame, op_errno ? -1 : 0, op_errno, &search->worst, NULL);
         free(search);
     }
     return 0;
 }
 
-/* The set itself fails a search if its bricks answer differently, and then unlocks the byte. They do so
- * whenever one has restarted, or has dropped a dead connection before the others. */
-static int32_t lk_in_all(call_frame_t *frame, xlator_t *this, fd_t *fd, int32_t cmd, struct gf_flock *lock,
-                         dict_t *xdata)
+/* `needed` bricks have to answer. */
+static int32_t search_locks(call_frame_t *frame, xlator_t *set, int needed, fd_t *fd, struct gf_flock *lock,
+                            dict_t *xdata)
 {
-    struct lock_search *search;
+    struct lock_search *search = malloc(sizeof(*search));
 
-    if (cmd != F_GETLK) {
-        return disperse_lk(frame, this, fd, cmd, lock, xdata);
-    }
-    search = malloc(sizeof(*search));
     if (!search) {
         STACK_UNWIND_STRICT(lk, frame, -1, ENOMEM, NULL, NULL);
         return 0;
     }
-    *search = (struct lock_search){
-        .asker = lock->l_pid, .worst = { .l_type = F_UNLCK }, .lock = PTHREAD_MUTEX_INITIALIZER
-    };
-    for (xlator_list_t *brick = this->children; brick; brick = brick->next) {
-        search->waiting++;
+    *search = (struct lock_search){ .asker = lock->l_pid,
+                                    .bricks = count_bricks(set),
+                                    .waiting = count_bricks(set),
+                                    .lacking = needed,
+                                    .worst = { .l_type = F_UNLCK },
+                                    .lock = PTHREAD_MUTEX_INITIALIZER };
+    for (xlator_list_t *brick = set->children; brick; brick = brick->next) {
+        xlator_t *client = brick->xlator;
+
+        STACK_WIND_COOKIE(frame, lock_searched, search, client, client->fops->lk, fd, F_GETLK, lock, xdata);
     }
-    search->lacking = (search->waiting + 1) / 2;
-    for (xlator_list_t *brick = this->children; brick; brick = brick->next) {
-        STACK_WIND_COOKIE(frame, lock_searched, search, brick->xlator, brick->xlator->fops->lk, fd, cmd, lock,
-                          xdata);
+    return 0;
+}
+
+/* The set itself fails a search if its bricks answer differently, and then unlocks the byte. They do so
+ * whenever one has restarted, or has dropped a dead connection before the others. */
+static int32_t lk_of_disperse(call_frame_t *frame, xlator_t *this, fd_t *fd, int32_t cmd,
+                              struct gf_flock *lock, dict_t *xdata)
+{
+    if (cmd != F_GETLK) {
+        return disperse_lk(frame, this, fd, cmd, lock, xdata);
     }
+    /* One of so many bricks has each lock that the set has granted. */
+    return search_locks(frame, this, (count_bricks(this) + 1) / 2, fd, lock, xdata);
+}
+
+static int32_t lk_of_brick(call_frame_t *frame, xlator_t *this, fd_t *fd, int32_t cmd, struct gf_flock *lock,
+                           dict_t *xdata)
+{
+    xlator_t *set = frame->parent->this;
+
+    /* The set returns only the answer of its last brick, and checks the quorum itself. */
+    if (cmd == F_GETLK && strcmp(set->type, "cluster/replicate") == 0) {
+        return search_locks(frame, set, 1, fd, lock, xdata);
+    }
+    if (lock->l_type != F_UNLCK || lock->l_pid != ONLY_FOR_CLIENT) {
+        return send_lk(frame, this, fd, cmd, lock, xdata);
+    }
+    /* Gluster 10 would take a brick's answer for one more lock, and keep it until the close. */
+    STACK_UNWIND_STRICT(lk, frame, 0, 0, lock, NULL);
     return 0;
 }
 
@@ -440,13 +476,13 @@ int qbr_hook_translators(void (*new_graph)(uint64_t fs))
     __atomic_store_n(&api->init, init_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->notify, notify_reporting, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->fgetxattr, fgetxattr_counting, __ATOMIC_RELEASE);
-    __atomic_store_n(&api->fops->lk, lk_unless_for_client, __ATOMIC_RELEASE);
+    __atomic_store_n(&api->fops->lk, lk_of_brick, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->readv, readv_comparing, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->seek, seek_in_all, __ATOMIC_RELEASE);
     __atomic_store_n(&api->fops->zerofill, zerofill, __ATOMIC_RELEASE);
     if (disperse) {
         disperse_lk = disperse->fops->lk;
-        __atomic_store_n(&disperse->fops->lk, lk_in_all, __ATOMIC_RELEASE);
+        __atomic_store_n(&disperse->fops->lk, lk_of_disperse, __ATOMIC_RELEASE);
     }
     qbr_hook_shards();
     return 1;

@@ -21,7 +21,7 @@ use super::descriptor::{close, close_unrecorded, fstat, open_again};
 use super::error::{Error, is_disconnected};
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
-use super::locks::{self, Holder, Lock};
+use super::locks::{self, Found, Holder, Lock};
 use super::missed::{self, Missed};
 use super::owner::Owner;
 use super::position::Position;
@@ -250,13 +250,13 @@ impl File {
         self.on_all_bricks(&[libc::EIO], || unsafe { locks::set(volume, self.fd(), byte, lock, holder) })
     }
 
-    /// Another owner's lock of one byte, with its holder. Of replicas, only the last one that is connected
-    /// counts; in a dispersed set, a lock of `asker` counts least. Blocks on the network.
+    /// Another owner's lock of one byte. Our hooks ask all bricks, and count a lock of `asker` least;
+    /// otherwise only the last replica that is connected counts. Blocks on the network.
     ///
     /// # Errors
     /// The server's. Without our hooks `EIO` if the bricks of a dispersed set disagree, and the byte may then
     /// be unlocked.
-    pub fn holder(&self, byte: i64, asker: Holder) -> Result<Option<(Holder, Lock)>, Error> {
+    pub fn holder(&self, byte: i64, asker: Holder) -> Result<Option<Found>, Error> {
         let volume = self.connection.volume()?;
         // SAFETY: the descriptor is valid (type invariant).
         self.on_all_bricks(&[], || unsafe { locks::get(volume, self.fd(), byte, asker) })

@@ -31,6 +31,19 @@ pub struct Holder(pub i32);
 
 /// `client-hooks.c` sends no unlock of this holder to the bricks.
 const ONLY_FOR_CLIENT: Holder = Holder(-1);
+/// The length by which it reports [`Found::is_on_minority`].
+const ON_MINORITY: i64 = -1;
+
+/// Another owner's lock.
+#[derive(Debug, Clone, Copy)]
+pub struct Found {
+    /// Who has it.
+    pub holder: Holder,
+    /// Whether it conflicts with read locks.
+    pub is_write: bool,
+    /// Whether at most half of the set's bricks show such a lock. Only our hooks can tell.
+    pub is_on_minority: bool,
+}
 
 fn description(start: i64, bytes: i64, lock: Lock, holder: Holder) -> libc::flock {
     let kind = match lock {
@@ -77,14 +90,15 @@ pub(super) unsafe fn get(
     fd: NonNull<glfs_fd>,
     byte: i64,
     asker: Holder,
-) -> Result<Option<(Holder, Lock)>, Error> {
+) -> Result<Option<Found>, Error> {
     // SAFETY: the caller's promise.
     let found = unsafe { call(volume, fd, libc::F_GETLK, description(byte, 1, Lock::Write, asker)) }?;
-    Ok(match c_int::from(found.l_type) {
-        libc::F_UNLCK => None,
-        libc::F_WRLCK => Some((Holder(found.l_pid), Lock::Write)),
-        _ => Some((Holder(found.l_pid), Lock::Read)),
-    })
+    let kind = c_int::from(found.l_type);
+    Ok((kind != libc::F_UNLCK).then_some(Found {
+        holder: Holder(found.l_pid),
+        is_write: kind == libc::F_WRLCK,
+        is_on_minority: found.l_len == ON_MINORITY,
+    }))
 }
 
 /// Unlocks the file in the name of an owner that has no locks. The bricks then keep the locks of `owner`, but

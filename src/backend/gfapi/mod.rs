@@ -35,7 +35,7 @@ pub use connection::Connection;
 pub use error::{Error, is_disconnected};
 pub use fetcher::Fetcher;
 pub use file::{File, Source, Target};
-pub use locks::{Holder, Lock};
+pub use locks::{Found, Holder, Lock};
 pub use server::Server;
 pub use sessions::{SessionChange, Sessions};
 pub use state::SyncFailures;

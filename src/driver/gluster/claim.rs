@@ -13,7 +13,7 @@ use std::ffi::CStr;
 use std::time::{Duration, Instant};
 
 use super::ledger::{Obstacle, Writing};
-use crate::backend::gfapi::{Error, File, Holder, Lock};
+use crate::backend::gfapi::{Error, File, Found, Holder, Lock};
 use crate::errno::Errno;
 use crate::host::{random, run_both};
 
@@ -53,8 +53,9 @@ pub(super) struct Claim {
     signatures: u64,
     /// The token that the claim has found. A power cut can bring it back.
     previous: Option<Vec<u8>>,
-    /// The writer that this one has replaced. A brick that was cut off with it can return with its locks.
-    predecessor: Option<Holder>,
+    /// The token of the writer that this one has replaced. A brick that was cut off with that writer can
+    /// return with its locks.
+    predecessor: Option<Vec<u8>>,
     /// Whether a write lock has outlasted the last renewal. The requests behind it then don't each wait too.
     is_blocked: bool,
 }
@@ -63,8 +64,8 @@ impl Claim {
     /// Widens the claim from `held` to `wanted`, in one call's time if the image is free. Returns whether
     /// other writers share the image. [`Claim::hold`] has to follow.
     ///
-    /// The locks begin as write locks. Those fail if any brick has another lock, while a search for locks
-    /// asks only one replica, which may just have restarted.
+    /// The locks begin as write locks. Those fail if any brick has another lock, while without our hooks a
+    /// search for locks asks only one replica, which may just have restarted.
     ///
     /// # Errors
     /// `EAGAIN` if another writer is in the way; the server's.
@@ -87,8 +88,8 @@ impl Claim {
             others.and_then(|others| Ok((others, token?))).inspect_err(|_| drop(self.hold(file, held)))
         };
         let (others, token) = self.patiently(attempt)?;
-        if self.judge(token.as_deref(), wanted) == Others::Rival {
-            self.predecessor = number_in(token.as_deref()).map(holder_of);
+        if number_in(token.as_deref()) != Some(self.number) {
+            self.predecessor.clone_from(&token);
         }
         self.previous = token;
         Ok(others)
@@ -113,7 +114,8 @@ impl Claim {
     }
 
     /// Takes the locks again, unless a rival has been there. The flag says that the bricks lack the token.
-    /// `is_after_fault` is false if a quorum has kept the locks, so that no rival can have got any.
+    /// `is_after_fault` is false if a quorum has kept the locks, so that a rival can't have any on a
+    /// minority.
     ///
     /// # Errors
     /// `EBUSY` while a write lock is in the way; the server's.
@@ -133,11 +135,11 @@ impl Claim {
                 return Ok((Others::Rival, false));
             }
             let ended = self.ended(token.as_deref());
-            let check_rival = || match self.check_rival(file, writing, ended) {
-                Err(RIVAL) if !is_after_fault => Ok(()),
-                checked => checked,
-            };
-            let by_locks = self.search(file, writing, ended)?;
+            // A brick keeps the node's own lock from an earlier connection until it notices that one's end.
+            let is_other = |found: Found| found.holder != self.holder() && Some(found.holder) != ended;
+            let is_rival = |found: Found| is_other(found) && (is_after_fault || !found.is_on_minority);
+            let check_rival = || self.check_rival(file, writing, is_rival);
+            let by_locks = self.search(file, writing, is_other)?;
             if writing == Writing::Alone || by_locks == Others::Sharers {
                 check_rival()?;
             }
@@ -169,31 +171,29 @@ impl Claim {
         Ok(self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared))
     }
 
-    /// What has refused a claim. The bricks report one lock of a byte, and of one replica, so only the token
+    /// What has refused a claim. The bricks report one lock of a byte, so only the token
     /// shows a writer behind it.
     pub(super) fn obstacle(&self, file: &File) -> Result<Obstacle, Error> {
         let token = file.attribute(TOKEN)?;
         if self.judge(token.as_deref(), Writing::Shared) != Others::None {
             return Ok(Obstacle::Writer);
         }
-        let kinds = [file.holder(WRITES, self.holder())?, file.holder(EXCLUDES, self.holder())?]
-            .into_iter()
-            .flatten()
-            .map(|found| match found {
-                (holder, _) if Some(holder) == self.ended(token.as_deref()) => Obstacle::Outage,
-                (holder, _) if holder != self.holder() => Obstacle::Writer,
-                (_, Lock::Read) => Obstacle::OldLocks,
-                _ => Obstacle::Outage,
-            });
-        Ok(kinds.max().unwrap_or(Obstacle::Outage))
+        let kind = |found: Found| match found.holder {
+            holder if holder == self.holder() && !found.is_write => Obstacle::OldLocks,
+            holder if holder == self.holder() || Some(holder) == self.ended(token.as_deref()) => {
+                Obstacle::Outage
+            }
+            _ => Obstacle::Writer,
+        };
+        let found = [file.holder(WRITES, self.holder())?, file.holder(EXCLUDES, self.holder())?];
+        Ok(found.into_iter().flatten().map(kind).max().unwrap_or(Obstacle::Outage))
     }
 
     /// Who the token stands for.
     fn judge(&self, token: Option<&[u8]>, writing: Writing) -> Others {
         if token == self.previous.as_deref() || number_in(token) == Some(self.number) {
             Others::None
-        } else if writing == Writing::Alone || token.is_some_and(|token| token.starts_with(ALONE.as_bytes()))
-        {
+        } else if writing == Writing::Alone || is_alone(token) {
             Others::Rival
         } else {
             Others::Sharers
@@ -202,13 +202,15 @@ impl Claim {
 
     /// The predecessor, if the token is one at which it ends before it writes.
     fn ended(&self, token: Option<&[u8]>) -> Option<Holder> {
-        self.predecessor.filter(|_| number_in(token) == Some(self.number))
+        let theirs = self.predecessor.as_deref();
+        let ends = number_in(token) == Some(self.number) && (is_alone(token) || is_alone(theirs));
+        number_in(theirs).filter(|_| ends).map(holder_of)
     }
 
     /// Searches for the locks of sharers.
-    fn search(&self, file: &File, writing: Writing, ended: Option<Holder>) -> Result<Others, Error> {
+    fn search(&self, file: &File, writing: Writing, counts: impl Fn(Found) -> bool) -> Result<Others, Error> {
         let is_shared = writing == Writing::Shared
-            && match self.is_locked_by_other(file, WRITES, ended) {
+            && match self.is_locked(file, WRITES, counts) {
                 // Without our hooks a dispersed set fails so if its bricks list several holders in different
                 // orders.
                 Err(error) if error.errno == Errno::EIO => true,
@@ -218,18 +220,22 @@ impl Claim {
     }
 
     /// Fails with `EAGAIN` if a rival has a lock.
-    fn check_rival(&self, file: &File, writing: Writing, ended: Option<Holder>) -> Result<(), Error> {
-        let is_locked = |byte| self.is_locked_by_other(file, byte, ended);
+    fn check_rival(
+        &self,
+        file: &File,
+        writing: Writing,
+        counts: impl Fn(Found) -> bool,
+    ) -> Result<(), Error> {
+        let is_locked = |byte| self.is_locked(file, byte, &counts);
         // A reader on a mount has only the second lock, and is no reason to stop a writer that runs.
         let is_there = (writing == Writing::Alone || is_locked(EXCLUDES)?) && is_locked(WRITES)?;
         if is_there { Err(RIVAL) } else { Ok(()) }
     }
 
-    /// A brick keeps the node's own lock from an earlier connection until it notices the connection's end.
-    fn is_locked_by_other(&self, file: &File, byte: i64, ended: Option<Holder>) -> Result<bool, Error> {
+    fn is_locked(&self, file: &File, byte: i64, counts: impl Fn(Found) -> bool) -> Result<bool, Error> {
         match file.holder(byte, self.holder())? {
-            Some((_, Lock::Write)) => Err(WRITE_LOCK),
-            found => Ok(found.is_some_and(|(holder, _)| holder != self.holder() && Some(holder) != ended)),
+            Some(found) if found.is_write => Err(WRITE_LOCK),
+            found => Ok(found.is_some_and(counts)),
         }
     }
 
@@ -256,6 +262,10 @@ impl Claim {
             pause = pause.saturating_mul(2).min(MAX_PAUSE.saturating_add(jitter.saturating_mul(16)));
         }
     }
+}
+
+fn is_alone(token: Option<&[u8]>) -> bool {
+    token.is_some_and(|token| token.starts_with(ALONE.as_bytes()))
 }
 
 /// The number of the node that has stored a token.

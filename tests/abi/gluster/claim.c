@@ -449,6 +449,39 @@ TEST(locks_of_any_earlier_writer_end_no_node_that_has_kept_its_own)
     gluster.close(&bs);
 }
 
+TEST(writer_on_a_mount_ends_a_node_whose_locks_a_rebalance_has_dropped)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_second_set();
+    open_writer(&bs, false);
+    fake_forget_locks();
+    CHECK(fake_other_starts(IMAGE, FAKE_MOUNT));
+    clock_pass(40);
+    CHECK_CONTAINS(last_error_reported(), "another writer has taken");
+    gluster.close(&bs);
+    messages_forget();
+}
+
+/* With -drive a raw image is shared until its device gets it. */
+TEST(predecessor_that_has_shared_the_image_is_remembered_through_a_wider_claim)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_other_ends();
+    CHECK_INT(node_writes(&bs, true), 0);
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(write_sector(&bs), 0);
+    fake_outage(false, true);
+    clock_pass(3);
+    fake_other_returns(IMAGE, FAKE_HOLDER);
+    fake_reconnect();
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
 TEST(locks_of_its_predecessor_end_no_node_after_an_outage_and_refuse_no_wider_claim)
 {
     for (int is_shared = 0; is_shared < 2; is_shared++) {

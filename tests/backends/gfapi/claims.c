@@ -102,6 +102,8 @@ int glfs_posix_lock(struct glfs_fd *fd, int cmd, struct flock *flock)
     if (cmd == F_GETLK) {
         other = other && hides_old_locks && !other->fs && other->pid != OTHER_PID ? NULL : other;
         flock->l_type = other ? other->type : F_UNLCK;
+        /* As our hooks report a lock on a minority of the bricks. */
+        flock->l_len = other && !other->fs && other->pid != OTHER_PID && !lacks_hooks ? -1 : flock->l_len;
         flock->l_pid = other ? other->pid : flock->l_pid;
         return fake_end(0);
     }

@@ -620,3 +620,21 @@ def brick_that_returns_with_the_locks_of_a_predecessor_ends_no_disk(t):
         check(new.resume(), new.guest.output())
         new.check_reads()
         os.kill(old.guest.pid, signal.SIGKILL)
+
+
+@test(alone=True)
+def successor_on_a_mount_is_seen_also_if_it_lacks_the_last_brick(t):
+    with replicas(t) as (volume, vm), mounted(t, volume) as mount, Daemon(t.stock, t.work) as other:
+        configure(t, volume, SHORT_TIMEOUTS)
+        old = vm().start()
+        old.write(0, flush=True)
+        os.kill(old.guest.pid, signal.SIGSTOP)
+        volume.kill(2)
+        reset_connections([old])
+        file = {"driver": "file", "filename": os.path.join(mount, t.image())}
+        wait_for(lambda: not locks(t, volume), 60, "the end of the locks", LONG_PAUSE)
+        other.add({"driver": "raw", "node-name": "g", "file": file})
+        other.export()
+        t.gluster.restart_bricks(volume.name)
+        os.kill(old.guest.pid, signal.SIGCONT)
+        wait_for(lambda: "another writer has taken" in old.guest.output(), 30, "the end", LONG_PAUSE)
