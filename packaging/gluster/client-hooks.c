@@ -285,6 +285,12 @@ static int32_t lock_searched(call_frame_t *frame, void *cookie, xlator_t *this, 
     return 0;
 }
 
+/* The replicate translator searches too, before it opens a file on a brick that has returned. */
+static gf_boolean_t is_search_of_driver(int32_t cmd, const struct gf_flock *lock)
+{
+    return cmd == F_GETLK && lock->l_pid & OF_DRIVER;
+}
+
 /* `needed` bricks have to answer. */
 static int32_t search_locks(call_frame_t *frame, xlator_t *set, int needed, fd_t *fd, struct gf_flock *lock,
                             dict_t *xdata)
@@ -314,7 +320,7 @@ static int32_t search_locks(call_frame_t *frame, xlator_t *set, int needed, fd_t
 static int32_t lk_of_disperse(call_frame_t *frame, xlator_t *this, fd_t *fd, int32_t cmd,
                               struct gf_flock *lock, dict_t *xdata)
 {
-    if (cmd != F_GETLK) {
+    if (!is_search_of_driver(cmd, lock)) {
         return disperse_lk(frame, this, fd, cmd, lock, xdata);
     }
     /* One of so many bricks has each lock that the set has granted. */
@@ -326,8 +332,8 @@ static int32_t lk_of_brick(call_frame_t *frame, xlator_t *this, fd_t *fd, int32_
 {
     xlator_t *set = frame->parent->this;
 
-    /* The set returns only the answer of its last brick, and checks the quorum itself. */
-    if (cmd == F_GETLK && strcmp(set->type, "cluster/replicate") == 0) {
+    /* The set returns only the answer of its last brick. The lock that follows needs a quorum. */
+    if (is_search_of_driver(cmd, lock) && strcmp(set->type, "cluster/replicate") == 0) {
         return search_locks(frame, set, 1, fd, lock, xdata);
     }
     if (lock->l_type != F_UNLCK || lock->l_pid != ONLY_FOR_CLIENT) {

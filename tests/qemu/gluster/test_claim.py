@@ -638,3 +638,19 @@ def successor_on_a_mount_is_seen_also_if_it_lacks_the_last_brick(t):
         t.gluster.restart_bricks(volume.name)
         os.kill(old.guest.pid, signal.SIGCONT)
         wait_for(lambda: "another writer has taken" in old.guest.output(), 30, "the end", LONG_PAUSE)
+
+
+@test(alone=True)
+def file_is_opened_and_locked_on_a_replica_that_was_down_at_the_open(t):
+    with replicas(t) as (volume, vm):
+        volume.kill(2)
+        ours = vm().start()
+        ours.write(0, flush=True)
+        t.gluster.restart_bricks(volume.name)
+        wait_for_bricks([ours])
+        ours.write(1, flush=True)
+        volume.heal()
+        volume.kill(0)
+        wait_for(lambda: ours.logged("disconnected from client"), 60, "the end of the connection", LONG_PAUSE)
+        ours.guest.command("block_resize", node_name="g", size=2 * SIZE)
+        wait_for_locks(t, volume)
