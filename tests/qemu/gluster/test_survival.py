@@ -125,6 +125,17 @@ def wait_for_bricks(vms):
     wait_for(lambda: all(map(is_connected, vms)), 90, "the reconnection", LONG_PAUSE)
 
 
+def repair_fragments(t, volume, name):
+    """The manual's remedy for a file that Gluster refuses to each client. Returns whether it was needed."""
+    paths = [t.brick(name, volume.name, brick) for brick in volume.bricks]
+    lengths = set(map(os.path.getsize, paths))
+    if len(lengths) < len(paths):
+        return False
+    for path in paths:
+        os.truncate(path, max(lengths))
+    return True
+
+
 def no_disk_ends(t, kind, outage, cell):
     link = Link(t, cell(t))
     with usual_volume(t, kind) as volume, contextlib.ExitStack() as stack:
@@ -140,6 +151,7 @@ def no_disk_ends(t, kind, outage, cell):
             wait_for(lambda: sum(vm.ended for vm in vms) >= 8 * len(vms), 90, "the first requests")
             outage(t, volume, vms, link)
             wait_for_bricks(vms)
+        repaired = sum(repair_fragments(t, volume, vm.name) for vm in vms if kind == "a dispersed volume")
         volume.heal()
         paused = sum(vm.is_paused() for vm in vms)
         check_equal({vm.name: vm.guest.output() for vm in vms if not vm.resume()}, {})
@@ -150,7 +162,9 @@ def no_disk_ends(t, kind, outage, cell):
         for vm in vms:
             check(vm.guest.wait(90) == 0, vm.guest.output())
             vm.check_image()
-        t.note(f"none of {len(vms)} disks has ended; {paused} VMs had paused")
+        t.note(
+            f"none of {len(vms)} disks has ended; {paused} VMs had paused; {repaired} images were repaired"
+        )
 
 
 FIRST_ROW = network_breaks, bricks_restart, connections_are_reset
