@@ -51,11 +51,9 @@ pub(super) struct Claim {
     number: u128,
     /// How often the token was stored.
     signatures: u64,
-    /// The token that the claim has found. A power cut can bring it back.
+    /// The token of the writer that this one has replaced. A power cut can bring it back, and a brick that
+    /// was cut off with that writer can return with its locks.
     previous: Option<Vec<u8>>,
-    /// The token of the writer that this one has replaced. A brick that was cut off with that writer can
-    /// return with its locks.
-    predecessor: Option<Vec<u8>>,
     /// Whether a write lock has outlasted the last renewal. The requests behind it then don't each wait too.
     is_blocked: bool,
 }
@@ -89,9 +87,8 @@ impl Claim {
         };
         let (others, token) = self.patiently(attempt)?;
         if number_in(token.as_deref()) != Some(self.number) {
-            self.predecessor.clone_from(&token);
+            self.previous = token;
         }
-        self.previous = token;
         Ok(others)
     }
 
@@ -202,7 +199,7 @@ impl Claim {
 
     /// The predecessor, if the token is one at which it ends before it writes.
     fn ended(&self, token: Option<&[u8]>) -> Option<Holder> {
-        let theirs = self.predecessor.as_deref();
+        let theirs = self.previous.as_deref();
         let ends = number_in(token) == Some(self.number) && (is_alone(token) || is_alone(theirs));
         number_in(theirs).filter(|_| ends).map(holder_of)
     }

@@ -548,7 +548,7 @@ TEST(takeover_during_a_reopen_ends_the_new_node)
     gluster.close(&bs);
 }
 
-TEST(token_that_a_power_cut_has_undone_is_no_takeover)
+static void check_undone_token(bool is_shared_first)
 {
     BlockDriverState bs = { 0 };
 
@@ -556,12 +556,23 @@ TEST(token_that_a_power_cut_has_undone_is_no_takeover)
     CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
     fake_other_ends();
     fake_image_has_cache(IMAGE);
+    CHECK_INT(node_writes(&bs, is_shared_first), 0);
     CHECK_INT(node_writes(&bs, false), 0);
     fake_image_lose_cache(IMAGE, UINT32_MAX);
     fake_reconnect();
     clock_pass(3);
     CHECK_INT(write_sector(&bs), 0);
     gluster.close(&bs);
+}
+
+TEST(token_that_a_power_cut_has_undone_is_no_takeover)
+{
+    check_undone_token(false);
+}
+
+TEST(tokens_of_a_shared_and_a_wider_claim_that_a_power_cut_has_undone_are_no_takeover)
+{
+    check_undone_token(true);
 }
 
 TEST(volume_without_room_for_the_token_can_be_written)
