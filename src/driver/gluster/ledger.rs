@@ -139,6 +139,8 @@ pub(super) enum Event {
     Company,
     /// The node has tried to store its token.
     Signed,
+    /// The bricks have refused it for now, as when they are full.
+    SignedInVain,
     /// The node is about to give its locks their lasting form for this claim, or to remove them.
     Holds(Writing),
     /// The locks may be missing on some bricks, but not on a quorum.
@@ -231,6 +233,8 @@ struct Claim {
     /// Whether the node has had a claim since it was activated.
     has_past: bool,
     is_signed: bool,
+    /// Whether renewals have to store the token, or the predecessor would never see this writer.
+    owes_token: bool,
     /// Whether the locks have their lasting form.
     is_settled: bool,
     /// See [`Event::Company`].
@@ -334,7 +338,11 @@ impl Ledger {
                     (self.phase, self.epoch) = (Phase::Measure, self.epoch.saturating_add(1));
                 }
             }
-            Event::Signed => claim.is_signed = true,
+            Event::Signed => (claim.is_signed, claim.owes_token) = (true, false),
+            Event::SignedInVain => {
+                (claim.is_signed, claim.owes_token) = (true, true);
+                timers.until_renewal = timers.until_renewal.min(SECOND_RENEWAL_TICKS);
+            }
             Event::Holds(writing) => self.holds(writing),
             Event::LocksUnsure => {
                 claim.renewals = 2;
@@ -342,7 +350,8 @@ impl Ledger {
             }
             Event::Renewed => {
                 claim.renewals = claim.renewals.saturating_sub(1);
-                timers.until_renewal = if claim.renewals > 0 { SECOND_RENEWAL_TICKS } else { RENEWAL_TICKS };
+                let is_soon = claim.renewals > 0 || claim.owes_token;
+                timers.until_renewal = if is_soon { SECOND_RENEWAL_TICKS } else { RENEWAL_TICKS };
             }
             Event::Ends(errno) => self.end(errno),
             Event::Changed(bytes) => self.changed.0 = self.changed.0.saturating_add(bytes.max(CHANGE_BYTES)),
@@ -467,7 +476,7 @@ impl Ledger {
         timers.pause = timers.pause.saturating_sub(1);
         timers.until_renewal = timers.until_renewal.saturating_sub(1);
         timers.is_confirmation_due = true;
-        if may_move && timers.until_renewal == 0 {
+        if (may_move || claim.owes_token) && timers.until_renewal == 0 {
             claim.renewals = claim.renewals.max(1);
         }
     }
@@ -654,6 +663,10 @@ impl Ledger {
     #[inline]
     pub(super) fn faults(&self) -> u64 {
         self.epoch
+    }
+
+    pub(super) fn owes_token(&self) -> bool {
+        self.claim.owes_token
     }
 
     pub(super) fn held(&self) -> Writing {

@@ -146,16 +146,21 @@ pub(super) fn hold(image: &Image) -> Result<(), gfapi::Error> {
 
 /// Stores the token. A volume that is full, or has no attributes, keeps the node from nothing.
 fn sign(image: &Image, claim: &mut Claim) -> Result<(), gfapi::Error> {
-    let held = image.ledger().held();
-    if held != Writing::None
-        && let Err(error) = claim.sign(&image.file, held)
+    let (ledger, mut event) = (image.ledger(), Event::Signed);
+    if ledger.held() != Writing::None
+        && let Err(error) = claim.sign(&image.file, ledger.held())
     {
         if is_disconnected(error.errno) {
             return Err(error);
         }
-        image.stats.event(format_args!("the token can't be stored: {}", error.errno));
+        if !ledger.owes_token() {
+            image.stats.event(format_args!("the token can't be stored: {}", error.errno));
+        }
+        if error.errno != Errno::ENOTSUP {
+            event = Event::SignedInVain;
+        }
     }
-    image.apply(Event::Signed);
+    image.apply(event);
     Ok(())
 }
 
@@ -176,7 +181,7 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
         }
     })?;
     record(image, others);
-    if others != Others::Rival && (is_after_fault || lacks_token) {
+    if others != Others::Rival && (is_after_fault || lacks_token || image.ledger().owes_token()) {
         sign(image, &mut claim)?;
     }
     drop(claim);

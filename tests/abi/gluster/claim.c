@@ -587,3 +587,16 @@ TEST(volume_without_room_for_the_token_can_be_written)
     CHECK_TEXT(fake_locks(IMAGE), ALONE);
     gluster.close(&bs);
 }
+
+TEST(token_is_stored_once_the_volume_has_room)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_fail_some(FAKE_SET_ATTRIBUTE, 0, 2, ENOSPC);
+    open_writer(&bs, false);
+    clock_pass(5);
+    CHECK_INT(fake_count(FAKE_SET_ATTRIBUTE), 3);
+    clock_pass(60);
+    CHECK_INT(fake_count(FAKE_SET_ATTRIBUTE), 3);
+    gluster.close(&bs);
+}

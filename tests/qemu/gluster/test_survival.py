@@ -151,8 +151,11 @@ def no_disk_ends(t, kind, outage, cell):
             wait_for(lambda: sum(vm.ended for vm in vms) >= 8 * len(vms), 90, "the first requests")
             outage(t, volume, vms, link)
             wait_for_bricks(vms)
-        repaired = sum(repair_fragments(t, volume, vm.name) for vm in vms if kind == "a dispersed volume")
-        volume.heal()
+        is_dispersed = kind == "a dispersed volume"
+        repaired = sum(repair_fragments(t, volume, vm.name) for vm in vms if is_dispersed)
+        # A dispersed set can't heal an interrupted growth until the guest has repeated it.
+        if not is_dispersed:
+            volume.heal()
         paused = sum(vm.is_paused() for vm in vms)
         check_equal({vm.name: vm.guest.output() for vm in vms if not vm.resume()}, {})
         wait_for_locks(t, volume, vms[-1].name)
