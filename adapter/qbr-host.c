@@ -7,6 +7,7 @@
 #include <link.h>
 
 #include "block/block_int.h"
+#include "block/dirty-bitmap.h"
 #include "block/export.h"
 #include "block/qdict.h"
 #include "qapi/error.h"
@@ -234,7 +235,21 @@ bool GRAPH_RDLOCK qbr_host_bs_is_backing(BlockDriverState *bs)
 
 void qbr_host_bs_set_length(BlockDriverState *bs, int64_t length)
 {
-    bs->total_sectors = DIV_ROUND_UP(length, BDRV_SECTOR_SIZE);
+    int64_t sectors = DIV_ROUND_UP(length, BDRV_SECTOR_SIZE);
+    BdrvDirtyBitmap *bitmap;
+
+    if (sectors == bs->total_sectors) {
+        return;
+    }
+    /* QEMU aborts at a write behind the end of a bitmap, and if one is resized that a job or an export
+     * uses. */
+    FOR_EACH_DIRTY_BITMAP(bs, bitmap) {
+        if (!bdrv_dirty_bitmap_name(bitmap) || bdrv_dirty_bitmap_check(bitmap, BDRV_BITMAP_BUSY, NULL)) {
+            return;
+        }
+    }
+    bs->total_sectors = sectors;
+    bdrv_dirty_bitmap_truncate(bs, sectors * BDRV_SECTOR_SIZE);
 }
 
 /* Each module has a copy of this file. GLib answers each of them with the name of the first copy. */

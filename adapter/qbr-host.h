@@ -144,7 +144,10 @@ QBR_HOST_API bool qbr_host_bs_is_thin_backup_target(BlockDriverState *bs);
 /* Whether the node, or a node above it, is the backing file of an overlay. Only in `.bdrv_set_perm`. */
 QBR_HOST_API bool qbr_host_bs_is_backing(BlockDriverState *bs);
 
-/* Replaces the length in bytes that the block layer remembers. Only in `.bdrv_check_perm`. */
+/*
+ * Replaces the length in bytes that the block layer remembers, and that of the node's dirty bitmaps. Does
+ * nothing while a job or an export uses one of them. Only in `.bdrv_check_perm`.
+ */
 QBR_HOST_API void qbr_host_bs_set_length(BlockDriverState *bs, int64_t length);
 
 /* The count of the bytes that are read ahead, which all modules of the process share. Any thread. */

@@ -57,6 +57,8 @@ pub(crate) enum Job {
     Poll,
     /// In the background: make a roll call. Then try the lock.
     Arrive,
+    /// In the background: ask whether this node is fenced, for a sibling.
+    Testify,
     /// In the background: read the pool's overrides of settings.
     ReadPoolSettings,
     /// In the background: update the times of access and modification.
@@ -76,7 +78,7 @@ pub(crate) enum Job {
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 20] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -89,6 +91,7 @@ impl Job {
         Self::AcquireOptional,
         Self::Poll,
         Self::Arrive,
+        Self::Testify,
         Self::ReadPoolSettings,
         Self::StoreTimestamps,
         Self::CommitJournal,

@@ -295,6 +295,127 @@ TEST(rbd_fence_of_a_second_node_ends_when_all_nodes_are_closed)
     warnings_keep(0);
 }
 
+static void move_guest(BlockDriverState *old, BlockDriverState *second)
+{
+    rbd_unplug(old);
+    second->devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    CHECK_INT(rbd_attach(second, ALONE), 0);
+}
+
+TEST(rbd_second_node_of_a_fenced_vm_takes_no_lock_and_refuses_nobody)
+{
+    BlockDriverState old = { 0 }, second = { 0 }, successor = { 0 };
+    uint64_t client;
+
+    open_second_node_of_a_fenced_vm(&old, &second, false);
+    client = ceph_last_client();
+    move_guest(&old, &second);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), -EROFS);
+    clock_pass(6);
+    CHECK(ceph_lock_holder(IMAGE) != client);
+    process_name = "VM successor";
+    start_vm(&successor, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&successor, 0), 0);
+    rbd.close(&successor);
+    close_two(&old, &second);
+}
+
+TEST(rbd_second_node_of_a_fenced_vm_does_not_blocklist_a_frozen_successor)
+{
+    BlockDriverState old = { 0 }, second = { 0 }, successor = { 0 };
+    uint64_t client;
+
+    open_second_node_of_a_fenced_vm(&old, &second, false);
+    process_name = "VM successor";
+    client = start_vm(&successor, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&successor, 0), 0);
+    ceph_freeze(client);
+    clock_pass(40);
+    move_guest(&old, &second);
+    clock_pass(10);
+    ceph_return(client);
+    clock_pass(1);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), -EROFS);
+    CHECK_INT(write_object(&successor, 0), 0);
+    rbd.close(&successor);
+    close_two(&old, &second);
+}
+
+TEST(rbd_second_node_of_a_fenced_vm_makes_no_snapshot)
+{
+    BlockDriverState old = { 0 }, second = { 0 };
+
+    open_second_node_of_a_fenced_vm(&old, &second, false);
+    move_guest(&old, &second);
+    CHECK_INT(rbd_snapshot(&second, "s"), -EROFS);
+    close_two(&old, &second);
+}
+
+TEST(rbd_second_node_does_not_blocklist_its_silent_sibling)
+{
+    BlockDriverState old = { 0 }, second = { 0 };
+    uint64_t client;
+
+    process_name = "VM web";
+    mapped_image();
+    client = start_vm(&old, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&old, 0), 0);
+    rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);
+    ceph_cut_off(client);
+    move_guest(&old, &second);
+    clock_pass(45);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    ceph_return(client);
+    clock_pass(1);
+    CHECK_INT(write_object(&second, 0), 0);
+    close_two(&old, &second);
+}
+
+TEST(rbd_two_nodes_that_ask_each_other_both_write)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    share_with_a_second_node(&first, &second);
+    rbd.set_perm(&first, 0, QBR_PERM_WRITE);
+    ceph_hold_object(ceph_header(IMAGE));
+    CHECK_INT(rbd_attach(&first, SHARED) || rbd_attach(&second, SHARED), 0);
+    clock_pass(1);
+    ceph_hold_object("");
+    ceph_release_all();
+    CHECK_INT(write_object(&first, 0) || write_object(&second, 0), 0);
+    close_two(&first, &second);
+}
+
+static void keeps_its_length_when_a_tool_resizes(int64_t size)
+{
+    BlockDriverState first = { 0 }, second = { 0 }, tool = { 0 };
+
+    process_name = "VM web";
+    mapped_image();
+    start_vm(&first, ALONE, WRITE_THROUGH);
+    first.length = OBJECTS * OBJECT;
+    first.devices = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_FORMAT;
+    process_name = "tool";
+    rbd_open_ok(&tool, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_truncate(&tool, size), 0);
+    rbd.close(&tool);
+    process_name = "VM web";
+    rbd_open_ok(&second, IMAGE_OPTIONS, 0);
+    CHECK_INT(rbd_attach(&first, ALONE), 0);
+    CHECK_INT(first.length, OBJECTS * OBJECT);
+    close_two(&first, &second);
+}
+
+TEST(rbd_node_takes_no_growth_that_a_second_node_has_only_seen)
+{
+    keeps_its_length_when_a_tool_resizes(2 * OBJECTS * OBJECT);
+}
+
+TEST(rbd_node_takes_no_cut_that_a_second_node_has_only_seen)
+{
+    keeps_its_length_when_a_tool_resizes(OBJECT);
+}
+
 /* --- Activations ---------------------------------------------------------------------------------------- */
 
 TEST(rbd_activation_fails_beside_a_vm_and_succeeds_when_that_is_inactive)
@@ -571,6 +692,7 @@ TEST(rbd_base_that_moves_to_a_second_node_keeps_its_length)
 {
     BlockDriverState first = { 0 }, second = { 0 };
 
+    process_name = "VM web";
     mapped_image();
     start_vm(&first, ALONE, WRITE_THROUGH);
     rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH);

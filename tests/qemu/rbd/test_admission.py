@@ -250,6 +250,8 @@ def qcow2_image_that_has_grown_is_read_whole_through_a_second_node(t):
     t.img("create", "-q", "-f", "qcow2", url(t), str(SIZE))
     with Vm(t, node(t, node="one")) as vm:
         vm.add(node(t, node="two"))
+        # QEMU aborts at a write behind the end of a bitmap.
+        vm.raw("block-dirty-bitmap-add", {"node": "two", "name": "b"})
         vm.add({"driver": "qcow2", "node-name": "r", "file": "one"})
         vm.attach().works()
         vm.raw("blockdev-reopen", {"options": [{"driver": "qcow2", "node-name": "r", "file": "two"}]})

@@ -12,7 +12,6 @@ use std::time::Instant;
 use super::Image;
 use super::cache::{Admission, WriteBack};
 use super::chain::{BlockStatus, read_start};
-use super::fence::Standing;
 use super::objects::Journaled;
 use super::operations::{Progress, Task, find_snapshot};
 use super::state::{Purpose, SharedGuard};
@@ -25,6 +24,7 @@ use crate::driver::rbd::format::notify::RequestId;
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::owner::fence::{Intent, Length, Standing};
 use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::driver::rbd::restart::{Changed, Restart};
@@ -319,25 +319,31 @@ impl Image {
         if !self.state.owner().is_admitted() {
             Box::pin(self.lock.admit(rq, true)).await?;
         }
-        self.confirm_siblings(rq).await
+        self.confirm_siblings(rq, Intent::Write).await
     }
 
     /// Whether [`Image::admit`] has nothing to do.
     fn is_admitted(&self) -> bool {
-        self.state.owner().is_admitted() && !self.fence.is_due()
+        self.state.owner().is_admitted() && !self.state.owner().fence.is_due()
     }
 
-    /// See [`Fence::confirm`](super::fence::Fence::confirm).
-    async fn confirm_siblings(&self, rq: &Request) -> Result<(), Error> {
-        if self.fence.is_due() {
-            let confirmed = Box::pin(self.fence.confirm(rq, self.state.owner())).await;
-            confirmed.inspect_err(|error| self.lock.report(error))?;
-        }
-        Ok(())
+    /// See [`Owner::confirm_siblings`](crate::driver::rbd::owner::Owner::confirm_siblings).
+    async fn confirm_siblings(&self, rq: &Request, intent: Intent) -> Result<(), Error> {
+        let confirmed = self.state.owner().confirm_siblings(rq, intent).await;
+        confirmed.inspect_err(|error| self.lock.report(error))
+    }
+
+    /// Asks the cluster whether this node is fenced, if another node of the image has to know.
+    pub(super) async fn testify(&self, rq: &Request) -> Standing {
+        let fence = &self.state.owner().fence;
+        let Some(question) = fence.question() else { return Standing::Good };
+        let standing = self.standing(rq).await;
+        fence.testify(question, standing);
+        standing
     }
 
     /// Asks the cluster whether a writer of another process has taken over from this node's.
-    pub(super) async fn standing(&self, rq: &Request) -> Standing {
+    async fn standing(&self, rq: &Request) -> Standing {
         let (owner, header) = (self.state.owner(), self.state.header());
         if !owner.policy().has_been_writer() {
             return Standing::Good;
@@ -363,6 +369,7 @@ impl Image {
     /// Takes a shared guard for a write of a range. Grows the image first if the range ends past its end.
     async fn guard_for(&self, rq: &Request, range: ByteRange) -> Result<SharedGuard<'_>, Error> {
         self.admit(rq).await?;
+        let is_growth = range.end() > self.node.reported_size.load(Ordering::Acquire);
         if range.end() > self.state.size() {
             Box::pin(self.grow(rq, range.end())).await?;
         }
@@ -371,7 +378,16 @@ impl Image {
         if range.end() > self.state.size() {
             return Err(Changed::Size.into());
         }
+        if is_growth {
+            self.share_growth(range.end());
+        }
         Ok(guard)
+    }
+
+    /// Records that a write has made QEMU's node longer.
+    fn share_growth(&self, size: i64) {
+        self.node.reported_size.fetch_max(size, Ordering::AcqRel);
+        self.state.owner().fence.set_length(Length { size, is_exact: false });
     }
 
     async fn grow(&self, rq: &Request, size: i64) -> Result<(), Error> {
@@ -395,7 +411,7 @@ impl Image {
             return Err(Errno::EINVAL.into());
         }
         let grow = Operation::Grow(size.saturating_sub(self.state.data().data_offset()).unsigned_abs());
-        self.execute(rq, &grow, None).await.map(drop)
+        self.execute(rq, &grow, None).await.map(|_| self.share_growth(size))
     }
 
     /// See [`Rbd::flush`](crate::driver::rbd::Rbd::flush).
@@ -433,7 +449,7 @@ impl Image {
     // DIVERGES: a fenced writer fails each flush and inactivation. librbd's flush fails only while the
     // blocklist entry lasts. Test: `rbd_fenced_vm_is_neither_flushed_nor_inactivated`.
     pub(super) fn check_not_fenced(&self) -> Result<(), Error> {
-        if self.fence.inherited() == Standing::Fenced {
+        if self.state.owner().fence.inherited() == Standing::Fenced {
             return Err(Rival::Successor { image: self.state.header().text() }.into());
         }
         let policy = self.state.owner().policy();
@@ -564,9 +580,7 @@ impl Image {
                 if matches!(operation, Operation::Rollback(_)) && !state.owner().is_admitted() {
                     Box::pin(lock.admit(rq, false)).await?;
                 }
-                if is_repeatable {
-                    self.confirm_siblings(rq).await?;
-                }
+                self.confirm_siblings(rq, Intent::Lock).await?;
                 if Box::pin(self.forward(rq, operation)).await? {
                     return Ok(Ok(None));
                 }
@@ -595,7 +609,8 @@ impl Image {
             // QEMU knows nothing of it.
             _ if requester.is_some() => {}
             Operation::Resize { .. } if result.is_ok() => {
-                self.node.reported_size.store(state.size(), Ordering::Release)
+                self.node.reported_size.store(state.size(), Ordering::Release);
+                state.owner().fence.set_length(Length { size: state.size(), is_exact: true });
             }
             // QEMU does not ask for the length after these.
             Operation::Grow(_) | Operation::Rollback(_) => {

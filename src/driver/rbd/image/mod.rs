@@ -24,7 +24,6 @@ mod cache;
 mod chain;
 mod dispatch;
 mod exclusive_lock;
-mod fence;
 mod objects;
 mod operations;
 mod refresh;
@@ -54,7 +53,6 @@ use blocklist::Recovery;
 use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
-use fence::Fence;
 use objects::{Objects, Writer};
 use operations::{Operations, Replay};
 use refresh::Refresh;
@@ -70,7 +68,6 @@ pub(crate) struct Image {
     refresh: Arc<Refresh>,
     lock: Arc<ExclusiveLock>,
     recovery: Recovery,
-    fence: Fence,
     operations: Operations,
     /// The encrypted sectors that the guest is changing.
     sectors: RangeLock,
@@ -120,7 +117,6 @@ impl Image {
         Self {
             writer: Writer::new(Arc::clone(&objects)),
             recovery: Recovery::default(),
-            fence: Fence::default(),
             operations: Operations::new(replay),
             sectors: RangeLock::default(),
             node: NodeState {
@@ -151,6 +147,9 @@ impl Image {
 
     /// The raw size in bytes, for QEMU.
     pub(crate) fn report_size(&self) -> i64 {
+        if self.refresh.is_current() {
+            self.state.owner().fence.forget_truncation();
+        }
         let size = self.state.size();
         self.node.reported_size.store(size, Ordering::Release);
         size
@@ -213,7 +212,7 @@ impl Image {
         }
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
-        self.fence.take_over(&old.fence);
+        self.state.owner().fence.take_over(&old.state.owner().fence);
         self.state.owner().policy().take_over(&old.state.owner().policy());
         Ok(())
     }

@@ -12,6 +12,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::fence::Intent;
 use super::lock::{Cookie, Event, State};
 use super::policy::{Holder, Motive, Occasion, Step};
 use super::{Owner, trust};
@@ -191,6 +192,10 @@ impl Owner {
             self.notice_loss(true);
             self.header.check_not_blocklisted()?;
         }
+        // An optional attempt takes only a free lock, and a read may be waiting for it.
+        if info.lockers.is_empty() || !motive.is_optional() && self.own_cookie(&info).is_none() {
+            self.confirm_siblings(rq, Intent::Lock).await?;
+        }
         if info.lockers.is_empty() {
             *cookie = None;
             return self.acquire_if_free(rq, watch, cookie, may_wait).await;
@@ -272,6 +277,7 @@ impl Owner {
                 let is_renewed = self.set_cookie(rq, &owner.cookie, watch).await?;
                 Ok(if is_renewed { Next::Acquired } else { AGAIN })
             }
+            Step::Break if self.fence.is_live_sibling(owner_id.instance) => Ok(Next::Wait(RETRY)),
             Step::Break if self.break_lock(rq, owner, &info, may_wait).await? => {
                 self.acquire_if_free(rq, watch, cookie, may_wait).await
             }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::Owner;
 use super::acquire::{NOTIFY_TIMEOUT, client_of, describe};
+use super::fence::Intent;
 use super::lock::State;
 use super::policy::{Answer, Holder, Occasion, Roll, Verdict};
 use crate::driver::rbd::cluster::share;
@@ -28,7 +29,8 @@ impl Owner {
     /// no watch. Drops `waiter` before it waits for a dead owner. Needs no guard.
     ///
     /// # Errors
-    /// `EROFS` if another client refuses the node; as [`Owner::doubt_watchers`] and [`Owner::break_lock`].
+    /// `EROFS` if another client refuses the node; as [`Owner::confirm_siblings`], [`Owner::doubt_watchers`]
+    /// and [`Owner::break_lock`].
     // DIVERGES: a second writer is refused unless both share the image. With librbd both write in turn.
     // Test: `rbd_second_writer_is_refused_unless_both_share`.
     pub(crate) async fn call_roll<T>(
@@ -41,11 +43,15 @@ impl Owner {
             let mut policy = self.policy();
             policy.check_admission()?;
             let is_due = policy.needs_call() || policy.watches_owner();
-            if !is_due || policy.is_settled() || policy.admit_by_unused_roll() {
+            if !is_due || policy.is_settled() {
                 return Ok(None);
             }
         }
         let (mut waiter, backup) = (Some(waiter), self.policy().backup_claim());
+        self.confirm_siblings(rq, Intent::Lock).await?;
+        if self.policy().admit_by_unused_roll() {
+            return Ok(None);
+        }
         for _ in 0..ATTEMPTS {
             let info = self.header.lock_info(rq).await?;
             if self.other_owner_in(&info).is_none() && !self.policy().needs_call() {
@@ -74,6 +80,7 @@ impl Owner {
                 (Verdict::Refuse(rival), _) => return Err(self.refuse(self.name_rival(&rival, &info))),
                 (Verdict::Repeat(pause), _) => rq.sleep(pause).await?,
                 (Verdict::Wait(pause), _) => return Ok(Some(pause)),
+                (Verdict::Break, Some(it)) if self.fence.is_live_sibling(client_of(it).instance) => break,
                 (Verdict::Break, Some((owner, _))) => {
                     return self.break_lock(rq, owner, &info, false).await.map(|_| Some(Duration::ZERO));
                 }

@@ -7,6 +7,7 @@
 mod absence;
 pub(super) mod acquire;
 mod arrival;
+pub(super) mod fence;
 mod forward;
 pub(super) mod lock;
 pub(super) mod object_map;
@@ -22,6 +23,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
+use fence::Fence;
 use lock::{Cookie, ManagedLock, State};
 use policy::{Facts, Policy};
 use requests::Requests;
@@ -54,6 +56,7 @@ pub(super) struct Owner {
     pub(super) lock: ManagedLock,
     pub(super) trust: Trust,
     pub(super) news: News,
+    pub(super) fence: Fence,
     pub(super) suspension: Arc<Suspension>,
     /// Held during every lock operation in the cluster. Lock order: first the write context, then the cookie.
     pub(super) cookie: RwLock<Cookie>,
@@ -87,6 +90,7 @@ impl Owner {
             lock: ManagedLock::default(),
             trust: Trust::new(),
             news: News::new(),
+            fence: Fence::default(),
             suspension: Arc::default(),
             cookie: RwLock::new(None),
             watcher: ImageWatcher::default(),
@@ -113,7 +117,7 @@ impl Owner {
             instance: self.instance,
             is_exclusive: config.is_exclusive,
             is_shared: state == State::Disabled || config.is_shared && !config.is_exclusive,
-            is_down: readiness.has(Reason::Down),
+            is_down: readiness.has(Reason::Down) || self.fence.is_down(),
             needs_replay: readiness.has(Reason::NeedsReplay),
             is_current: readiness.is_ready_but_for_any([Reason::NotLocked, Reason::NeedsReplay].into_iter()),
         });

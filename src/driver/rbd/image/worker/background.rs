@@ -25,6 +25,19 @@ pub(super) struct Background {
 }
 
 impl Background {
+    /// Lets the siblings of an image start [`Job::Testify`] without its worker, which may be waiting for
+    /// them.
+    pub(super) fn of(image: &Arc<Image>) -> Arc<Self> {
+        let background = Arc::<Self>::default();
+        let (this, weak) = (Arc::clone(&background), Arc::downgrade(image));
+        image.state.owner().fence.set_summons(move || {
+            if let Some(image) = weak.upgrade().filter(|image| !this.try_start(image, Job::Testify)) {
+                image.state.owner().jobs.add(Job::Testify);
+            }
+        });
+        background
+    }
+
     /// Starts a thread for a job; a job that has one runs again. Without a thread the worker runs the job,
     /// unless the job can wait.
     pub(super) async fn start(self: &Arc<Self>, rq: &Request, image: &Arc<Image>, job: Job) {
@@ -86,6 +99,9 @@ async fn try_run(rq: &Request, image: &Image, job: Job) -> Result<(), Error> {
     let state = &image.state;
     match job {
         Job::Arrive => claim::arrive(rq, image).await.inspect_err(|error| claim::retry(image, job, error))?,
+        Job::Testify => {
+            image.testify(rq).await;
+        }
         Job::NotifyAcquired => state.owner().notify_lock(rq, Message::AcquiredLock).await,
         Job::ReadPoolSettings => state.settings().read_pool(rq).await?,
         Job::StoreTimestamps => {

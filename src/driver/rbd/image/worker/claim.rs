@@ -225,6 +225,8 @@ fn wait(image: &Image) -> Result<(), Error> {
     let Ok(result) = result else { return Ok(()) };
     match result {
         Err(Error::Rival(Rival::Keeper { .. })) => result,
+        // QEMU may abort if a guest can't move. Its writes fail.
+        Err(Error::Rival(Rival::Successor { .. })) => Ok(()),
         // The first write tries again.
         Err(error) if has_migrated => {
             lock.report(&error);

@@ -15,8 +15,8 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{Message, encode_response};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::image::cache::WriteBack;
-use crate::driver::rbd::image::fence::Standing;
 use crate::driver::rbd::jobs::{Closing, Job, POLL, RETRY, Round};
+use crate::driver::rbd::owner::fence::Standing;
 use crate::driver::rbd::owner::lock::GRACE;
 use crate::driver::rbd::owner::policy::Release;
 use crate::errno::ToErrno;
@@ -37,7 +37,7 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn new(image: Arc<Image>) -> Self {
-        Self { image, background: Arc::default() }
+        Self { background: Background::of(&image), image }
     }
 
     /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended. The exit
@@ -56,7 +56,7 @@ impl Worker {
             drop(block_on(async |rq| self.run_round(rq, round, closing.is_some()).await));
             if let Some(closing) = closing.take_if(|closing| self.may_end(closing)) {
                 // Also after a panic.
-                self.image.fence.leave();
+                self.image.state.owner().fence.leave();
                 // Without a watch a background job could write with an old snapshot context.
                 let gate = block_on(async |rq| self.image.state.block_background(rq).await);
                 self.end_threads(watch_thread);
@@ -130,8 +130,8 @@ impl Worker {
         if is_closing {
             self.write_back_for_close(rq).await;
             // The release would end the proof that the lock was never broken.
-            while self.testify(rq).await == Standing::Unknown && rq.sleep(RETRY).await.is_ok() {}
-            self.image.fence.leave();
+            while self.image.testify(rq).await == Standing::Unknown && rq.sleep(RETRY).await.is_ok() {}
+            self.image.state.owner().fence.leave();
             self.image
                 .state
                 .header()
@@ -160,10 +160,7 @@ impl Worker {
                 Job::MakeRoom if WriteBack::make_room(&image.cache, rq).await => continue,
                 Job::WriteBackIfIdle if !image.cache.have_writes_paused() => continue,
                 Job::MakeRoom | Job::WriteBack | Job::WriteBackIfIdle => self.write_back(rq).await,
-                Job::RenewTrust => {
-                    self.testify(rq).await;
-                    image.lock.renew_trust(rq, Instant::now()).await
-                }
+                Job::RenewTrust => image.lock.renew_trust(rq, Instant::now()).await,
                 Job::Refresh => {
                     let result = image.refresh.block_and_refresh(rq).await;
                     // The main loop may have stopped waiting.
@@ -177,6 +174,7 @@ impl Worker {
                     continue;
                 }
                 Job::Arrive
+                | Job::Testify
                 | Job::ReadPoolSettings
                 | Job::StoreTimestamps
                 | Job::CommitJournal
@@ -201,14 +199,6 @@ impl Worker {
             }
             image.state.header().ignore(format_args!("the job {job:?}"), result);
         }
-    }
-
-    /// Asks the cluster whether this node is fenced, if another node of the image has to know.
-    async fn testify(&self, rq: &Request) -> Standing {
-        let Some(question) = self.image.fence.question() else { return Standing::Good };
-        let standing = self.image.standing(rq).await;
-        self.image.fence.testify(question, standing);
-        standing
     }
 
     /// Passes the result to the main loop. If that has stopped waiting, the log gets a failure.

@@ -39,11 +39,11 @@ use std::sync::mpsc::{RecvTimeoutError, channel, sync_channel};
 use std::time::Instant;
 
 use super::Image;
-use super::fence::Standing;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::{Error, is_full};
 use crate::driver::rbd::jobs::{Closing, Job, RETRY};
+use crate::driver::rbd::owner::fence::Standing;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::{self, Access, Users, Writing};
 use crate::errno::{Errno, ToErrno};
@@ -96,7 +96,7 @@ impl Image {
     pub(crate) fn prepare_migration(self: &Arc<Self>) {
         let siblings = switchover::siblings(self);
         let sibling = siblings.iter().find(|node| node.state.owner().is_in_process_of(self.state.owner()));
-        self.fence.join(self.state.owner(), sibling.map(|node| &node.fence));
+        self.state.owner().fence.join(self.state.owner(), sibling.map(|node| &node.state.owner().fence));
         switchover::add(self);
     }
 
@@ -141,13 +141,14 @@ impl Image {
         if users.writing == Writing::None {
             return Ok(());
         }
+        self.state.owner().fence.prepare_users(users);
         claim::prepare(self, users)
     }
 
     /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
     pub(crate) fn set_perm(&self, users: Users) {
+        self.state.owner().fence.set_users(users);
         self.state.owner().policy().commit_writer(users);
-        self.fence.set_users(users);
         self.chain.set_copied(users.is_copied && users.writing == Writing::None);
         // A device may be without its permission for a moment, which must not end its claim.
         if users.writing != Writing::None {
@@ -199,7 +200,7 @@ impl Image {
 
     /// Checks that the node's VM may continue in another process.
     fn check_may_leave(&self) -> Result<(), Error> {
-        let checked = self.check_not_fenced().and_then(|()| match self.fence.inherited() {
+        let checked = self.check_not_fenced().and_then(|()| match self.state.owner().fence.inherited() {
             Standing::Good => Ok(()),
             _ => Err(Errno::ETIMEDOUT.into()),
         });
@@ -387,7 +388,7 @@ impl Image {
     /// is unreachable. The exit of the process waits for the rest.
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         switchover::remove(&self);
-        self.fence.begin_close();
+        self.state.owner().fence.begin_close();
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries
         // and reports a failure.
         drop(run(async |rq| self.flush_when_there_is_space(rq).await));

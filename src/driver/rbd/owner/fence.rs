@@ -1,23 +1,28 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The fence that the nodes of one image share in this process. No I/O.
+//! The fence and the length that the nodes of one image share in this process. No I/O.
 //!
 //! QEMU can hand a guest from one node to another without a request, and may abort if that fails. So:
 //!
 //! - A node that has had a guest, a format or an overlay is a *witness*.
-//! - After a change of its users, a node writes only when the other witnesses have asked the cluster, and are
-//!   not fenced. A witness that has no such user any more is dismissed then.
+//! - After a change of its users, a node makes a roll call, takes the lock or changes the image only when the
+//!   other witnesses have asked the cluster, and are not fenced. That lasts until its first change of
+//!   data. A witness that has no such user any more is dismissed then.
+//! - A node doesn't blocklist a sibling: it would inherit that fence. So writes wait for a silent one, whose
+//!   own writes may still be on their way.
 //! - A witness asks once more when it is closed. Its fence lasts until all nodes of the image are closed.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use super::Owner;
+use super::lock::State;
 use crate::driver::rbd::error::{Error, Rival};
-use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::owner::Owner;
+use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::refusal::Users;
 use crate::errno::Errno;
 use crate::host::stats::Wait;
@@ -31,7 +36,7 @@ const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a witness has learned from the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Standing {
+pub(crate) enum Standing {
     #[default]
     Good,
     /// The question has timed out.
@@ -39,6 +44,16 @@ pub(super) enum Standing {
     /// The witness continues if it still has the lock when the entry is gone.
     Blocklisted,
     Fenced,
+}
+
+/// What a node asks its siblings for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Intent {
+    /// A roll call, an acquisition or an operation. The lock may stay with a sibling, which a successor would
+    /// fence alone.
+    Lock,
+    /// A change of data, for which the node takes the lock.
+    Write,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +71,16 @@ struct Member {
     asked: u64,
     answered: u64,
     standing: Standing,
+    /// The length that another node has set since this one last has.
+    length: Option<Length>,
+}
+
+/// A raw size that QEMU has given the image through one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Length {
+    pub(crate) size: i64,
+    /// A truncation has set it. A write only shows that the image is at least that long.
+    pub(crate) is_exact: bool,
 }
 
 /// The nodes of one image.
@@ -82,9 +107,17 @@ impl Group {
         let question = self.next_number();
         for witness in self.witnesses_for(id) {
             witness.asked = question;
-            witness.owner.upgrade().inspect(|owner| owner.jobs.add(Job::RenewTrust));
+            witness.owner.upgrade().inspect(|owner| owner.fence.summon());
         }
         question
+    }
+
+    fn set_length(&mut self, id: u64, new: Length) {
+        for (other, member) in &mut self.members {
+            let earlier = member.length.filter(|_| !new.is_exact);
+            let merged = earlier.map_or(new, |old| Length { size: old.size.max(new.size), ..old });
+            member.length = if *other == id { earlier.map(|_| merged) } else { Some(merged) };
+        }
     }
 
     /// The worst answer to a question; `None` while one is missing.
@@ -98,17 +131,28 @@ impl Group {
     }
 }
 
+/// Has a node answer its [`Fence::question`]. Runs under the group's mutex, and does not block.
+struct Summons(Box<dyn Fn() + Send + Sync>);
+
+impl fmt::Debug for Summons {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Summons")
+    }
+}
+
 /// One node's part in the fence of its image.
 #[derive(Debug, Default)]
-pub(super) struct Fence {
+pub(crate) struct Fence {
     /// Unset if the image is open for no node.
     membership: OnceLock<(Arc<Mutex<Group>>, u64)>,
     is_due: AtomicBool,
+    is_down: AtomicBool,
+    summons: OnceLock<Summons>,
 }
 
 impl Fence {
     /// Joins the group of another node, or begins one.
-    pub(super) fn join(&self, owner: &Arc<Owner>, sibling: Option<&Self>) {
+    pub(crate) fn join(&self, owner: &Arc<Owner>, sibling: Option<&Self>) {
         let group = sibling.and_then(|it| it.membership.get()).map(|(group, _)| Arc::clone(group));
         let group = group.unwrap_or_default();
         let id = group.lock().next_number();
@@ -116,6 +160,15 @@ impl Fence {
         group.lock().members.insert(id, member);
         self.membership.get_or_init(|| (group, id));
         self.is_due.store(sibling.is_some(), Ordering::Release);
+    }
+
+    /// See [`Summons`].
+    pub(crate) fn set_summons(&self, summons: impl Fn() + Send + Sync + 'static) {
+        self.summons.get_or_init(|| Summons(Box::new(summons)));
+    }
+
+    fn summon(&self) {
+        self.summons.get().inspect(|summons| summons.0());
     }
 
     fn with_group<T>(&self, act: impl FnOnce(&mut Group, u64) -> T) -> Option<T> {
@@ -127,33 +180,69 @@ impl Fence {
     }
 
     /// Makes this the same node as `old`, on a new connection.
-    pub(super) fn take_over(&self, old: &Self) {
-        if let Some(history) = old.with_member(|old| (old.node, old.users, old.is_witness)) {
-            self.with_member(|own| (own.node, own.users, own.is_witness) = history);
+    pub(crate) fn take_over(&self, old: &Self) {
+        if let Some(history) = old.with_member(|old| (old.node, old.users, old.is_witness, old.length)) {
+            self.with_member(|own| (own.node, own.users, own.is_witness, own.length) = history);
             self.is_due.store(old.is_due(), Ordering::Release);
+            self.is_down.store(old.is_down(), Ordering::Release);
         }
     }
 
-    /// Records the users that QEMU has committed.
-    pub(super) fn set_users(&self, users: Users) {
+    /// Records the users that QEMU has prepared. Their roll call precedes the commit.
+    pub(crate) fn prepare_users(&self, users: Users) {
         self.with_group(|group, id| {
             let (number, is_shared) = (group.next_number(), group.members.len() > 1 || group.is_fenced);
             if let Some(own) = group.members.get_mut(&id).filter(|own| own.users != users) {
-                (own.users, own.changed) = (users, number);
-                own.is_witness |= users.remembers;
+                own.changed = number;
                 self.is_due.fetch_or(is_shared, Ordering::AcqRel);
             }
         });
     }
 
-    /// Whether a change of data has to wait for [`Fence::confirm`]. Cheap enough for each write.
-    pub(super) fn is_due(&self) -> bool {
+    /// Records the users that QEMU has committed.
+    pub(crate) fn set_users(&self, users: Users) {
+        self.prepare_users(users);
+        self.with_member(|own| (own.users, own.is_witness) = (users, own.is_witness || users.remembers));
+    }
+
+    /// Whether [`Owner::confirm_siblings`] has anything to do. Cheap enough for each write.
+    pub(crate) fn is_due(&self) -> bool {
         self.is_due.load(Ordering::Acquire)
+    }
+
+    /// Whether the node has inherited a fence.
+    pub(super) fn is_down(&self) -> bool {
+        self.is_down.load(Ordering::Acquire)
+    }
+
+    /// Whether a client is that of another node, and may still write.
+    pub(super) fn is_live_sibling(&self, client: u64) -> bool {
+        let is_it = |it: Arc<Owner>| it.instance == client && it.header.check_not_blocklisted().is_ok();
+        let find = |group: &mut Group, id| {
+            let node = group.members.get(&id).map(|own| own.node);
+            group.members.values().any(|it| Some(it.node) != node && it.owner.upgrade().is_some_and(is_it))
+        };
+        self.with_group(find) == Some(true)
+    }
+
+    /// Tells the other nodes of a length that this one has set.
+    pub(crate) fn set_length(&self, length: Length) {
+        self.with_group(|group, id| group.set_length(id, length));
+    }
+
+    /// The length that other nodes have set.
+    pub(crate) fn length(&self) -> Option<Length> {
+        self.with_member(|own| own.length).flatten()
+    }
+
+    /// Records that QEMU has been told of the truncation in [`Fence::length`], or of a later size.
+    pub(crate) fn forget_truncation(&self) {
+        self.with_member(|own| own.length = own.length.map(|length| Length { is_exact: false, ..length }));
     }
 
     /// What is known without a question: whether the node's guest has inherited a fence, or may yet inherit
     /// that of a node which is being closed.
-    pub(super) fn inherited(&self) -> Standing {
+    pub(crate) fn inherited(&self) -> Standing {
         if !self.is_due() || self.with_member(|own| own.is_witness) != Some(true) {
             return Standing::Good;
         }
@@ -168,22 +257,21 @@ impl Fence {
         self.with_group(judge).unwrap_or_default()
     }
 
-    /// Waits for the other witnesses.
-    ///
-    /// # Errors
-    /// [`Rival::Successor`]; `ETIMEDOUT` after the user's timeout for operations, or in the main loop.
-    // DIVERGES: a fenced guest can't write through a second node. With the C driver it overwrites its
-    // successor. Test: `rbd_fenced_vm_writes_nothing_through_a_second_node`.
-    pub(super) async fn confirm(&self, rq: &Request, owner: &Owner) -> Result<(), Error> {
+    /// Waits for the other witnesses. Each answers on a thread of its own, so two nodes may ask each other.
+    async fn confirm(&self, rq: &Request, owner: &Owner, intent: Intent) -> Result<(), Error> {
         let Some(question) = self.with_group(Group::ask) else { return Ok(()) };
         let (begun, mut pause, _waiting) = (Instant::now(), FIRST_PAUSE, rq.wait_for(Wait::Lock));
         let timeout = owner.header.pool.cluster().op_timeout();
         let timeout = timeout.or_else(|| (!rq.is_coroutine()).then_some(MAIN_LOOP_TIMEOUT));
         loop {
-            match self.with_group(|group, id| self.conclude(group, id, question)).flatten() {
+            match self.with_group(|group, id| self.conclude(group, id, question, intent)).flatten() {
                 Some(Standing::Good) => return Ok(()),
-                Some(Standing::Blocklisted | Standing::Fenced) => {
+                Some(standing @ (Standing::Blocklisted | Standing::Fenced)) => {
+                    self.is_down.fetch_or(standing == Standing::Fenced, Ordering::AcqRel);
                     return Err(Rival::Successor { image: owner.header.text() }.into());
+                }
+                None if begun.elapsed() >= RETRY && self.with_member(|own| own.is_closing) != Some(false) => {
+                    return Err(Errno::ECANCELED.into());
                 }
                 None if timeout.is_none_or(|timeout| begun.elapsed() < timeout) => rq.sleep(pause).await?,
                 None | Some(Standing::Unknown) => return Err(Errno::ETIMEDOUT.into()),
@@ -192,9 +280,10 @@ impl Fence {
         }
     }
 
-    fn conclude(&self, group: &mut Group, id: u64, question: u64) -> Option<Standing> {
+    fn conclude(&self, group: &mut Group, id: u64, question: u64, intent: Intent) -> Option<Standing> {
         let standing = group.answer(id, question)?;
-        if standing == Standing::Good && group.members.get(&id).is_some_and(|own| own.changed < question) {
+        let is_current = group.members.get(&id).is_some_and(|own| own.changed < question);
+        if standing == Standing::Good && is_current && intent == Intent::Write {
             self.is_due.store(false, Ordering::Release);
             for witness in group.witnesses_for(id).filter(|it| it.changed < question) {
                 witness.is_witness = witness.users.remembers;
@@ -204,12 +293,12 @@ impl Fence {
     }
 
     /// Records that the node is being closed.
-    pub(super) fn begin_close(&self) {
+    pub(crate) fn begin_close(&self) {
         self.with_member(|own| own.is_closing = true);
     }
 
     /// The number of the question that this node has to answer, if any.
-    pub(super) fn question(&self) -> Option<u64> {
+    pub(crate) fn question(&self) -> Option<u64> {
         self.with_group(|group, id| {
             let own = group.members.get(&id)?;
             let open = || group.members.values().filter(|it| !it.is_closing);
@@ -221,17 +310,43 @@ impl Fence {
     }
 
     /// Answers a question with what the cluster has said since.
-    pub(super) fn testify(&self, question: u64, standing: Standing) {
+    pub(crate) fn testify(&self, question: u64, standing: Standing) {
         self.with_group(|group, id| {
             let Some(own) = group.members.get_mut(&id) else { return };
-            (own.answered, own.standing) = (question, standing);
+            if question >= own.answered {
+                (own.answered, own.standing) = (question, standing);
+            }
             group.is_fenced |=
                 standing == Standing::Fenced || standing == Standing::Blocklisted && own.is_closing;
         });
     }
 
     /// Leaves the group, after the last answer.
-    pub(super) fn leave(&self) {
+    pub(crate) fn leave(&self) {
         self.with_group(|group, id| group.members.remove(&id));
+    }
+}
+
+impl Owner {
+    /// Precedes each roll call, each acquisition of the lock, and each change of the image. A node that
+    /// inherits a fence gives the lock up, and answers roll calls as a reader.
+    ///
+    /// # Errors
+    /// [`Rival::Successor`]; `ETIMEDOUT` after the user's timeout for operations, or outside of coroutines;
+    /// `ECANCELED` if a node that is being closed gets no answer soon.
+    // DIVERGES: a fenced guest can't write through a second node. With the C driver it overwrites its
+    // successor. Test: `rbd_fenced_vm_writes_nothing_through_a_second_node`.
+    pub(crate) async fn confirm_siblings(&self, rq: &Request, intent: Intent) -> Result<(), Error> {
+        if !self.fence.is_due() {
+            return Ok(());
+        }
+        let confirmed = Box::pin(self.fence.confirm(rq, self, intent)).await;
+        if self.fence.is_down() {
+            self.policy().give_up();
+            if self.lock.state() == State::Locked {
+                self.jobs.add(Job::Release);
+            }
+        }
+        confirmed
     }
 }
