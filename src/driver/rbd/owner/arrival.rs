@@ -40,7 +40,7 @@ impl Owner {
         waiter: T,
     ) -> Result<Option<Duration>, Error> {
         {
-            let mut policy = self.policy();
+            let policy = self.policy();
             policy.check_admission()?;
             let is_due = policy.needs_call() || policy.watches_owner();
             if !is_due || policy.is_settled() {
