@@ -51,6 +51,8 @@ pub(super) struct Claim {
     number: u128,
     /// How often the token was stored.
     signatures: u64,
+    /// Whether the last of these attempts has failed. The replicas may then have any earlier writers' tokens.
+    is_unsigned: bool,
     /// The token of the writer that this one has replaced. A power cut can bring it back, and a brick that
     /// was cut off with that writer can return with its locks.
     previous: Option<Vec<u8>>,
@@ -107,7 +109,10 @@ impl Claim {
     pub(super) fn sign(&mut self, file: &File, writing: Writing) -> Result<(), Error> {
         self.signatures = self.signatures.saturating_add(1);
         let kind = if writing == Writing::Alone { ALONE } else { "shared:" };
-        file.set_attribute(TOKEN, format!("{kind}{:032x}:{}", self.number, self.signatures).as_bytes())
+        let stored =
+            file.set_attribute(TOKEN, format!("{kind}{:032x}:{}", self.number, self.signatures).as_bytes());
+        self.is_unsigned = stored.is_err();
+        stored
     }
 
     /// Takes the locks again, unless a rival has been there. The flag says that the bricks lack the token.
@@ -124,11 +129,15 @@ impl Claim {
         writing: Writing,
         is_after_fault: bool,
     ) -> Result<(Others, bool), Error> {
+        let judge = |token: Option<&[u8]>| match self.judge(token, writing) {
+            Others::Rival if self.is_unsigned && !is_after_fault => Others::None,
+            others => others,
+        };
         let attempt = || {
             // The token and the search come first, as a rival that renews its own claim would end at our
             // locks.
             let token = file.attribute(TOKEN)?;
-            if self.judge(token.as_deref(), writing) == Others::Rival {
+            if judge(token.as_deref()) == Others::Rival {
                 return Ok((Others::Rival, false));
             }
             let ended = self.ended(token.as_deref());
@@ -148,7 +157,7 @@ impl Claim {
                 .map_err(|error| if error.errno == Errno::EAGAIN { WRITE_LOCK } else { error })?;
             check_rival()?;
             let token = file.attribute(TOKEN)?;
-            Ok((self.judge(token.as_deref(), writing).max(by_locks), token == self.previous))
+            Ok((judge(token.as_deref()).max(by_locks), token == self.previous))
         };
         let renewed = self.patiently(attempt);
         self.is_blocked = renewed.as_ref().is_err_and(|error| error.errno == Errno::EBUSY);

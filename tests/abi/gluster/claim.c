@@ -600,3 +600,23 @@ TEST(token_is_stored_once_the_volume_has_room)
     CHECK_INT(fake_count(FAKE_SET_ATTRIBUTE), 3);
     gluster.close(&bs);
 }
+
+/* Replicas of which some are full can have different tokens, and a heal may choose any. */
+TEST(old_token_ends_no_node_that_has_kept_its_locks_and_could_not_store_its_own)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    node_with_image(&first, 4096);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_other_ends();
+    fake_image_has_cache(IMAGE);
+    CHECK_INT(node_writes(&first, false), 0);
+    gluster.close(&first);
+    fake_fail(FAKE_SET_ATTRIBUTE, ENOSPC);
+    node_open_ok(&second, IMAGE_URI, QBR_O_RDWR);
+    CHECK_INT(node_writes(&second, false), 0);
+    fake_image_lose_cache(IMAGE, UINT32_MAX);
+    clock_pass(5);
+    CHECK_INT(write_sector(&second), 0);
+    gluster.close(&second);
+}
