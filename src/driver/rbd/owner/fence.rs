@@ -350,3 +350,56 @@ impl Owner {
         confirmed
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The nodes 1 to 3, of which 3 is no witness.
+    fn group() -> Group {
+        let member = |id| (id, Member { node: id, is_witness: id < 3, ..Member::default() });
+        Group { members: (1..=3).map(member).collect(), counter: 3, is_fenced: false }
+    }
+
+    fn testify(group: &mut Group, id: u64, question: u64, standing: Standing) {
+        let member = group.members.get_mut(&id).unwrap();
+        (member.answered, member.standing) = (question, standing);
+    }
+
+    #[test]
+    fn question_needs_a_new_answer_of_each_other_witness() {
+        let mut group = group();
+        let first = group.ask(3);
+        testify(&mut group, 1, first, Standing::Good);
+        assert_eq!(group.answer(3, first), None);
+        testify(&mut group, 2, first, Standing::Blocklisted);
+        assert_eq!(group.answer(3, first), Some(Standing::Blocklisted));
+        let second = group.ask(2);
+        assert_eq!(group.answer(2, second), None);
+        testify(&mut group, 1, second, Standing::Good);
+        assert_eq!(group.answer(2, second), Some(Standing::Good));
+    }
+
+    #[test]
+    fn fence_needs_no_answer_and_a_reopened_node_none_of_its_own() {
+        let mut group = group();
+        group.members.get_mut(&2).unwrap().node = 1;
+        let question = group.ask(2);
+        assert_eq!(group.answer(2, question), Some(Standing::Good));
+        group.is_fenced = true;
+        let question = group.ask(3);
+        assert_eq!(group.answer(3, question), Some(Standing::Fenced));
+    }
+
+    #[test]
+    fn only_a_truncation_lowers_the_length_of_the_others() {
+        let (mut group, length) = (group(), |size, is_exact| Length { size, is_exact });
+        group.set_length(1, length(9, false));
+        group.set_length(1, length(8, false));
+        assert_eq!((group.members[&1].length, group.members[&2].length), (None, Some(length(9, false))));
+        group.set_length(2, length(5, true));
+        assert_eq!(group.members[&2].length, None);
+        group.set_length(1, length(7, false));
+        assert_eq!([group.members[&1].length, group.members[&3].length], [Some(length(7, true)); 2]);
+    }
+}
