@@ -116,7 +116,7 @@ impl Claim {
     }
 
     /// Takes the locks again, unless a rival has been there. The flag says that the bricks lack the token.
-    /// `is_after_fault` is false if a quorum has kept the locks, so that a rival can't have any on a
+    /// `is_after_outage` is false if a quorum has kept the locks, so that a rival can't have any on a
     /// minority.
     ///
     /// # Errors
@@ -127,10 +127,10 @@ impl Claim {
         &mut self,
         file: &File,
         writing: Writing,
-        is_after_fault: bool,
+        is_after_outage: bool,
     ) -> Result<(Others, bool), Error> {
         let judge = |token: Option<&[u8]>| match self.judge(token, writing) {
-            Others::Rival if self.is_unsigned && !is_after_fault => Others::None,
+            Others::Rival if self.is_unsigned && !is_after_outage => Others::None,
             others => others,
         };
         let attempt = || {
@@ -143,7 +143,7 @@ impl Claim {
             let ended = self.ended(token.as_deref());
             // A brick keeps the node's own lock from an earlier connection until it notices that one's end.
             let is_other = |found: Found| found.holder != self.holder() && Some(found.holder) != ended;
-            let is_rival = |found: Found| is_other(found) && (is_after_fault || !found.is_on_minority);
+            let is_rival = |found: Found| is_other(found) && (is_after_outage || !found.is_on_minority);
             let check_rival = || self.check_rival(file, writing, is_rival);
             let by_locks = self.search(file, writing, is_other)?;
             if writing == Writing::Alone || by_locks == Others::Sharers {

@@ -665,6 +665,11 @@ impl Ledger {
         self.epoch
     }
 
+    /// Whether the faults since the node was last ready may have ended its locks.
+    pub(super) fn was_disconnected(&self) -> bool {
+        self.was_disconnected
+    }
+
     pub(super) fn owes_token(&self) -> bool {
         self.claim.owes_token
     }

@@ -82,7 +82,7 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
     if ledger.held() < writing {
         if ledger.is_claim_in_doubt() {
             // The wider claim would take any token for that of an earlier writer.
-            let (others, _) = claim.renew(&image.file, ledger.held(), true)?;
+            let (others, _) = claim.renew(&image.file, ledger.held(), ledger.was_disconnected())?;
             record(image, others);
             if others == Others::Rival {
                 return Ok(());
@@ -130,6 +130,9 @@ pub(super) fn presume_claim(
 
 /// Gives the locks the form that the ledger asks for, if it asks for one.
 pub(super) fn hold(image: &Image) -> Result<(), gfapi::Error> {
+    if image.ledger().form() == Some(Writing::None) {
+        sign_at_last(image);
+    }
     let claim = image.claim.lock();
     let Some((before, writing)) = image.begin_hold() else { return Ok(()) };
     if writing == Writing::None && before.is_at_risk() && !before.keeps() {
@@ -164,6 +167,16 @@ fn sign(image: &Image, claim: &mut Claim) -> Result<(), gfapi::Error> {
     Ok(())
 }
 
+/// Tries once more to store a token that the bricks have refused, before the locks end.
+pub(super) fn sign_at_last(image: &Image) {
+    if image.ledger().owes_token() {
+        let mut claim = image.claim.lock();
+        if image.wait_and_look().is_ok_and(|ledger| ledger.step(Actor::Flush) == Step::Go) {
+            drop(sign(image, &mut claim));
+        }
+    }
+}
+
 /// Takes the locks again. After a fault the token is stored anew, so that a writer which has taken the image
 /// meanwhile, and has lost its own token in a power cut, sees that this node has continued.
 fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
@@ -172,7 +185,8 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
     if held == Writing::None {
         return Ok(());
     }
-    let (others, lacks_token) = claim.renew(&image.file, held, is_after_fault).inspect_err(|error| {
+    let is_after_outage = is_after_fault && image.ledger().was_disconnected();
+    let (others, lacks_token) = claim.renew(&image.file, held, is_after_outage).inspect_err(|error| {
         if error.errno == Errno::EBUSY && is_after_fault {
             image.warn_once(
                 image.ledger().mark(),

@@ -11,7 +11,7 @@ use super::image::{Effect, Image};
 use super::keeper::Keeper;
 use super::ledger::{Actor, Event, Ledger, Mark, Step, Writing};
 use super::read_ahead::ReadAhead;
-use super::steps::{hold, presume_claim, ready, take_claim};
+use super::steps::{hold, presume_claim, ready, sign_at_last, take_claim};
 use crate::backend::gfapi::{self, File, Source};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
@@ -113,6 +113,7 @@ impl Writer {
     /// Ends the threads, and returns the last ledger.
     pub(super) fn close(self) -> Ledger {
         self.keeper.close();
+        sign_at_last(&self.image);
         self.ledger()
     }
 

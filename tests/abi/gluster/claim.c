@@ -618,5 +618,24 @@ TEST(old_token_ends_no_node_that_has_kept_its_locks_and_could_not_store_its_own)
     fake_image_lose_cache(IMAGE, UINT32_MAX);
     clock_pass(5);
     CHECK_INT(write_sector(&second), 0);
+    fake_fail_some(FAKE_FSYNC, 0, 1, ENOSPC);
+    CHECK_INT(do_flush(&second), 0);
     gluster.close(&second);
+}
+
+TEST(token_is_tried_once_more_before_the_locks_end)
+{
+    for (int is_released = 0; is_released < 2; is_released++) {
+        BlockDriverState bs = { 0 };
+        unsigned before = fake_count(FAKE_SET_ATTRIBUTE);
+
+        fake_fail_some(FAKE_SET_ATTRIBUTE, 0, 1, ENOSPC);
+        open_writer(&bs, false);
+        if (is_released) {
+            bs.inactive = true;
+            qbr_gluster_set_perm(&bs, 0, 0);
+        }
+        gluster.close(&bs);
+        CHECK_INT(fake_count(FAKE_SET_ATTRIBUTE) - before, 2);
+    }
 }
