@@ -129,9 +129,8 @@ impl Claim {
         writing: Writing,
         is_after_outage: bool,
     ) -> Result<(Others, bool), Error> {
-        let judge = |token: Option<&[u8]>| match self.judge(token, writing) {
-            Others::Rival if self.is_unsigned && !is_after_outage => Others::None,
-            others => others,
+        let judge = |token: Option<&[u8]>| {
+            if is_after_outage { self.judge(token, writing) } else { self.judge_with_locks(token, writing) }
         };
         let attempt = || {
             // The token and the search come first, as a rival that renews its own claim would end at our
@@ -174,7 +173,7 @@ impl Claim {
     pub(super) fn exclude_sharers(&self, file: &File) -> Result<Others, Error> {
         file.lock(WRITES, Lock::Write, self.holder())?;
         file.hide_locks()?;
-        Ok(self.judge(file.attribute(TOKEN)?.as_deref(), Writing::Shared))
+        Ok(self.judge_with_locks(file.attribute(TOKEN)?.as_deref(), Writing::Shared))
     }
 
     /// What has refused a claim. The bricks report one lock of a byte, so only the token
@@ -203,6 +202,14 @@ impl Claim {
             Others::Rival
         } else {
             Others::Sharers
+        }
+    }
+
+    /// The same for a node that has kept its locks since it last judged the token.
+    fn judge_with_locks(&self, token: Option<&[u8]>, writing: Writing) -> Others {
+        match self.judge(token, writing) {
+            Others::Rival if self.is_unsigned => Others::None,
+            others => others,
         }
     }
 

@@ -168,7 +168,7 @@ fn sign(image: &Image, claim: &mut Claim) -> Result<(), gfapi::Error> {
 }
 
 /// Tries once more to store a token that the bricks have refused, before the locks end.
-pub(super) fn sign_at_last(image: &Image) {
+fn sign_at_last(image: &Image) {
     if image.ledger().owes_token() {
         let mut claim = image.claim.lock();
         if image.wait_and_look().is_ok_and(|ledger| ledger.step(Actor::Flush) == Step::Go) {

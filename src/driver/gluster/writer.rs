@@ -11,7 +11,7 @@ use super::image::{Effect, Image};
 use super::keeper::Keeper;
 use super::ledger::{Actor, Event, Ledger, Mark, Step, Writing};
 use super::read_ahead::ReadAhead;
-use super::steps::{hold, presume_claim, ready, sign_at_last, take_claim};
+use super::steps::{hold, presume_claim, ready, take_claim};
 use crate::backend::gfapi::{self, File, Source};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
@@ -112,8 +112,13 @@ impl Writer {
 
     /// Ends the threads, and returns the last ledger.
     pub(super) fn close(self) -> Ledger {
+        if self.ledger().owes_token() {
+            // A last renewal tries the token, and the main loop doesn't wait long for it.
+            self.image.apply(Event::LocksUnsure);
+            self.keeper.wake();
+            self.keeper.wait();
+        }
         self.keeper.close();
-        sign_at_last(&self.image);
         self.ledger()
     }
 

@@ -602,7 +602,7 @@ TEST(token_is_stored_once_the_volume_has_room)
 }
 
 /* Replicas of which some are full can have different tokens, and a heal may choose any. */
-TEST(old_token_ends_no_node_that_has_kept_its_locks_and_could_not_store_its_own)
+static void check_old_token(bool is_shared)
 {
     BlockDriverState first = { 0 }, second = { 0 };
 
@@ -614,13 +614,38 @@ TEST(old_token_ends_no_node_that_has_kept_its_locks_and_could_not_store_its_own)
     gluster.close(&first);
     fake_fail(FAKE_SET_ATTRIBUTE, ENOSPC);
     node_open_ok(&second, IMAGE_URI, QBR_O_RDWR);
-    CHECK_INT(node_writes(&second, false), 0);
+    CHECK_INT(node_writes(&second, is_shared), 0);
     fake_image_lose_cache(IMAGE, UINT32_MAX);
     clock_pass(5);
     CHECK_INT(write_sector(&second), 0);
     fake_fail_some(FAKE_FSYNC, 0, 1, ENOSPC);
     CHECK_INT(do_flush(&second), 0);
     gluster.close(&second);
+}
+
+TEST(old_token_ends_no_node_that_has_kept_its_locks_and_could_not_store_its_own)
+{
+    check_old_token(false);
+}
+
+TEST(old_token_ends_no_such_node_that_shares_the_image)
+{
+    check_old_token(true);
+}
+
+TEST(close_does_not_wait_long_for_the_last_attempt_at_the_token)
+{
+    BlockDriverState bs = { 0 };
+    double began;
+
+    fake_fail_some(FAKE_SET_ATTRIBUTE, 0, 1, ENOSPC);
+    open_writer(&bs, false);
+    fake_close_gate(FAKE_SET_ATTRIBUTE);
+    began = test_now();
+    gluster.close(&bs);
+    CHECK(test_now() - began < 5);
+    fake_open_gate(FAKE_SET_ATTRIBUTE);
+    clock_pass(1);
 }
 
 TEST(token_is_tried_once_more_before_the_locks_end)
