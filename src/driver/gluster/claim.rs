@@ -53,6 +53,8 @@ pub(super) struct Claim {
     signatures: u64,
     /// Whether the last of these attempts has failed. The replicas may then have any earlier writers' tokens.
     is_unsigned: bool,
+    /// Those of them that the node has seen while it had its locks.
+    older: Vec<Option<Vec<u8>>>,
     /// The token of the writer that this one has replaced. A power cut can bring it back, and a brick that
     /// was cut off with that writer can return with its locks.
     previous: Option<Vec<u8>>,
@@ -137,7 +139,7 @@ impl Claim {
             // locks.
             let token = file.attribute(TOKEN)?;
             if judge(token.as_deref()) == Others::Rival {
-                return Ok((Others::Rival, false));
+                return Ok((Others::Rival, token));
             }
             let ended = self.ended(token.as_deref());
             // A brick keeps the node's own lock from an earlier connection until it notices that one's end.
@@ -156,13 +158,20 @@ impl Claim {
                 .map_err(|error| if error.errno == Errno::EAGAIN { WRITE_LOCK } else { error })?;
             check_rival()?;
             let token = file.attribute(TOKEN)?;
-            Ok((judge(token.as_deref()).max(by_locks), token == self.previous))
+            Ok((judge(token.as_deref()).max(by_locks), token))
         };
         let renewed = self.patiently(attempt);
         self.is_blocked = renewed.as_ref().is_err_and(|error| error.errno == Errno::EBUSY);
         match renewed {
             Err(error) if error.errno == Errno::EAGAIN => Ok((Others::Rival, false)),
-            result => result,
+            Err(error) => Err(error),
+            Ok((others, token)) => {
+                let lacks_token = token == self.previous;
+                if others != Others::Rival && self.judge(token.as_deref(), writing) == Others::Rival {
+                    self.older.push(token);
+                }
+                Ok((others, lacks_token))
+            }
         }
     }
 
@@ -196,7 +205,8 @@ impl Claim {
 
     /// Who the token stands for.
     fn judge(&self, token: Option<&[u8]>, writing: Writing) -> Others {
-        if token == self.previous.as_deref() || number_in(token) == Some(self.number) {
+        let is_earlier = self.older.iter().chain([&self.previous]).any(|earlier| earlier.as_deref() == token);
+        if is_earlier || number_in(token) == Some(self.number) {
             Others::None
         } else if writing == Writing::Alone || is_alone(token) {
             Others::Rival

@@ -91,6 +91,9 @@ impl Writer {
 
     /// Takes over from the writer before a reopen, whose locks end with its file.
     pub(super) fn inherit(&self, old: &Self, is_writable: bool) {
+        if !is_writable {
+            old.try_token();
+        }
         old.keeper.close();
         // Write locks would keep the new file's locks out.
         drop(hold(&old.image));
@@ -110,14 +113,18 @@ impl Writer {
         self.image.apply(Event::Ends(errno));
     }
 
-    /// Ends the threads, and returns the last ledger.
-    pub(super) fn close(self) -> Ledger {
+    /// Makes a last renewal if the bricks have refused the token, and doesn't wait long for it.
+    fn try_token(&self) {
         if self.ledger().owes_token() {
-            // A last renewal tries the token, and the main loop doesn't wait long for it.
             self.image.apply(Event::LocksUnsure);
             self.keeper.wake();
             self.keeper.wait();
         }
+    }
+
+    /// Ends the threads, and returns the last ledger.
+    pub(super) fn close(self) -> Ledger {
+        self.try_token();
         self.keeper.close();
         self.ledger()
     }

@@ -620,6 +620,8 @@ static void check_old_token(bool is_shared)
     CHECK_INT(write_sector(&second), 0);
     fake_fail_some(FAKE_FSYNC, 0, 1, ENOSPC);
     CHECK_INT(do_flush(&second), 0);
+    fake_reconnect();
+    CHECK_INT(write_sector(&second), 0);
     gluster.close(&second);
 }
 
@@ -650,15 +652,17 @@ TEST(close_does_not_wait_long_for_the_last_attempt_at_the_token)
 
 TEST(token_is_tried_once_more_before_the_locks_end)
 {
-    for (int is_released = 0; is_released < 2; is_released++) {
+    for (int way = 0; way < 3; way++) {
         BlockDriverState bs = { 0 };
         unsigned before = fake_count(FAKE_SET_ATTRIBUTE);
 
         fake_fail_some(FAKE_SET_ATTRIBUTE, 0, 1, ENOSPC);
         open_writer(&bs, false);
-        if (is_released) {
+        if (way == 1) {
             bs.inactive = true;
             qbr_gluster_set_perm(&bs, 0, 0);
+        } else if (way == 2) {
+            reopen(&bs, 0);
         }
         gluster.close(&bs);
         CHECK_INT(fake_count(FAKE_SET_ATTRIBUTE) - before, 2);
