@@ -91,7 +91,10 @@ impl Claim {
         };
         let (others, token) = self.patiently(attempt)?;
         if number_in(token.as_deref()) != Some(self.number) {
-            self.previous = token;
+            let replaced = std::mem::replace(&mut self.previous, token);
+            if self.is_unsigned && replaced != self.previous && !self.older.contains(&replaced) {
+                self.older.push(replaced);
+            }
         }
         Ok(others)
     }

@@ -71,6 +71,10 @@ async fn blocking<T: Send + 'static>(
 
 // The claim. These functions block.
 
+fn look(image: &Image) -> Result<Ledger, gfapi::Error> {
+    image.wait_and_look().map_err(|errno| gfapi::Error { op: "glfs_init", errno })
+}
+
 /// Widens the claim, or ends the node if a rival has taken the present one.
 ///
 /// # Errors
@@ -78,7 +82,7 @@ async fn blocking<T: Send + 'static>(
 pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::Error> {
     let mut claim = image.claim.lock();
     // A fault from here on may end the locks.
-    let ledger = image.wait_and_look().map_err(|errno| gfapi::Error { op: "glfs_init", errno })?;
+    let ledger = look(image)?;
     if ledger.held() < writing {
         if ledger.is_claim_in_doubt() {
             // The wider claim would take any token for that of an earlier writer.
@@ -185,7 +189,9 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
     if held == Writing::None {
         return Ok(());
     }
-    let is_after_outage = is_after_fault && image.ledger().was_disconnected();
+    let (before, earlier) = (look(image)?, claim.clone());
+    // A fault since the caller's look counts too.
+    let is_after_outage = (is_after_fault || before.is_claim_in_doubt()) && before.was_disconnected();
     let (others, lacks_token) = claim.renew(&image.file, held, is_after_outage).inspect_err(|error| {
         if error.errno == Errno::EBUSY && is_after_fault {
             image.warn_once(
@@ -194,6 +200,11 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
             );
         }
     })?;
+    if others != Others::Rival && !look(image)?.is_current(before.mark()) {
+        // The token may be that of a successor. The recovery reads it again.
+        *claim = earlier;
+        return Ok(());
+    }
     record(image, others);
     if others != Others::Rival && (is_after_fault || lacks_token || image.ledger().owes_token()) {
         sign(image, &mut claim)?;

@@ -29,6 +29,8 @@ TEST(calls_after_a_change_of_the_volume_wait_for_the_calls_in_flight)
         fake_release_all();
         CHECK_INT(request_finish(slow), 0);
         CHECK(request_finish(next) >= 0);
+        /* Without the hooks, a call of the keeper could meet the next change unwarned. */
+        clock_pass(0);
     }
     gluster.close(&bs);
     qiov_free(qiov);

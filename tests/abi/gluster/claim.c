@@ -668,3 +668,23 @@ TEST(token_is_tried_once_more_before_the_locks_end)
         CHECK_INT(fake_count(FAKE_SET_ATTRIBUTE) - before, 2);
     }
 }
+
+TEST(renewal_that_spans_an_outage_replaces_no_token_of_a_successor)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_fail_some(FAKE_SET_ATTRIBUTE, 0, 1, ENOSPC);
+    open_writer(&bs, false);
+    fake_close_gate(FAKE_GET_ATTRIBUTE);
+    clock_pass(3);
+    fake_outage(false, true);
+    clock_pass(3);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_other_ends();
+    fake_reconnect();
+    fake_open_gate(FAKE_GET_ATTRIBUTE);
+    clock_pass(1);
+    CHECK(write_sector(&bs) < 0);
+    CHECK_CONTAINS(last_error_reported(), "another writer has taken");
+    gluster.close(&bs);
+}
