@@ -236,20 +236,22 @@ bool GRAPH_RDLOCK qbr_host_bs_is_backing(BlockDriverState *bs)
 void qbr_host_bs_set_length(BlockDriverState *bs, int64_t length)
 {
     int64_t sectors = DIV_ROUND_UP(length, BDRV_SECTOR_SIZE);
+    bool differs = sectors != bs->total_sectors;
     BdrvDirtyBitmap *bitmap;
 
-    if (sectors == bs->total_sectors) {
-        return;
-    }
     /* QEMU aborts at a write behind the end of a bitmap, and if one is resized that a job or an export
      * uses. */
     FOR_EACH_DIRTY_BITMAP(bs, bitmap) {
         if (!bdrv_dirty_bitmap_name(bitmap) || bdrv_dirty_bitmap_check(bitmap, BDRV_BITMAP_BUSY, NULL)) {
             return;
         }
+        /* A reopen changes the length of the node alone. */
+        differs |= bdrv_dirty_bitmap_size(bitmap) != sectors * BDRV_SECTOR_SIZE;
     }
-    bs->total_sectors = sectors;
-    bdrv_dirty_bitmap_truncate(bs, sectors * BDRV_SECTOR_SIZE);
+    if (differs) {
+        bs->total_sectors = sectors;
+        bdrv_dirty_bitmap_truncate(bs, sectors * BDRV_SECTOR_SIZE);
+    }
 }
 
 /* Each module has a copy of this file. GLib answers each of them with the name of the first copy. */

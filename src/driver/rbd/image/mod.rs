@@ -145,16 +145,6 @@ impl Image {
         self.chain.crypto()
     }
 
-    /// The raw size in bytes, for QEMU.
-    pub(crate) fn report_size(&self) -> i64 {
-        if self.refresh.is_current() {
-            self.state.owner().fence.forget_truncation();
-        }
-        let size = self.state.size();
-        self.node.reported_size.store(size, Ordering::Release);
-        size
-    }
-
     /// See [`Cache::set_enabled`].
     pub(crate) fn set_cached(&self, is_cached: bool, needs_no_flush: bool) {
         // DIVERGES: `qemu-img convert` caches also with `-t none`, as it waits for each write in turn, and
