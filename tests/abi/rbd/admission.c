@@ -386,6 +386,134 @@ TEST(rbd_two_nodes_that_ask_each_other_both_write)
     close_two(&first, &second);
 }
 
+/* Starts a VM on a first node, which writes, and opens a second one. */
+static void open_two(BlockDriverState *first, BlockDriverState *second, uint64_t clients[2])
+{
+    process_name = "VM web";
+    mapped_image();
+    clients[0] = start_vm(first, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(first, 0), 0);
+    rbd_open_ok(second, IMAGE_OPTIONS, WRITE_THROUGH);
+    clients[1] = ceph_last_client();
+}
+
+/* Two nodes with a guest device each, which both have written. The first one has the lock. */
+static void open_twins(BlockDriverState *first, BlockDriverState *second, uint64_t clients[2])
+{
+    open_two(first, second, clients);
+    second->devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    CHECK_INT(rbd_attach(second, ALONE), 0);
+    CHECK_INT(write_object(second, 0) || write_object(first, 0), 0);
+}
+
+/* Returns the client of a successor that has written while the two `clients` were away. */
+static uint64_t succeed_two(BlockDriverState *successor, const uint64_t clients[2])
+{
+    uint64_t client;
+
+    ceph_cut_off(clients[0]);
+    ceph_cut_off(clients[1]);
+    clock_pass(40);
+    process_name = "VM successor";
+    client = start_vm(successor, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(successor, 0), 0);
+    return client;
+}
+
+TEST(rbd_sibling_that_waits_for_the_lock_inherits_a_later_fence)
+{
+    BlockDriverState old = { 0 }, second = { 0 }, successor = { 0 };
+    struct rbd_request *write;
+    uint64_t clients[2];
+
+    open_two(&old, &second, clients);
+    move_guest(&old, &second);
+    clock_pass(2);
+    ceph_cut_off(clients[1]);
+    write = rbd_start_write(&second, 0, qiov_bytes(BLOCK, 3));
+    clock_pass(2);
+    succeed_two(&successor, clients);
+    rbd.close(&successor);
+    ceph_return(clients[0]);
+    ceph_return(clients[1]);
+    clock_pass(2);
+    CHECK_INT(rbd_finish(write), -EROFS);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), -EROFS);
+    close_two(&old, &second);
+}
+
+TEST(rbd_sibling_that_has_written_inherits_a_fence_that_nobody_has_noticed)
+{
+    BlockDriverState first = { 0 }, second = { 0 }, successor = { 0 };
+    uint64_t clients[2];
+
+    open_twins(&first, &second, clients);
+    succeed_two(&successor, clients);
+    rbd.close(&successor);
+    ceph_return(clients[0]);
+    ceph_return(clients[1]);
+    clock_pass(2);
+    CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), -EROFS);
+    CHECK(ceph_lock_holder(IMAGE) != clients[1]);
+    close_two(&first, &second);
+}
+
+TEST(rbd_sibling_that_has_written_does_not_blocklist_a_frozen_successor)
+{
+    BlockDriverState first = { 0 }, second = { 0 }, successor = { 0 };
+    struct rbd_request *write;
+    uint64_t clients[2], client;
+
+    open_twins(&first, &second, clients);
+    client = succeed_two(&successor, clients);
+    ceph_freeze(client);
+    clock_pass(40);
+    ceph_return(clients[0]);
+    ceph_return(clients[1]);
+    write = rbd_start_write(&second, 0, qiov_bytes(BLOCK, 3));
+    clock_pass(45);
+    CHECK_INT(rbd_finish(write), -EROFS);
+    ceph_return(client);
+    clock_pass(1);
+    CHECK_INT(write_object(&successor, 0), 0);
+    rbd.close(&successor);
+    close_two(&first, &second);
+}
+
+TEST(rbd_sibling_that_stays_down_fences_the_other_without_an_exclusive_lock)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    process_name = "VM web";
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, 0);
+    start_vm(&first, SHARED, WRITE_THROUGH);
+    start_vm(&second, SHARED, WRITE_THROUGH);
+    CHECK_INT(write_object(&second, 0) || write_object(&first, 0), 0);
+    rbd_blocklist(&second);
+    ceph_unblock(ceph_last_client());
+    CHECK_INT(write_object(&second, 0), -ESHUTDOWN);
+    CHECK_INT(write_object(&first, 0), -EROFS);
+    close_two(&first, &second);
+}
+
+TEST(rbd_sibling_that_is_cut_off_reports_the_length_that_it_took_over)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    uint64_t clients[2];
+
+    open_two(&first, &second, clients);
+    ceph_cut_off(clients[1]);
+    clock_pass(45);
+    CHECK_INT(rbd_write_at(&first, OBJECTS * OBJECT, BLOCK, 7), 0);
+    rbd_unplug(&first);
+    second.devices = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_FORMAT;
+    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_LENGTH, .bs = &second }), OBJECTS * OBJECT + BLOCK);
+    ceph_return(clients[1]);
+    clock_pass(2);
+    close_two(&first, &second);
+}
+
 static void keeps_its_length_when_a_tool_resizes(int64_t size)
 {
     BlockDriverState first = { 0 }, second = { 0 }, tool = { 0 };

@@ -73,7 +73,7 @@ impl Recovery {
         } else if is_owner && lock.resume(rq).await? {
             "no other client has had its exclusive lock"
         } else {
-            header.stay_down(match state.owner().transition(Event::Free) {
+            state.owner().stay_down(match state.owner().transition(Event::Free) {
                 Lock::Disabled => {
                     "is no longer blocklisted, but stays down for writes: the image has no exclusive lock"
                 }

@@ -319,7 +319,11 @@ impl Image {
         if !self.state.owner().is_admitted() {
             Box::pin(self.lock.admit(rq, true)).await?;
         }
-        self.confirm_siblings(rq, Intent::Write).await
+        if !self.state.owner().fence.is_due() {
+            return Ok(());
+        }
+        let has_lock = self.state.owner().lock.state().allows_writes();
+        self.confirm_siblings(rq, if has_lock { Intent::Write } else { Intent::Lock }).await
     }
 
     /// Whether [`Image::admit`] has nothing to do.

@@ -25,6 +25,7 @@ use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, JournalHeader};
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::owner::acquire::{AGAIN, Attempts, Next};
+use crate::driver::rbd::owner::fence::Intent;
 use crate::driver::rbd::owner::lock::{Event, GRACE, State};
 use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::driver::rbd::owner::policy::{Motive, Occasion, Release};
@@ -474,8 +475,8 @@ impl ExclusiveLock {
         }
     }
 
-    /// Reads the header and the object map as the last owner has left them, and then allows writes. The
-    /// cluster has granted the lock after the time `asked`.
+    /// Asks the siblings, reads the header and the object map as the last owner has left them, and then
+    /// allows writes. The cluster has granted the lock after the time `asked`.
     async fn post_acquire(
         &self,
         rq: &Request,
@@ -487,8 +488,15 @@ impl ExclusiveLock {
         context.journal.iter().for_each(|journal| journal.abandon());
         // This may take long, so the cookie is unlocked meanwhile. The lock has to name a new watch soon, or
         // other clients take this one for dead.
-        let loaded = self.load(rq, context).await;
         let owner = self.owner();
+        let load = async {
+            // A lock that was held all along proves that no successor has written.
+            if !owner.trust.is_held() {
+                owner.confirm_siblings(rq, Intent::Write).await?;
+            }
+            self.load(rq, context).await
+        };
+        let loaded = load.await;
         let mut cookie = owner.cookie.write(rq).await?;
         if owner.lock.state() == State::Disabled {
             // The feature was disabled meanwhile. If it is enabled again, nobody would release this lock.

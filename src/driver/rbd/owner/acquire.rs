@@ -142,8 +142,7 @@ impl Owner {
         self.transition(Event::Contest);
         let readiness = &self.header.readiness;
         if !self.policy().is_read_only && !readiness.has(Reason::Blocklisted) {
-            self.header
-                .stay_down("has lost its exclusive lock, and stays down for writes: the lock was broken");
+            self.stay_down("has lost its exclusive lock, and stays down for writes: the lock was broken");
         }
     }
 
@@ -193,7 +192,8 @@ impl Owner {
             self.header.check_not_blocklisted()?;
         }
         // An optional attempt takes only a free lock, and a read may be waiting for it.
-        if info.lockers.is_empty() || !motive.is_optional() && self.own_cookie(&info).is_none() {
+        let may_take = info.lockers.is_empty() || !motive.is_optional() && self.own_cookie(&info).is_none();
+        if may_take && self.fence.is_due() {
             self.confirm_siblings(rq, Intent::Lock).await?;
         }
         if info.lockers.is_empty() {
@@ -374,6 +374,8 @@ impl Owner {
         seen: &Info,
         may_wait: bool,
     ) -> Result<bool, Error> {
+        // The owner may be the successor of a sibling.
+        self.confirm_siblings(rq, Intent::Lock).await?;
         if self.header.lock_info(rq).await? != *seen {
             return Ok(false);
         }

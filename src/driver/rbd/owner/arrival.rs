@@ -48,7 +48,9 @@ impl Owner {
             }
         }
         let (mut waiter, backup) = (Some(waiter), self.policy().backup_claim());
-        self.confirm_siblings(rq, Intent::Lock).await?;
+        if self.fence.is_due() {
+            self.confirm_siblings(rq, Intent::Lock).await?;
+        }
         if self.policy().admit_by_unused_roll() {
             return Ok(None);
         }

@@ -6,21 +6,26 @@
 //! QEMU can hand a guest from one node to another without a request, and may abort if that fails. So:
 //!
 //! - A node that has had a guest, a format or an overlay is a *witness*.
-//! - After a change of its users, a node makes a roll call, takes the lock or changes the image only when the
-//!   other witnesses have asked the cluster, and are not fenced. That lasts until its first change of
-//!   data. A witness that has no such user any more is dismissed then.
+//! - A node asks the other witnesses each time it has got the lock, and before it breaks one or begins an
+//!   operation. While it has the lock, nobody can break theirs. One that has given its lock up needs no
+//!   question.
+//! - An operator may blocklist a witness without a lock, too. So after a change of its users a node asks all
+//!   of them before each step, until it has the lock or writes to an image without one.
+//! - A witness that has no such user any more is dismissed then. One that stays down fences the others.
 //! - A node doesn't blocklist a sibling: it would inherit that fence. So writes wait for a silent one, whose
 //!   own writes may still be on their way.
 //! - A witness asks once more when it is closed. Its fence lasts until all nodes of the image are closed.
 
 use std::collections::HashMap;
 use std::fmt;
+use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use super::Owner;
 use super::lock::State;
+use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::{Error, Rival};
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::refusal::Users;
@@ -49,10 +54,9 @@ pub(crate) enum Standing {
 /// What a node asks its siblings for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// A roll call, an acquisition or an operation. The lock may stay with a sibling, which a successor would
-    /// fence alone.
+    /// A step without the lock. That may stay with a sibling, which a successor would fence alone.
     Lock,
-    /// A change of data, for which the node takes the lock.
+    /// Changes of data. The cluster has granted the lock, if the image has one.
     Write,
 }
 
@@ -103,13 +107,32 @@ impl Group {
         self.members.values_mut().filter(move |other| other.is_witness && Some(other.node) != node)
     }
 
-    fn ask(&mut self, id: u64) -> u64 {
+    fn ask(&mut self, id: u64, asks_all: bool) -> u64 {
         let question = self.next_number();
         for witness in self.witnesses_for(id) {
-            witness.asked = question;
-            witness.owner.upgrade().inspect(|owner| owner.fence.summon());
+            let owner = witness.owner.upgrade();
+            if asks_all || owner.as_deref().is_none_or(Owner::may_be_fenced) {
+                witness.asked = question;
+                owner.inspect(|owner| owner.fence.summon());
+            }
         }
         question
+    }
+
+    /// Passes the fence of a member on. The owner of the lock has no successor, and learns of it at its next
+    /// acquisition.
+    fn fence(&mut self, id: u64) {
+        self.is_fenced = true;
+        let others = self.members.iter().filter(|(other, _)| **other != id);
+        for owner in others.filter_map(|(_, it)| it.owner.upgrade()) {
+            owner.fence.is_due.fetch_or(!owner.trust.is_held(), Ordering::AcqRel);
+        }
+    }
+
+    /// Whether other nodes are open, and no reopen has replaced the member.
+    fn has_heirs(&self, own: &Member) -> bool {
+        let open = || self.members.values().filter(|it| !it.is_closing && !ptr::eq(*it, own));
+        open().next().is_some() && open().all(|it| it.node != own.node)
     }
 
     fn set_length(&mut self, id: u64, new: Length) {
@@ -205,7 +228,7 @@ impl Fence {
         self.with_member(|own| (own.users, own.is_witness) = (users, own.is_witness || users.remembers));
     }
 
-    /// Whether [`Owner::confirm_siblings`] has anything to do. Cheap enough for each write.
+    /// Whether each step needs [`Owner::confirm_siblings`]. Cheap enough for each write.
     pub(crate) fn is_due(&self) -> bool {
         self.is_due.load(Ordering::Acquire)
     }
@@ -259,7 +282,7 @@ impl Fence {
 
     /// Waits for the other witnesses. Each answers on a thread of its own, so two nodes may ask each other.
     async fn confirm(&self, rq: &Request, owner: &Owner, intent: Intent) -> Result<(), Error> {
-        let Some(question) = self.with_group(Group::ask) else { return Ok(()) };
+        let Some(question) = self.with_group(|group, id| group.ask(id, self.is_due())) else { return Ok(()) };
         let (begun, mut pause, _waiting) = (Instant::now(), FIRST_PAUSE, rq.wait_for(Wait::Lock));
         let timeout = owner.header.pool.cluster().op_timeout();
         let timeout = timeout.or_else(|| (!rq.is_coroutine()).then_some(MAIN_LOOP_TIMEOUT));
@@ -267,6 +290,7 @@ impl Fence {
             match self.with_group(|group, id| self.conclude(group, id, question, intent)).flatten() {
                 Some(Standing::Good) => return Ok(()),
                 Some(standing @ (Standing::Blocklisted | Standing::Fenced)) => {
+                    self.is_due.store(true, Ordering::Release);
                     self.is_down.fetch_or(standing == Standing::Fenced, Ordering::AcqRel);
                     return Err(Rival::Successor { image: owner.header.text() }.into());
                 }
@@ -301,9 +325,11 @@ impl Fence {
     pub(crate) fn question(&self) -> Option<u64> {
         self.with_group(|group, id| {
             let own = group.members.get(&id)?;
-            let open = || group.members.values().filter(|it| !it.is_closing);
-            let has_heirs = open().next().is_some() && open().all(|it| it.node != own.node);
-            let is_due = if own.is_closing { own.is_witness && has_heirs } else { own.asked > own.answered };
+            let is_due = if own.is_closing {
+                own.is_witness && group.has_heirs(own)
+            } else {
+                own.asked > own.answered
+            };
             is_due.then_some(own.asked)
         })
         .flatten()
@@ -316,8 +342,9 @@ impl Fence {
             if question >= own.answered {
                 (own.answered, own.standing) = (question, standing);
             }
-            group.is_fenced |=
-                standing == Standing::Fenced || standing == Standing::Blocklisted && own.is_closing;
+            if standing == Standing::Fenced || standing == Standing::Blocklisted && own.is_closing {
+                group.fence(id);
+            }
         });
     }
 
@@ -328,8 +355,28 @@ impl Fence {
 }
 
 impl Owner {
-    /// Precedes each roll call, each acquisition of the lock, and each change of the image. A node that
-    /// inherits a fence gives the lock up, and answers roll calls as a reader.
+    /// Whether the node is fenced, or has a lock that may have been broken.
+    fn may_be_fenced(&self) -> bool {
+        // In this order: a node that loses its lock counts as blocklisted before it counts as unlocked.
+        !matches!(self.lock.state(), State::Unlocked | State::Disabled)
+            || self.header.readiness.has(Reason::Blocklisted)
+            || self.policy.lock().is_ousted()
+    }
+
+    /// Refuses all further changes. A witness that has been a writer fences the other nodes, too.
+    pub(crate) fn stay_down(&self, cause: &'static str) {
+        self.header.stay_down(cause);
+        if self.policy().has_been_writer() {
+            self.fence.with_group(|group, id| {
+                if group.members.get(&id).is_some_and(|own| own.is_witness && group.has_heirs(own)) {
+                    group.fence(id);
+                }
+            });
+        }
+    }
+
+    /// Asks the other witnesses whether they are fenced. A node that inherits a fence gives the lock up, and
+    /// answers roll calls as a reader.
     ///
     /// # Errors
     /// [`Rival::Successor`]; `ETIMEDOUT` after the user's timeout for operations, or outside of coroutines;
@@ -337,7 +384,7 @@ impl Owner {
     // DIVERGES: a fenced guest can't write through a second node. With the C driver it overwrites its
     // successor. Test: `rbd_fenced_vm_writes_nothing_through_a_second_node`.
     pub(crate) async fn confirm_siblings(&self, rq: &Request, intent: Intent) -> Result<(), Error> {
-        if !self.fence.is_due() {
+        if !self.fence.is_due() && self.trust.is_held() {
             return Ok(());
         }
         let confirmed = Box::pin(self.fence.confirm(rq, self, intent)).await;
@@ -369,12 +416,12 @@ mod tests {
     #[test]
     fn question_needs_a_new_answer_of_each_other_witness() {
         let mut group = group();
-        let first = group.ask(3);
+        let first = group.ask(3, true);
         testify(&mut group, 1, first, Standing::Good);
         assert_eq!(group.answer(3, first), None);
         testify(&mut group, 2, first, Standing::Blocklisted);
         assert_eq!(group.answer(3, first), Some(Standing::Blocklisted));
-        let second = group.ask(2);
+        let second = group.ask(2, true);
         assert_eq!(group.answer(2, second), None);
         testify(&mut group, 1, second, Standing::Good);
         assert_eq!(group.answer(2, second), Some(Standing::Good));
@@ -384,10 +431,10 @@ mod tests {
     fn fence_needs_no_answer_and_a_reopened_node_none_of_its_own() {
         let mut group = group();
         group.members.get_mut(&2).unwrap().node = 1;
-        let question = group.ask(2);
+        let question = group.ask(2, true);
         assert_eq!(group.answer(2, question), Some(Standing::Good));
         group.is_fenced = true;
-        let question = group.ask(3);
+        let question = group.ask(3, true);
         assert_eq!(group.answer(3, question), Some(Standing::Fenced));
     }
 
