@@ -75,6 +75,12 @@ fn look(image: &Image) -> Result<Ledger, gfapi::Error> {
     image.wait_and_look().map_err(|errno| gfapi::Error { op: "glfs_init", errno })
 }
 
+/// Whether the locks may have ended since `before`. A token that was read meanwhile may be a successor's, so
+/// the claim must not remember it. The recovery reads it again.
+fn was_cut_off(image: &Image, before: &Ledger) -> Result<bool, gfapi::Error> {
+    look(image).map(|now| !now.is_current(before.mark()) && now.was_disconnected())
+}
+
 /// Widens the claim, or ends the node if a rival has taken the present one.
 ///
 /// # Errors
@@ -84,6 +90,7 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
     // A fault from here on may end the locks.
     let ledger = look(image)?;
     if ledger.held() < writing {
+        let earlier = claim.clone();
         if ledger.is_claim_in_doubt() {
             // The wider claim would take any token for that of an earlier writer.
             let (others, _) = claim.renew(&image.file, ledger.held(), ledger.was_disconnected())?;
@@ -97,6 +104,9 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
             image.file.length()?;
         }
         let others = claim.take(&image.file, ledger.held(), writing)?;
+        if ledger.held() != Writing::None && was_cut_off(image, &ledger)? {
+            *claim = earlier;
+        }
         image.apply(Event::Claimed(ledger.mark(), writing));
         record(image, others);
     }
@@ -185,11 +195,11 @@ fn sign_at_last(image: &Image) {
 /// meanwhile, and has lost its own token in a power cut, sees that this node has continued.
 fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
     let mut claim = image.claim.lock();
-    let held = image.ledger().held();
-    if held == Writing::None {
+    let (before, earlier) = (look(image)?, claim.clone());
+    let held = before.held();
+    if held == Writing::None || matches!(before.step(Actor::Flush), Step::Fail(_)) {
         return Ok(());
     }
-    let (before, earlier) = (look(image)?, claim.clone());
     // A fault since the caller's look counts too.
     let is_after_outage = (is_after_fault || before.is_claim_in_doubt()) && before.was_disconnected();
     let (others, lacks_token) = claim.renew(&image.file, held, is_after_outage).inspect_err(|error| {
@@ -200,8 +210,7 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
             );
         }
     })?;
-    if others != Others::Rival && !look(image)?.is_current(before.mark()) {
-        // The token may be that of a successor. The recovery reads it again.
+    if others != Others::Rival && was_cut_off(image, &before)? {
         *claim = earlier;
         return Ok(());
     }

@@ -2,6 +2,8 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* A writer's claim on its image: who is refused, when the claim ends, and what outages do to it. */
 
+#include <pthread.h>
+
 #include "../request.h"
 
 #define ALONE "101r 201r"
@@ -684,6 +686,33 @@ TEST(renewal_that_spans_an_outage_replaces_no_token_of_a_successor)
     fake_reconnect();
     fake_open_gate(FAKE_GET_ATTRIBUTE);
     clock_pass(1);
+    CHECK(write_sector(&bs) < 0);
+    CHECK_CONTAINS(last_error_reported(), "another writer has taken");
+    gluster.close(&bs);
+}
+
+static void *take_over_during_the_claim(void *unused)
+{
+    clock_pass(1);
+    fake_outage(false, true);
+    clock_pass(3);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_other_ends();
+    fake_reconnect();
+    fake_open_gate(FAKE_GET_ATTRIBUTE);
+    return unused;
+}
+
+TEST(wider_claim_that_spans_an_outage_sees_a_successor)
+{
+    BlockDriverState bs = { 0 };
+    pthread_t thread;
+
+    open_writer(&bs, true);
+    fake_close_gate(FAKE_GET_ATTRIBUTE);
+    CHECK_INT(pthread_create(&thread, NULL, take_over_during_the_claim, NULL), 0);
+    CHECK_INT(node_writes(&bs, false), 0);
+    pthread_join(thread, NULL);
     CHECK(write_sector(&bs) < 0);
     CHECK_CONTAINS(last_error_reported(), "another writer has taken");
     gluster.close(&bs);
