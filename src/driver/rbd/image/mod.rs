@@ -7,7 +7,6 @@
 //! | --- | --- |
 //! | [`worker`] | the image's threads and notifications; open, reopen, migration and close |
 //! | [`dispatch`] | the path of each request through the layers; the one loop that starts a request again |
-//! | [`fence`] | the fence that the nodes of one image share in this process |
 //! | [`operations`] | resize, snapshots, flatten and other maintenance; the replay of a journal |
 //! | [`blocklist`] | continuing after a blocklisting that has ended |
 //! | [`exclusive_lock`] | guards under which the image may be changed; acquire and release |
