@@ -55,6 +55,8 @@ pub(super) struct Claim {
     is_unsigned: bool,
     /// Those of them that the node has seen while it had its locks.
     older: Vec<Option<Vec<u8>>>,
+    /// The last token of a sharer that a renewal has seen. It is no news for a wider claim.
+    sharer: Option<Vec<u8>>,
     /// The token of the writer that this one has replaced. A power cut can bring it back, and a brick that
     /// was cut off with that writer can return with its locks.
     previous: Option<Vec<u8>>,
@@ -170,8 +172,10 @@ impl Claim {
             Err(error) => Err(error),
             Ok((others, token)) => {
                 let lacks_token = token == self.previous;
-                if others != Others::Rival && self.judge(token.as_deref(), writing) == Others::Rival {
-                    self.older.push(token);
+                match (others, self.judge(token.as_deref(), writing)) {
+                    (Others::Rival, _) | (_, Others::None) => {}
+                    (_, Others::Rival) => self.older.push(token),
+                    (_, Others::Sharers) => self.sharer = token,
                 }
                 Ok((others, lacks_token))
             }
@@ -209,7 +213,8 @@ impl Claim {
     /// Who the token stands for.
     fn judge(&self, token: Option<&[u8]>, writing: Writing) -> Others {
         let is_earlier = self.older.iter().chain([&self.previous]).any(|earlier| earlier.as_deref() == token);
-        if is_earlier || number_in(token) == Some(self.number) {
+        let is_seen = writing == Writing::Alone && token.is_some() && token == self.sharer.as_deref();
+        if is_earlier || is_seen || number_in(token) == Some(self.number) {
             Others::None
         } else if writing == Writing::Alone || is_alone(token) {
             Others::Rival

@@ -670,6 +670,10 @@ impl Ledger {
         self.was_disconnected
     }
 
+    pub(super) fn has_ended(&self) -> bool {
+        self.phase == Phase::Ended
+    }
+
     pub(super) fn owes_token(&self) -> bool {
         self.claim.owes_token
     }

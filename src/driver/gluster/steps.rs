@@ -75,10 +75,22 @@ fn look(image: &Image) -> Result<Ledger, gfapi::Error> {
     image.wait_and_look().map_err(|errno| gfapi::Error { op: "glfs_init", errno })
 }
 
-/// Whether the locks may have ended since `before`. A token that was read meanwhile may be a successor's, so
-/// the claim must not remember it. The recovery reads it again.
-fn was_cut_off(image: &Image, before: &Ledger) -> Result<bool, gfapi::Error> {
-    look(image).map(|now| !now.is_current(before.mark()) && now.was_disconnected())
+/// Makes calls for a claim that is held since `before`, and returns whether the locks may have ended
+/// meanwhile. A token may then be a successor's, so the claim forgets it, and the recovery reads it again.
+fn with_locks<T>(
+    image: &Image,
+    claim: &mut Claim,
+    before: &Ledger,
+    calls: impl FnOnce(&mut Claim) -> T,
+) -> (T, bool) {
+    let earlier = claim.clone();
+    let result = calls(claim);
+    let was_cut_off = before.held() != Writing::None
+        && !look(image).is_ok_and(|now| now.is_current(before.mark()) || !now.was_disconnected());
+    if was_cut_off {
+        *claim = earlier;
+    }
+    (result, was_cut_off)
 }
 
 /// Widens the claim, or ends the node if a rival has taken the present one.
@@ -89,11 +101,12 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
     let mut claim = image.claim.lock();
     // A fault from here on may end the locks.
     let ledger = look(image)?;
-    if ledger.held() < writing {
-        let earlier = claim.clone();
+    if ledger.held() < writing && !ledger.has_ended() {
         if ledger.is_claim_in_doubt() {
             // The wider claim would take any token for that of an earlier writer.
-            let (others, _) = claim.renew(&image.file, ledger.held(), ledger.was_disconnected())?;
+            let renew =
+                |claim: &mut Claim| claim.renew(&image.file, ledger.held(), ledger.was_disconnected());
+            let (others, _) = with_locks(image, &mut claim, &ledger, renew).0?;
             record(image, others);
             if others == Others::Rival {
                 return Ok(());
@@ -103,10 +116,8 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
             // After a rebalance the locks would go to the old copy. Unlike them, an fstat follows the file.
             image.file.length()?;
         }
-        let others = claim.take(&image.file, ledger.held(), writing)?;
-        if ledger.held() != Writing::None && was_cut_off(image, &ledger)? {
-            *claim = earlier;
-        }
+        let take = |claim: &mut Claim| claim.take(&image.file, ledger.held(), writing);
+        let others = with_locks(image, &mut claim, &ledger, take).0?;
         image.apply(Event::Claimed(ledger.mark(), writing));
         record(image, others);
     }
@@ -195,14 +206,16 @@ fn sign_at_last(image: &Image) {
 /// meanwhile, and has lost its own token in a power cut, sees that this node has continued.
 fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
     let mut claim = image.claim.lock();
-    let (before, earlier) = (look(image)?, claim.clone());
+    let before = look(image)?;
     let held = before.held();
-    if held == Writing::None || matches!(before.step(Actor::Flush), Step::Fail(_)) {
+    if held == Writing::None || before.has_ended() {
         return Ok(());
     }
     // A fault since the caller's look counts too.
     let is_after_outage = (is_after_fault || before.is_claim_in_doubt()) && before.was_disconnected();
-    let (others, lacks_token) = claim.renew(&image.file, held, is_after_outage).inspect_err(|error| {
+    let (renewed, was_cut_off) =
+        with_locks(image, &mut claim, &before, |claim| claim.renew(&image.file, held, is_after_outage));
+    let (others, lacks_token) = renewed.inspect_err(|error| {
         if error.errno == Errno::EBUSY && is_after_fault {
             image.warn_once(
                 image.ledger().mark(),
@@ -210,8 +223,7 @@ fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
             );
         }
     })?;
-    if others != Others::Rival && was_cut_off(image, &before)? {
-        *claim = earlier;
+    if others != Others::Rival && was_cut_off {
         return Ok(());
     }
     record(image, others);

@@ -691,29 +691,49 @@ TEST(renewal_that_spans_an_outage_replaces_no_token_of_a_successor)
     gluster.close(&bs);
 }
 
-static void *take_over_during_the_claim(void *unused)
+static void *interrupt_the_claim(void *has_successor)
 {
     clock_pass(1);
     fake_outage(false, true);
     clock_pass(3);
-    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    CHECK(!has_successor || fake_other_starts(IMAGE, FAKE_SUCCESSOR));
     fake_other_ends();
     fake_reconnect();
     fake_open_gate(FAKE_GET_ATTRIBUTE);
-    return unused;
+    return NULL;
+}
+
+static void widen_across_an_outage(BlockDriverState *bs, bool has_successor)
+{
+    pthread_t thread;
+
+    fake_close_gate(FAKE_GET_ATTRIBUTE);
+    CHECK_INT(pthread_create(&thread, NULL, interrupt_the_claim, has_successor ? bs : NULL), 0);
+    CHECK_INT(node_writes(bs, false), 0);
+    pthread_join(thread, NULL);
 }
 
 TEST(wider_claim_that_spans_an_outage_sees_a_successor)
 {
     BlockDriverState bs = { 0 };
-    pthread_t thread;
 
     open_writer(&bs, true);
-    fake_close_gate(FAKE_GET_ATTRIBUTE);
-    CHECK_INT(pthread_create(&thread, NULL, take_over_during_the_claim, NULL), 0);
-    CHECK_INT(node_writes(&bs, false), 0);
-    pthread_join(thread, NULL);
+    widen_across_an_outage(&bs, true);
     CHECK(write_sector(&bs) < 0);
     CHECK_CONTAINS(last_error_reported(), "another writer has taken");
+    gluster.close(&bs);
+}
+
+TEST(wider_claim_that_spans_an_outage_knows_the_token_of_an_earlier_sharer)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_second_set();
+    open_writer(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_other_ends();
+    clock_pass(31);
+    widen_across_an_outage(&bs, false);
+    CHECK_INT(write_sector(&bs), 0);
     gluster.close(&bs);
 }
