@@ -390,13 +390,19 @@ impl Ledger {
         if has_nothing_to_recover && self.is_current(mark) && self.phase != Phase::Ended {
             self.phase = Phase::Ready;
         }
-        let Claim { granted, wanted, since, has_company, .. } = self.claim;
+        if self.phase == Phase::Lock {
+            // A step in flight has signed and locked for the narrower claim.
+            self.epoch = self.epoch.saturating_add(1);
+        }
+        let Claim { granted, wanted, since, has_company, renewals, .. } = self.claim;
         // A recovery that is under way may still restore what it could before.
         let may_restore = self.is_claim_in_doubt() && !has_company;
         let since = if may_restore { since.max(self.confirmed) } else { self.changed };
         let wanted = wanted.max(held);
-        self.claim = Claim { granted, wanted, held, since, has_past: true, ..Claim::default() };
-        self.timers = Timers { until_renewal: RENEWAL_TICKS, ..Timers::default() };
+        self.claim = Claim { granted, wanted, held, since, renewals, has_past: true, ..Claim::default() };
+        // Only a renewal makes the node count on a brick that has returned.
+        let until_renewal = if renewals > 0 { self.timers.until_renewal } else { RENEWAL_TICKS };
+        self.timers = Timers { until_renewal, ..Timers::default() };
     }
 
     fn holds(&mut self, held: Writing) {

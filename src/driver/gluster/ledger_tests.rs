@@ -151,6 +151,21 @@ fn checksums_replace_copies_up_to_a_limit() {
 }
 
 #[test]
+fn wider_claim_cancels_no_renewal() {
+    let ledger = after(claimed(true, Writing::Shared), &[Event::LocksUnsure, Event::Sets(Writing::Alone)]);
+    let events = [Event::Claimed(ledger.mark(), Writing::Alone), Event::Signed, Event::Holds(Writing::Alone)];
+    assert_eq!(after(ledger, &events).step(Actor::Keeper), Step::Renew);
+}
+
+#[test]
+fn locks_that_a_recovery_took_before_a_wider_claim_do_not_count() {
+    let ledger = in_phase(Phase::Lock);
+    let events =
+        [Event::Claimed(ledger.mark(), Writing::Alone), Event::Stepped(ledger.mark(), Outcome::Done)];
+    assert_eq!(after(ledger, &events).step(Actor::Keeper), Step::Recover(Phase::Lock));
+}
+
+#[test]
 fn keeper_pauses_longer_after_each_failure_until_the_connections_change() {
     let mut ledger = in_phase(Phase::Lock);
     let pauses = [(); 7].map(|()| {
