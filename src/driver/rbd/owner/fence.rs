@@ -23,11 +23,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use super::Owner;
-use super::lock::State;
-use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::error::{Error, Rival};
-use crate::driver::rbd::jobs::{Job, RETRY};
+use crate::driver::rbd::jobs::RETRY;
 use crate::driver::rbd::refusal::Users;
 use crate::errno::Errno;
 use crate::host::stats::Wait;
@@ -60,10 +58,20 @@ pub(crate) enum Intent {
     Write,
 }
 
+/// What a node sees of another one. Each method runs under the group's mutex, and does not block.
+pub(crate) trait Sibling: fmt::Debug + Send + Sync {
+    fn fence(&self) -> &Fence;
+    /// Whether the node is fenced, or has a lock that may have been broken.
+    fn may_be_fenced(&self) -> bool;
+    fn has_lock(&self) -> bool;
+    /// Whether the node is this client, and may still write.
+    fn is_live_client(&self, client: u64) -> bool;
+}
+
 #[derive(Debug, Default)]
 struct Member {
     /// Upgraded only under the group's mutex, as the worker has to drop the last reference.
-    owner: Weak<Owner>,
+    sibling: Option<Weak<dyn Sibling>>,
     /// A reopen on a new connection makes a second member for the same node.
     node: u64,
     users: Users,
@@ -77,6 +85,12 @@ struct Member {
     standing: Standing,
     /// The length that another node has set since this one last has.
     length: Option<Length>,
+}
+
+impl Member {
+    fn sibling(&self) -> Option<Arc<dyn Sibling>> {
+        self.sibling.as_ref()?.upgrade()
+    }
 }
 
 /// A raw size that QEMU has given the image through one node.
@@ -110,10 +124,10 @@ impl Group {
     fn ask(&mut self, id: u64, asks_all: bool) -> u64 {
         let question = self.next_number();
         for witness in self.witnesses_for(id) {
-            let owner = witness.owner.upgrade();
-            if asks_all || owner.as_deref().is_none_or(Owner::may_be_fenced) {
+            let sibling = witness.sibling();
+            if asks_all || sibling.as_deref().is_none_or(Sibling::may_be_fenced) {
                 witness.asked = question;
-                owner.inspect(|owner| owner.fence.summon());
+                sibling.inspect(|sibling| sibling.fence().summon());
             }
         }
         question
@@ -124,8 +138,8 @@ impl Group {
     fn fence(&mut self, id: u64) {
         self.is_fenced = true;
         let others = self.members.iter().filter(|(other, _)| **other != id);
-        for owner in others.filter_map(|(_, it)| it.owner.upgrade()) {
-            owner.fence.is_due.fetch_or(!owner.trust.is_held(), Ordering::AcqRel);
+        for sibling in others.filter_map(|(_, it)| it.sibling()) {
+            sibling.fence().is_due.fetch_or(!sibling.has_lock(), Ordering::AcqRel);
         }
     }
 
@@ -175,11 +189,11 @@ pub(crate) struct Fence {
 
 impl Fence {
     /// Joins the group of another node, or begins one.
-    pub(crate) fn join(&self, owner: &Arc<Owner>, sibling: Option<&Self>) {
+    pub(crate) fn join(&self, own: &Arc<impl Sibling + 'static>, sibling: Option<&Self>) {
         let group = sibling.and_then(|it| it.membership.get()).map(|(group, _)| Arc::clone(group));
         let group = group.unwrap_or_default();
         let id = group.lock().next_number();
-        let member = Member { owner: Arc::downgrade(owner), node: id, ..Member::default() };
+        let member = Member { sibling: Some(Arc::<_>::downgrade(own) as _), node: id, ..Member::default() };
         group.lock().members.insert(id, member);
         self.membership.get_or_init(|| (group, id));
         self.is_due.store(sibling.is_some(), Ordering::Release);
@@ -228,7 +242,7 @@ impl Fence {
         self.with_member(|own| (own.users, own.is_witness) = (users, own.is_witness || users.remembers));
     }
 
-    /// Whether each step needs [`Owner::confirm_siblings`]. Cheap enough for each write.
+    /// Whether each step needs [`Fence::confirm`]. Cheap enough for each write.
     pub(crate) fn is_due(&self) -> bool {
         self.is_due.load(Ordering::Acquire)
     }
@@ -240,10 +254,10 @@ impl Fence {
 
     /// Whether a client is that of another node, and may still write.
     pub(super) fn is_live_sibling(&self, client: u64) -> bool {
-        let is_it = |it: Arc<Owner>| it.instance == client && it.header.check_not_blocklisted().is_ok();
+        let is_it = |it: Arc<dyn Sibling>| it.is_live_client(client);
         let find = |group: &mut Group, id| {
             let node = group.members.get(&id).map(|own| own.node);
-            group.members.values().any(|it| Some(it.node) != node && it.owner.upgrade().is_some_and(is_it))
+            group.members.values().any(|it| Some(it.node) != node && it.sibling().is_some_and(is_it))
         };
         self.with_group(find) == Some(true)
     }
@@ -281,10 +295,10 @@ impl Fence {
     }
 
     /// Waits for the other witnesses. Each answers on a thread of its own, so two nodes may ask each other.
-    async fn confirm(&self, rq: &Request, owner: &Owner, intent: Intent) -> Result<(), Error> {
+    pub(super) async fn confirm(&self, rq: &Request, header: &Header, intent: Intent) -> Result<(), Error> {
         let Some(question) = self.with_group(|group, id| group.ask(id, self.is_due())) else { return Ok(()) };
         let (begun, mut pause, _waiting) = (Instant::now(), FIRST_PAUSE, rq.wait_for(Wait::Lock));
-        let timeout = owner.header.pool.cluster().op_timeout();
+        let timeout = header.pool.cluster().op_timeout();
         let timeout = timeout.or_else(|| (!rq.is_coroutine()).then_some(MAIN_LOOP_TIMEOUT));
         loop {
             match self.with_group(|group, id| self.conclude(group, id, question, intent)).flatten() {
@@ -292,7 +306,7 @@ impl Fence {
                 Some(standing @ (Standing::Blocklisted | Standing::Fenced)) => {
                     self.is_due.store(true, Ordering::Release);
                     self.is_down.fetch_or(standing == Standing::Fenced, Ordering::AcqRel);
-                    return Err(Rival::Successor { image: owner.header.text() }.into());
+                    return Err(Rival::Successor { image: header.text() }.into());
                 }
                 None if begun.elapsed() >= RETRY && self.with_member(|own| own.is_closing) != Some(false) => {
                     return Err(Errno::ECANCELED.into());
@@ -314,6 +328,15 @@ impl Fence {
             }
         }
         Some(standing)
+    }
+
+    /// Passes the fence of a witness on to the other nodes.
+    pub(super) fn pass_on(&self) {
+        self.with_group(|group, id| {
+            if group.members.get(&id).is_some_and(|own| own.is_witness && group.has_heirs(own)) {
+                group.fence(id);
+            }
+        });
     }
 
     /// Records that the node is being closed.
@@ -351,50 +374,6 @@ impl Fence {
     /// Leaves the group, after the last answer.
     pub(crate) fn leave(&self) {
         self.with_group(|group, id| group.members.remove(&id));
-    }
-}
-
-impl Owner {
-    /// Whether the node is fenced, or has a lock that may have been broken.
-    fn may_be_fenced(&self) -> bool {
-        // In this order: a node that loses its lock counts as blocklisted before it counts as unlocked.
-        !matches!(self.lock.state(), State::Unlocked | State::Disabled)
-            || self.header.readiness.has(Reason::Blocklisted)
-            || self.policy.lock().is_ousted()
-    }
-
-    /// Refuses all further changes. A witness that has been a writer fences the other nodes, too.
-    pub(crate) fn stay_down(&self, cause: &'static str) {
-        self.header.stay_down(cause);
-        if self.policy().has_been_writer() {
-            self.fence.with_group(|group, id| {
-                if group.members.get(&id).is_some_and(|own| own.is_witness && group.has_heirs(own)) {
-                    group.fence(id);
-                }
-            });
-        }
-    }
-
-    /// Asks the other witnesses whether they are fenced. A node that inherits a fence gives the lock up, and
-    /// answers roll calls as a reader.
-    ///
-    /// # Errors
-    /// [`Rival::Successor`]; `ETIMEDOUT` after the user's timeout for operations, or outside of coroutines;
-    /// `ECANCELED` if a node that is being closed gets no answer soon.
-    // DIVERGES: a fenced guest can't write through a second node. With the C driver it overwrites its
-    // successor. Test: `rbd_fenced_vm_writes_nothing_through_a_second_node`.
-    pub(crate) async fn confirm_siblings(&self, rq: &Request, intent: Intent) -> Result<(), Error> {
-        if !self.fence.is_due() && self.trust.is_held() {
-            return Ok(());
-        }
-        let confirmed = Box::pin(self.fence.confirm(rq, self, intent)).await;
-        if self.fence.is_down() {
-            self.policy().give_up();
-            if self.lock.state() == State::Locked {
-                self.jobs.add(Job::Release);
-            }
-        }
-        confirmed
     }
 }
 

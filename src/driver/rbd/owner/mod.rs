@@ -14,6 +14,7 @@ pub(super) mod object_map;
 pub(super) mod policy;
 mod quiesce;
 pub(super) mod requests;
+mod siblings;
 pub(super) mod snapshot_maps;
 mod suspension;
 mod trust;

@@ -11,42 +11,38 @@ use std::sync::atomic::Ordering;
 
 use crate::driver::rbd::image::Image;
 
-impl Image {
-    /// The raw size that QEMU has to be told, if the image was resized through another node.
-    // DIVERGES: with the C driver, a qcow2 image that has grown through the other node reads zeroes.
-    // Test: `rbd_guest_that_moves_to_a_second_node_keeps_its_length`.
-    pub(crate) fn take_size_over(&self) -> Option<i64> {
-        let reported = &self.node.reported_size;
-        let own = reported.load(Ordering::Acquire);
-        let size = self.size_by_siblings(own)?;
-        reported.compare_exchange(own, size, Ordering::AcqRel, Ordering::Acquire).ok()?;
-        self.forget_truncation();
-        Some(size)
-    }
+/// See [`Image::take_size_over`].
+pub(super) fn take_over(image: &Image) -> Option<i64> {
+    let reported = &image.node.reported_size;
+    let own = reported.load(Ordering::Acquire);
+    let size = by_siblings(image, own)?;
+    reported.compare_exchange(own, size, Ordering::AcqRel, Ordering::Acquire).ok()?;
+    forget_truncation(image);
+    Some(size)
+}
 
-    /// The raw size in bytes, for QEMU. The header may not show yet what a sibling has set.
-    pub(crate) fn report_size(&self) -> i64 {
-        self.forget_truncation();
-        let own = self.state.size();
-        let size = self.size_by_siblings(own).unwrap_or(own);
-        self.node.reported_size.store(size, Ordering::Release);
-        size
-    }
+/// See [`Image::report_size`].
+pub(super) fn report(image: &Image) -> i64 {
+    forget_truncation(image);
+    let own = image.state.size();
+    let size = by_siblings(image, own).unwrap_or(own);
+    image.node.reported_size.store(size, Ordering::Release);
+    size
+}
 
-    /// A sibling's truncation overrules a longer header only while that is outdated.
-    fn forget_truncation(&self) {
-        if self.refresh.is_current() {
-            self.state.owner().fence.forget_truncation();
-        }
+/// A sibling's truncation overrules a longer header only while that is outdated.
+fn forget_truncation(image: &Image) {
+    if image.refresh.is_current() {
+        image.state.owner().fence.forget_truncation();
     }
+}
 
-    /// What becomes of the size `own` by the length that a sibling has set, if any.
-    fn size_by_siblings(&self, own: i64) -> Option<i64> {
-        let length = self.state.owner().fence.length()?;
-        let size = if length.is_exact { length.size } else { length.size.max(own) };
-        if size > self.state.size() {
-            self.refresh.doubt_size();
-        }
-        Some(size)
+/// What becomes of the size `own` by the length that a sibling has set, if any.
+fn by_siblings(image: &Image, own: i64) -> Option<i64> {
+    let length = image.state.owner().fence.length()?;
+    let size = if length.is_exact { length.size } else { length.size.max(own) };
+    if size > image.state.size() {
+        image.refresh.doubt_size();
     }
+    Some(size)
 }

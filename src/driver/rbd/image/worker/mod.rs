@@ -136,6 +136,18 @@ impl Image {
         Ok(())
     }
 
+    /// The raw size that QEMU has to be told, if the image was resized through another node.
+    // DIVERGES: with the C driver, a qcow2 image that has grown through the other node reads zeroes.
+    // Test: `rbd_guest_that_moves_to_a_second_node_keeps_its_length`.
+    pub(crate) fn take_size_over(&self) -> Option<i64> {
+        length::take_over(self)
+    }
+
+    /// The raw size in bytes, for QEMU. The header may not show yet what a sibling has set.
+    pub(crate) fn report_size(&self) -> i64 {
+        length::report(self)
+    }
+
     /// See [`Rbd::check_perm`](crate::driver::rbd::Rbd::check_perm).
     pub(crate) fn check_perm(&self, users: Users) -> Result<(), Error> {
         if users.writing == Writing::None {
