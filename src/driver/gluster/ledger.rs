@@ -567,7 +567,7 @@ impl Ledger {
             Some(Chore::Sync)
         } else if claim.held == Writing::Alone {
             // Unlike a checksum, an fsync keeps the node able to survive a power cut.
-            (is_memory_due || self.confirmed > self.synced).then_some(Chore::Sync)
+            (is_memory_due || self.confirmed.max(claim.since) > self.synced).then_some(Chore::Sync)
         } else {
             let is_due = is_memory_due || timers.is_confirmation_due;
             (is_due && self.acknowledged > self.confirmed).then_some(Chore::Confirm)
