@@ -154,7 +154,7 @@ def no_disk_ends(t, kind, outage, cell):
         is_dispersed = kind == "a dispersed volume"
         repaired = sum(repair_fragments(t, volume, vm.name) for vm in vms if is_dispersed)
         # A dispersed set can't heal an interrupted growth until the guest has repeated it.
-        if not is_dispersed:
+        if not (is_dispersed and outage is two_bricks_are_silent):
             volume.heal()
         paused = sum(vm.is_paused() for vm in vms)
         check_equal({vm.name: vm.guest.output() for vm in vms if not vm.resume()}, {})
