@@ -285,6 +285,9 @@ static inline void qbr_same_image_drained_end(void *node)
     qapi_event_send_quorum_report_bad(type, (error) != NULL, error, node, sector, sectors)
 #endif
 
+/* The macros below depend on it, whatever an adapter has included. */
+#include "block/nbd.h"
+
 /* Since 8.2 an NBD request has the header that its connection has negotiated. */
 #if QBR_QEMU_AT_LEAST(8, 2)
 #define QBR_NBD_SET_MODE(request, info) ((request).mode = (info).mode)
