@@ -29,6 +29,14 @@ static uint64_t start_export(BlockDriverState *bs, int flags)
     return ceph_last_client();
 }
 
+static void reopen(BlockDriverState *bs, int flags)
+{
+    BDRVReopenState state = { .bs = bs, .flags = flags };
+
+    CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
+    rbd.reopen_commit(&state);
+}
+
 static void close_two(BlockDriverState *first, BlockDriverState *second)
 {
     rbd.close(first);
@@ -38,15 +46,12 @@ static void close_two(BlockDriverState *first, BlockDriverState *second)
 
 /* --- A fenced VM ---------------------------------------------------------------------------------------- */
 
-/* The successor has written, and has gone. Returns the old VM's client. */
-static uint64_t fence(BlockDriverState *old)
+/* A successor writes and goes while `client` is frozen. */
+static void succeed(uint64_t client)
 {
     BlockDriverState new = { 0 };
     const char *name = process_name;
-    uint64_t client;
 
-    mapped_image();
-    client = start_vm(old, ALONE, WRITE_THROUGH);
     ceph_freeze(client);
     clock_pass(40);
     process_name = "VM successor";
@@ -54,6 +59,16 @@ static uint64_t fence(BlockDriverState *old)
     process_name = name;
     CHECK_INT(rbd_write_at(&new, 0, BLOCK, 2), 0);
     rbd.close(&new);
+}
+
+/* The successor has written, and has gone. Returns the old VM's client. */
+static uint64_t fence(BlockDriverState *old)
+{
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(old, ALONE, WRITE_THROUGH);
+    succeed(client);
     ceph_return(client);
     clock_pass(0);
     return client;
@@ -95,15 +110,129 @@ TEST(rbd_fenced_vm_stays_down_through_reopens)
 
     fence(&bs);
     for (int round = 0; round < 4; round++) {
-        BDRVReopenState state = { .bs = &bs, .flags = round % 2 ? WRITE_THROUGH : 0 };
-
-        CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
-        rbd.reopen_commit(&state);
+        reopen(&bs, round % 2 ? WRITE_THROUGH : 0);
         check_image(&bs, 0, BLOCK, 2);
     }
     CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 3), -ESHUTDOWN);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     rbd_close(&bs);
+}
+
+/* As after an external snapshot: the disk is read-only, and has its lock. Returns its client. */
+static uint64_t start_former_writer(BlockDriverState *bs)
+{
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(bs, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_write_at(bs, 0, BLOCK, 1), 0);
+    rbd_unplug(bs);
+    reopen(bs, 0);
+    return client;
+}
+
+/* As a commit job does. Returns the result of its write. */
+static int64_t commit_to(BlockDriverState *bs)
+{
+    reopen(bs, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(bs, ALONE), 0);
+    return rbd_write_at(bs, 0, BLOCK, 3);
+}
+
+static void fenced_reader_commits_nothing(bool sees_its_entry)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t client = start_former_writer(&bs);
+
+    succeed(client);
+    if (!sees_its_entry) {
+        ceph_unblock(client);
+    }
+    ceph_return(client);
+    clock_pass(2);
+    ceph_unblock(client);
+    check_image(&bs, 0, BLOCK, 2);
+    clock_pass(10);
+    CHECK_INT(commit_to(&bs), -ESHUTDOWN);
+    check_image(&bs, 0, BLOCK, 2);
+    rbd_close(&bs);
+}
+
+TEST(rbd_former_writer_that_only_reads_remembers_its_broken_lock)
+{
+    fenced_reader_commits_nothing(true);
+}
+
+TEST(rbd_former_writer_that_only_reads_remembers_a_broken_lock_without_an_entry)
+{
+    fenced_reader_commits_nothing(false);
+}
+
+TEST(rbd_former_writer_that_only_reads_continues_if_its_lock_was_not_broken)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t client = start_former_writer(&bs);
+
+    rbd_blocklist(&bs);
+    ceph_unblock(client);
+    check_image(&bs, 0, BLOCK, 1);
+    CHECK_INT(commit_to(&bs), 0);
+    rbd_close(&bs);
+    warnings_keep(0);
+}
+
+/* The lock still names the blocklisted connection. Returns the client of the new one. */
+static uint64_t reopen_on_a_new_connection(BlockDriverState *bs)
+{
+    uint64_t old = start_former_writer(bs);
+
+    rbd_blocklist(bs);
+    reopen(bs, 0);
+    CHECK(ceph_last_client() != old);
+    return ceph_last_client();
+}
+
+static void fence_after_a_reopen(BlockDriverState *bs)
+{
+    uint64_t client = reopen_on_a_new_connection(bs);
+
+    succeed(client);
+    ceph_return(client);
+    clock_pass(2);
+}
+
+TEST(rbd_reopened_node_writes_nothing_if_the_lock_of_its_old_connection_is_broken_later)
+{
+    BlockDriverState bs = { 0 };
+
+    fence_after_a_reopen(&bs);
+    CHECK_INT(commit_to(&bs), -ESHUTDOWN);
+    check_image(&bs, 0, BLOCK, 2);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_reopened_node_stays_active_if_the_lock_of_its_old_connection_is_broken_later)
+{
+    BlockDriverState bs = { 0 };
+
+    fence_after_a_reopen(&bs);
+    CHECK_INT(rbd_inactivate(&bs), -ESHUTDOWN);
+    rbd_close(&bs);
+}
+
+TEST(rbd_reopened_node_writes_if_its_old_connection_has_kept_or_released_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    reopen_on_a_new_connection(&bs);
+    CHECK_INT(commit_to(&bs), 0);
+    rbd_blocklist(&bs);
+    ceph_unblock(ceph_last_client());
+    reopen(&bs, WRITE_THROUGH);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 4), 0);
+    rbd_close(&bs);
+    warnings_keep(0);
 }
 
 /* The successor has written and gone, and the old VM may not have noticed. */
@@ -511,6 +640,22 @@ TEST(rbd_sibling_that_is_cut_off_reports_the_length_that_it_took_over)
     CHECK_INT(rbd_run((struct rbd_request){ .op = R_LENGTH, .bs = &second }), OBJECTS * OBJECT + BLOCK);
     ceph_return(clients[1]);
     clock_pass(2);
+    close_two(&first, &second);
+}
+
+TEST(rbd_node_follows_a_cut_by_a_tool_after_its_sibling_has_grown_the_image)
+{
+    BlockDriverState first = { 0 }, second = { 0 }, tool = { 0 };
+    uint64_t clients[2];
+
+    open_two(&first, &second, clients);
+    CHECK_INT(rbd_truncate(&first, 2 * OBJECTS * OBJECT), 0);
+    process_name = "tool";
+    rbd_open_ok(&tool, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_truncate(&tool, OBJECT), 0);
+    rbd.close(&tool);
+    clock_pass(2);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_LENGTH, .bs = &second }), OBJECT);
     close_two(&first, &second);
 }
 

@@ -355,14 +355,12 @@ impl Image {
         // A blocklisted client can't read the header. If its entry has expired, so has its trust.
         let ask = async {
             header.lock_info(rq).await?;
-            // A reader would continue without its lock.
-            if header.readiness.has(Reason::Blocklisted) && self.state.access() == Access::Write {
+            if header.readiness.has(Reason::Blocklisted) {
                 self.recovery.run(rq, &self.state, &self.lock, Access::Write).await?;
             }
             self.lock.renew_trust(rq, Instant::now()).await
         };
         match ask.await.map_err(|error| header.check_error(error)) {
-            Err(Error::Restart(Restart::LockLost)) => Standing::Fenced,
             _ if header.readiness.has(Reason::Down) || owner.policy().is_ousted() => Standing::Fenced,
             _ if header.readiness.has(Reason::Blocklisted) => Standing::Blocklisted,
             Err(error) if error.errno() == Errno::ETIMEDOUT => Standing::Unknown,

@@ -186,17 +186,20 @@ impl Image {
         self.operations.replay().set_waived(false);
     }
 
-    /// Takes over what QEMU knows of the image `old`, which this one replaces. A writer that
-    /// was blocklisted continues only if the lock still names its old connection.
+    /// Takes over what QEMU knows of the image `old`, which this one replaces. A writer that was blocklisted,
+    /// or had the lock, continues only while the lock names its old connection.
     ///
     /// # Errors
     /// The librados error.
     pub(crate) async fn take_over(&self, rq: &Request, old: &Self) -> Result<(), Error> {
-        let header = old.state.header();
-        if header.check_not_blocklisted().is_err() && old.state.owner().policy().has_been_writer() {
+        let (header, owner) = (old.state.header(), old.state.owner());
+        let was_owner = owner.trust.is_held();
+        if (was_owner || header.check_not_blocklisted().is_err()) && owner.policy().has_been_writer() {
             let info = self.state.header().lock_info(rq).await?;
-            if header.readiness.has(Reason::Down) || old.state.owner().own_cookie(&info).is_none() {
+            if header.readiness.has(Reason::Down) || owner.own_cookie(&info).is_none() {
                 self.state.header().stay_down("is reopened, but stays down for writes: it was fenced");
+            } else {
+                self.state.owner().trust.inherit(&owner.trust, header.pool.cluster().instance_id());
             }
         }
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);

@@ -241,7 +241,9 @@ impl Refresh {
         // The flag is cleared first: the answer may lack a change that is notified from here on.
         self.state.header().readiness.set(Reason::NeedsRefresh, false);
         let announced = self.announced.load(Ordering::Acquire);
+        let length = self.state.owner().fence.length();
         self.apply_header(rq, context).await.inspect_err(|_| self.state.require_refresh())?;
+        self.state.owner().fence.read_length(length);
         self.applied.store(announced, Ordering::Release);
         Ok(())
     }

@@ -85,6 +85,8 @@ struct Member {
     standing: Standing,
     /// The length that another node has set since this one last has.
     length: Option<Length>,
+    /// The node has read the header since.
+    is_length_read: bool,
 }
 
 impl Member {
@@ -154,6 +156,7 @@ impl Group {
             let earlier = member.length.filter(|_| !new.is_exact);
             let merged = earlier.map_or(new, |old| Length { size: old.size.max(new.size), ..old });
             member.length = if *other == id { earlier.map(|_| merged) } else { Some(merged) };
+            member.is_length_read = false;
         }
     }
 
@@ -272,9 +275,18 @@ impl Fence {
         self.with_member(|own| own.length).flatten()
     }
 
-    /// Records that QEMU has been told of the truncation in [`Fence::length`], or of a later size.
-    pub(crate) fn forget_truncation(&self) {
-        self.with_member(|own| own.length = own.length.map(|length| Length { is_exact: false, ..length }));
+    /// Records that the node has read the header, after [`Fence::length`] was `seen`.
+    pub(crate) fn read_length(&self, seen: Option<Length>) {
+        self.with_member(|own| own.is_length_read = own.length == seen);
+    }
+
+    /// Records that QEMU has been told of [`Fence::length`], or of a later size. A header that was read since
+    /// needs no correction.
+    pub(crate) fn forget_length(&self) {
+        self.with_member(|own| {
+            own.length =
+                own.length.filter(|_| !own.is_length_read).map(|it| Length { is_exact: false, ..it });
+        });
     }
 
     /// What is known without a question: whether the node's guest has inherited a fence, or may yet inherit

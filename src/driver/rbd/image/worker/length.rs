@@ -17,23 +17,23 @@ pub(super) fn take_over(image: &Image) -> Option<i64> {
     let own = reported.load(Ordering::Acquire);
     let size = by_siblings(image, own)?;
     reported.compare_exchange(own, size, Ordering::AcqRel, Ordering::Acquire).ok()?;
-    forget_truncation(image);
+    forget(image);
     Some(size)
 }
 
 /// See [`Image::report_size`].
 pub(super) fn report(image: &Image) -> i64 {
-    forget_truncation(image);
+    forget(image);
     let own = image.state.size();
     let size = by_siblings(image, own).unwrap_or(own);
     image.node.reported_size.store(size, Ordering::Release);
     size
 }
 
-/// A sibling's truncation overrules a longer header only while that is outdated.
-fn forget_truncation(image: &Image) {
+/// A sibling's length overrules the header only while that is outdated.
+fn forget(image: &Image) {
     if image.refresh.is_current() {
-        image.state.owner().fence.forget_truncation();
+        image.state.owner().fence.forget_length();
     }
 }
 

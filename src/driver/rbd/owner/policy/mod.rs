@@ -465,6 +465,12 @@ impl Policy {
         self.has_written || self.admitted != Writing::None
     }
 
+    /// Whether the node is read-only, and has never been a writer. A reopen would let a former writer's guest
+    /// continue.
+    pub(crate) fn has_only_read(&self) -> bool {
+        self.is_read_only && !self.has_been_writer()
+    }
+
     /// Whether a write may come at any time.
     pub(crate) fn writes(&self) -> bool {
         self.has_writer() && !self.is_read_only && !self.is_inactive()
