@@ -2,17 +2,19 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! The threads that look after a node while its guest doesn't: the keeper for as long as the node has a
-//! claim, and a helper for chores that can wait long. The keeper has to stay free for an outage.
+//! claim, and a helper for chores that can wait long. An outage has to be noticed at once, so a third thread
+//! looks out for one while the keeper is in a step.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::image::{Effect, Image};
-use super::ledger::{Actor, Event, Step, Writing};
-use super::steps::perform;
+use super::ledger::{Actor, Event, Ledger, Phase, Step, Writing};
+use super::steps::{drop_held_back, perform};
 use crate::errno::Errno;
-use crate::host::{Condvar, Mutex, Request, block_on, spawn_thread};
+use crate::host::{Condvar, Mutex, Request, block_on, run_both, spawn_thread};
 
 /// The interval between two rounds. A round has to fall into the three seconds before a reconnection.
 const TICK: Duration = Duration::from_millis(500);
@@ -115,7 +117,7 @@ impl Keeper {
                     _ => used = Some((ledger.mark().position, Instant::now())),
                 }
             }
-            if block_on(async |rq| self.round(rq, &image).await) != Ok(Ok(())) {
+            if self.round(&image).is_err() {
                 image.apply(Event::KeeperFailed);
             }
             drop(image);
@@ -124,9 +126,9 @@ impl Keeper {
         }
     }
 
-    async fn round(self: &Arc<Self>, rq: &Request, image: &Arc<Image>) -> Result<(), Errno> {
+    fn round(self: &Arc<Self>, image: &Arc<Image>) -> Result<(), Errno> {
         while !self.state.lock().is_closed {
-            let ledger = image.look(rq).await?;
+            let ledger = block_on(async |rq| image.look(rq).await).unwrap_or(Err(Errno::EIO))?;
             match ledger.step(Actor::Keeper) {
                 Step::Go | Step::Fail(_) => {
                     if ledger.chore(image.kept.is_flush_due()).is_some() {
@@ -134,7 +136,16 @@ impl Keeper {
                     }
                     break;
                 }
-                step => perform(rq, image, Actor::Keeper, step).await?,
+                step => {
+                    let (in_step, ended) = channel();
+                    let work = move || {
+                        let _in_step = in_step;
+                        block_on(async |rq| perform(rq, image, Actor::Keeper, step).await)
+                            .unwrap_or(Err(Errno::EIO))
+                    };
+                    let ended = Mutex::new(ended);
+                    run_both("qbr-gluster-look", work, || look_out(image, &ended.lock())).0?;
+                }
             }
         }
         Ok(())
@@ -180,5 +191,22 @@ impl Keeper {
             }
         }
         Ok(())
+    }
+}
+
+/// Has the client drop its writes at each fault, until the keeper's step has `ended`. That step may wait for
+/// other bricks, or behind a change that only an fsync ends.
+fn look_out(image: &Image, ended: &Receiver<()>) {
+    let mut has_dropped = false;
+    while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
+        let look = async |rq: &Request| {
+            let is_dropping = |ledger: Ledger| ledger.step(Actor::Flush) == Step::Recover(Phase::Drop);
+            let is_due = image.look(rq).await.is_ok_and(|it| is_dropping(it) && it.needs_sync());
+            if is_due && !has_dropped {
+                drop_held_back(rq, image).await;
+            }
+            is_due
+        };
+        has_dropped = block_on(look) == Ok(true);
     }
 }

@@ -395,8 +395,8 @@ impl Ledger {
             self.epoch = self.epoch.saturating_add(1);
         }
         let Claim { granted, wanted, since, has_company, renewals, .. } = self.claim;
-        // A recovery that is under way may still restore what it could before.
-        let may_restore = self.is_claim_in_doubt() && !has_company;
+        // A recovery may still restore what it could before.
+        let may_restore = self.claim.held != Writing::None && !has_company;
         let since = if may_restore { since.max(self.confirmed) } else { self.changed };
         let wanted = wanted.max(held);
         self.claim = Claim { granted, wanted, held, since, renewals, has_past: true, ..Claim::default() };
@@ -565,9 +565,12 @@ impl Ledger {
             Some(Chore::SyncPatiently)
         } else if self.unsynced_bytes() >= SYNC_BYTES {
             Some(Chore::Sync)
+        } else if claim.since > self.synced.max(self.confirmed) {
+            // The claim gives no right to restore these changes.
+            Some(Chore::SyncPatiently)
         } else if claim.held == Writing::Alone {
             // Unlike a checksum, an fsync keeps the node able to survive a power cut.
-            (is_memory_due || self.confirmed.max(claim.since) > self.synced).then_some(Chore::Sync)
+            (is_memory_due || self.confirmed > self.synced).then_some(Chore::Sync)
         } else {
             let is_due = is_memory_due || timers.is_confirmation_due;
             (is_due && self.acknowledged > self.confirmed).then_some(Chore::Confirm)

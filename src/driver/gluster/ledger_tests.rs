@@ -152,10 +152,12 @@ fn checksums_replace_copies_up_to_a_limit() {
 
 #[test]
 fn changes_that_a_wider_claim_may_not_restore_are_synced_at_once() {
-    let ledger = after(changed(claimed(true, Writing::Shared)), &[Event::Sets(Writing::Alone)]);
-    let wider = after(ledger, &[Event::Claimed(ledger.mark(), Writing::Alone)]);
-    assert_eq!((wider.treatment(wider.changed), wider.chore(false)), (Treatment::Verify, Some(Chore::Sync)));
-    assert_eq!(changed(claimed(true, Writing::Alone)).chore(false), None);
+    let found = [&[][..], &[Event::Company]].map(|events| {
+        let ledger = after(changed(claimed(true, Writing::Shared)), events);
+        let wider = after(ledger, &[Event::Claimed(ledger.mark(), Writing::Alone)]);
+        (wider.treatment(wider.changed), wider.chore(false))
+    });
+    assert_eq!(found, [(Treatment::Restore, None), (Treatment::Verify, Some(Chore::SyncPatiently))]);
 }
 
 #[test]

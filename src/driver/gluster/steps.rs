@@ -102,10 +102,10 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
     // A fault from here on may end the locks.
     let ledger = look(image)?;
     if ledger.held() < writing && !ledger.has_ended() {
-        if ledger.is_claim_in_doubt() {
+        if ledger.is_claim_in_doubt() || ledger.held() != Writing::None && ledger.needs_sync() {
             // The wider claim would take any token for that of an earlier writer.
-            let renew =
-                |claim: &mut Claim| claim.renew(&image.file, ledger.held(), ledger.was_disconnected());
+            let is_after_outage = ledger.is_claim_in_doubt() && ledger.was_disconnected();
+            let renew = |claim: &mut Claim| claim.renew(&image.file, ledger.held(), is_after_outage);
             let (others, _) = with_locks(image, &mut claim, &ledger, renew).0?;
             record(image, others);
             if others == Others::Rival {
@@ -344,7 +344,7 @@ fn report(image: &Image, phase: Phase, after: &Ledger) {
 
 /// The client drops the writes that it can't send only at an fsync. Otherwise it would send them whenever the
 /// bricks return, before anybody has read the token.
-async fn drop_held_back(rq: &Request, image: &Image) {
+pub(super) async fn drop_held_back(rq: &Request, image: &Image) {
     if image.ledger().keeps() {
         // A failure reaches the ledger as a fault.
         image.file.fsync(rq).await.unwrap_or_default();

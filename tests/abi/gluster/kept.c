@@ -354,6 +354,60 @@ TEST(wider_claim_in_an_outage_replaces_nothing_of_a_sharer)
     check_sends_nothing(&bs);
 }
 
+TEST(wider_claim_still_sends_what_a_failed_fsync_has_lost)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, LENGTH);
+    CHECK_INT(node_writes(&bs, true), 0);
+    write_byte(&bs, 0, 512, 'a', 0);
+    fake_image_fill(IMAGE, 0, LENGTH);
+    fake_next_error(FAKE_FSYNC, ENOSPC);
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 'a');
+    gluster.close(&bs);
+}
+
+TEST(wider_claim_replaces_nothing_of_a_sharer_that_nobody_has_noticed)
+{
+    BlockDriverState bs = { 0 };
+
+    open_as(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_image_overwrite(IMAGE, 0, 512, 's');
+    fake_other_ends();
+    fake_next_error(FAKE_FSYNC, ENOSPC);
+    CHECK_INT(node_writes(&bs, false), 0);
+    check_sends_nothing(&bs);
+}
+
+TEST(keeper_that_waits_for_the_bricks_still_drops_what_the_client_holds_back)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_fail_some(FAKE_SET_ATTRIBUTE, 0, 1, ENOSPC);
+    node_with_image(&bs, LENGTH);
+    CHECK_INT(node_writes(&bs, false), 0);
+    write_byte(&bs, 0, 512, 'a', 0);
+    CHECK_INT(do_flush(&bs), 0);
+    /* The renewal that has to store the token begins, and hangs. */
+    fake_close_gate(FAKE_GET_ATTRIBUTE);
+    clock_pass(3);
+    fake_outage(true, true);
+    write_byte(&bs, 0, 512, 'h', 0);
+    clock_pass(3);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_image_overwrite(IMAGE, 0, 512, 's');
+    fake_other_ends();
+    fake_reconnect();
+    fake_open_gate(FAKE_GET_ATTRIBUTE);
+    clock_pass(3);
+    CHECK(do_flush(&bs) < 0);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 's');
+    gluster.close(&bs);
+}
+
 TEST(shared_node_with_company_replaces_nothing)
 {
     BlockDriverState bs = { 0 };
