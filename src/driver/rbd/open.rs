@@ -86,7 +86,8 @@ pub fn open(
 }
 
 /// Makes the node that replaces `old`, with another mode for the same image. The image stays open, unless its
-/// connection has become unusable: then the reopen makes a new connection. A fenced writer stays down.
+/// connection has become unusable: then the reopen makes a new connection, as far as
+/// [`Image::take_over`] allows. A fenced writer stays down.
 ///
 /// # Errors
 /// As for [`open`]; also if the name now belongs to another image.
@@ -108,10 +109,10 @@ pub fn reopen(old: &Rbd, mode: Mode) -> Result<Rbd, Error> {
     let new = connect_and_open(options, key.clone(), &encryption, mode, old.image.state().stats())?;
     // QEMU need not ask for the length again.
     match run(async |rq| new.image.take_over(rq, &old.image).await) {
-        Ok(()) => Ok(new),
-        Err(error) => {
+        Ok(true) => Ok(new),
+        taken => {
             new.close();
-            Err(error)
+            taken.and_then(|_| old.reopen(mode))
         }
     }
 }

@@ -181,56 +181,79 @@ TEST(rbd_former_writer_that_only_reads_continues_if_its_lock_was_not_broken)
     warnings_keep(0);
 }
 
-/* The lock still names the blocklisted connection. Returns the client of the new one. */
-static uint64_t reopen_on_a_new_connection(BlockDriverState *bs)
+/* The successor writes and goes while `client` is away. */
+static void check_commits_nothing_after_a_successor(BlockDriverState *bs, uint64_t client)
 {
-    uint64_t old = start_former_writer(bs);
-
-    rbd_blocklist(bs);
-    reopen(bs, 0);
-    CHECK(ceph_last_client() != old);
-    return ceph_last_client();
-}
-
-static void fence_after_a_reopen(BlockDriverState *bs)
-{
-    uint64_t client = reopen_on_a_new_connection(bs);
-
     succeed(client);
+    ceph_unblock(client);
     ceph_return(client);
     clock_pass(2);
+    CHECK_INT(commit_to(bs), -ESHUTDOWN);
+    check_image(bs, 0, BLOCK, 2);
+    rbd_close(bs);
+    warnings_keep(0);
 }
 
-TEST(rbd_reopened_node_writes_nothing_if_the_lock_of_its_old_connection_is_broken_later)
+TEST(rbd_blocklisted_writer_that_is_reopened_writes_nothing_if_its_lock_is_broken_later)
 {
     BlockDriverState bs = { 0 };
+    uint64_t client = start_former_writer(&bs);
 
-    fence_after_a_reopen(&bs);
-    CHECK_INT(commit_to(&bs), -ESHUTDOWN);
-    check_image(&bs, 0, BLOCK, 2);
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
-    rbd_close(&bs);
-}
-
-TEST(rbd_reopened_node_stays_active_if_the_lock_of_its_old_connection_is_broken_later)
-{
-    BlockDriverState bs = { 0 };
-
-    fence_after_a_reopen(&bs);
-    CHECK_INT(rbd_inactivate(&bs), -ESHUTDOWN);
-    rbd_close(&bs);
-}
-
-TEST(rbd_reopened_node_writes_if_its_old_connection_has_kept_or_released_the_lock)
-{
-    BlockDriverState bs = { 0 };
-
-    reopen_on_a_new_connection(&bs);
-    CHECK_INT(commit_to(&bs), 0);
     rbd_blocklist(&bs);
-    ceph_unblock(ceph_last_client());
-    reopen(&bs, WRITE_THROUGH);
-    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 4), 0);
+    reopen(&bs, 0);
+    check_commits_nothing_after_a_successor(&bs, client);
+}
+
+TEST(rbd_blocklisted_writer_that_is_reopened_continues_when_its_entry_is_gone)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t client = start_former_writer(&bs);
+
+    rbd_blocklist(&bs);
+    CHECK_INT(commit_to(&bs), -ESHUTDOWN);
+    ceph_unblock(client);
+    CHECK_INT(commit_to(&bs), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    rbd_close(&bs);
+    warnings_keep(0);
+}
+
+TEST(rbd_former_writer_that_is_a_base_takes_its_lock_back)
+{
+    /* RequestLock from the client 9999 with the handle 1. */
+    static const unsigned char request[27] = { 6, 1, 21, [6] = 2, [10] = 0x0f, 0x27, [18] = 1 };
+    BlockDriverState bs = { 0 };
+    uint64_t client = start_former_writer(&bs);
+
+    bs.devices = QBR_DEVICE_HAS_OVERLAY;
+    rbd.set_perm(&bs, ALONE, ALONE);
+    ceph_tell(ceph_header(IMAGE), request, sizeof(request));
+    clock_pass(1);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    clock_pass(10);
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    check_commits_nothing_after_a_successor(&bs, client);
+}
+
+/* `rbd feature disable` breaks the lock first. */
+TEST(rbd_fenced_vm_stays_down_if_the_exclusive_lock_is_disabled)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t client;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
+    client = start_vm(&bs, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);
+    ceph_cut_off(client);
+    clock_pass(40);
+    ceph_block(client);
+    ceph_lock_as(IMAGE, 0, "", "");
+    ceph_set_features(IMAGE, CEPH_LAYERING);
+    clock_pass(3700);
+    ceph_unblock(client);
+    ceph_return(client);
+    clock_pass(10);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 3), -ESHUTDOWN);
     rbd_close(&bs);
     warnings_keep(0);
 }
@@ -552,6 +575,7 @@ static uint64_t succeed_two(BlockDriverState *successor, const uint64_t clients[
 TEST(rbd_sibling_that_waits_for_the_lock_inherits_a_later_fence)
 {
     BlockDriverState old = { 0 }, second = { 0 }, successor = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(BLOCK, 3);
     struct rbd_request *write;
     uint64_t clients[2];
 
@@ -559,7 +583,7 @@ TEST(rbd_sibling_that_waits_for_the_lock_inherits_a_later_fence)
     move_guest(&old, &second);
     clock_pass(2);
     ceph_cut_off(clients[1]);
-    write = rbd_start_write(&second, 0, qiov_bytes(BLOCK, 3));
+    write = rbd_start_write(&second, 0, qiov);
     clock_pass(2);
     succeed_two(&successor, clients);
     rbd.close(&successor);
@@ -569,6 +593,7 @@ TEST(rbd_sibling_that_waits_for_the_lock_inherits_a_later_fence)
     CHECK_INT(rbd_finish(write), -EROFS);
     CHECK_INT(rbd_write_at(&second, 0, BLOCK, 3), -EROFS);
     close_two(&old, &second);
+    qiov_free(qiov);
 }
 
 TEST(rbd_sibling_that_has_written_inherits_a_fence_that_nobody_has_noticed)
@@ -590,6 +615,7 @@ TEST(rbd_sibling_that_has_written_inherits_a_fence_that_nobody_has_noticed)
 TEST(rbd_sibling_that_has_written_does_not_blocklist_a_frozen_successor)
 {
     BlockDriverState first = { 0 }, second = { 0 }, successor = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(BLOCK, 3);
     struct rbd_request *write;
     uint64_t clients[2], client;
 
@@ -599,7 +625,7 @@ TEST(rbd_sibling_that_has_written_does_not_blocklist_a_frozen_successor)
     clock_pass(40);
     ceph_return(clients[0]);
     ceph_return(clients[1]);
-    write = rbd_start_write(&second, 0, qiov_bytes(BLOCK, 3));
+    write = rbd_start_write(&second, 0, qiov);
     clock_pass(45);
     CHECK_INT(rbd_finish(write), -EROFS);
     ceph_return(client);
@@ -607,6 +633,7 @@ TEST(rbd_sibling_that_has_written_does_not_blocklist_a_frozen_successor)
     CHECK_INT(write_object(&successor, 0), 0);
     rbd.close(&successor);
     close_two(&first, &second);
+    qiov_free(qiov);
 }
 
 TEST(rbd_sibling_that_stays_down_fences_the_other_without_an_exclusive_lock)

@@ -186,27 +186,27 @@ impl Image {
         self.operations.replay().set_waived(false);
     }
 
-    /// Takes over what QEMU knows of the image `old`, which this one replaces. A writer that was blocklisted,
-    /// or had the lock, continues only while the lock names its old connection.
+    /// Takes over what QEMU knows of the image `old`, which this one replaces. A writer whose lock still names
+    /// its old connection has to keep that connection, and the result is false. Only that lock shows that no
+    /// successor has written, so any other writer that was blocklisted stays down.
     ///
     /// # Errors
     /// The librados error.
-    pub(crate) async fn take_over(&self, rq: &Request, old: &Self) -> Result<(), Error> {
+    pub(crate) async fn take_over(&self, rq: &Request, old: &Self) -> Result<bool, Error> {
         let (header, owner) = (old.state.header(), old.state.owner());
-        let was_owner = owner.trust.is_held();
-        if (was_owner || header.check_not_blocklisted().is_err()) && owner.policy().has_been_writer() {
+        let is_in_doubt = owner.trust.is_held() || header.check_not_blocklisted().is_err();
+        if is_in_doubt && owner.policy().has_been_writer() {
             let info = self.state.header().lock_info(rq).await?;
-            if header.readiness.has(Reason::Down) || owner.own_cookie(&info).is_none() {
-                self.state.header().stay_down("is reopened, but stays down for writes: it was fenced");
-            } else {
-                self.state.owner().trust.inherit(&owner.trust, header.pool.cluster().instance_id());
+            if !header.readiness.has(Reason::Down) && owner.own_cookie(&info).is_some() {
+                return Ok(false);
             }
+            self.state.header().stay_down("is reopened, but stays down for writes: it was fenced");
         }
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
         self.state.owner().fence.take_over(&old.state.owner().fence);
         self.state.owner().policy().take_over(&old.state.owner().policy());
-        Ok(())
+        Ok(true)
     }
 
     /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of

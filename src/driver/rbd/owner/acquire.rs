@@ -44,7 +44,6 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const BLOCKLIST_SECONDS: u32 = 30 * 24 * 3600;
 /// After how many handovers by the same client the user is warned. A migration and the way back take fewer.
 const TURNS: u32 = 3;
-const BROKEN: &str = "has lost its exclusive lock, and stays down for writes: the lock was broken";
 
 /// The next step after an attempt to acquire the lock.
 #[derive(Debug, PartialEq, Eq)]
@@ -87,7 +86,9 @@ impl Owner {
         if after == State::Locked {
             *self.refused.lock() = None;
         } else if after == State::Disabled {
-            self.trust.end();
+            // Only the owner can disable the feature. So without this client, its lock was broken.
+            let is_broken = !self.trust.is_valid();
+            self.notice_loss(self.trust.end() && is_broken);
         }
         if after.is_stale() && !before.is_stale() {
             if before == State::Releasing {
@@ -121,9 +122,7 @@ impl Owner {
     /// the librados error.
     pub(crate) async fn renew_trust(&self, rq: &Request) -> Result<(), Error> {
         let asked = clock::since_boot();
-        if self.trust.predecessor().is_some() {
-            self.read_lock(rq).await?;
-        } else if !self.trust.is_valid() {
+        if !self.trust.is_valid() {
             if self.find_own_cookie(rq).await?.is_none() {
                 // In this order: a change that has begun must find the node down, or the trust over.
                 self.notice_loss(self.trust.is_held());
@@ -135,21 +134,6 @@ impl Owner {
         self.header.check_not_blocklisted()
     }
 
-    /// Reads the lock, for a client that may want it.
-    ///
-    /// # Errors
-    /// [`Error::Blocklisted`] if the lock of the node's earlier connection was broken; the librados error.
-    pub(super) async fn read_lock(&self, rq: &Request) -> Result<Info, Error> {
-        let info = self.header.lock_info(rq).await?;
-        // Loaded afterwards, as it is reset before a release or a break by the node itself.
-        let predecessor = self.trust.predecessor();
-        if predecessor.is_some() && predecessor != info.auto_owner().map(|it| client_of(it).instance) {
-            self.stay_down(BROKEN);
-            self.header.check_not_blocklisted()?;
-        }
-        Ok(info)
-    }
-
     /// Records that the cluster doesn't list this client as the owner. If the lock `was_held`, it was broken.
     // DIVERGES: a writer whose lock was broken stays down. librbd takes the lock again, and overwrites the
     // data of the VM's successor. Test: `rbd_writer_whose_lock_was_broken_with_its_watch_stays_down`.
@@ -159,7 +143,7 @@ impl Owner {
         }
         self.transition(Event::Contest);
         if !self.policy().has_only_read() && !self.header.readiness.has(Reason::Blocklisted) {
-            self.stay_down(BROKEN);
+            self.stay_down("has lost its exclusive lock, and stays down for writes: the lock was broken");
         }
     }
 
@@ -201,7 +185,7 @@ impl Owner {
             return Ok(Next::Wait(pause));
         }
         let may_wait = !motive.is_optional() || withholds_lock;
-        let info = self.read_lock(rq).await?;
+        let info = self.header.lock_info(rq).await?;
         *self.other_owner.lock() = info.lockers.first().map(describe);
         if self.own_cookie(&info).is_none() && self.trust.end() {
             *cookie = None;
@@ -407,7 +391,6 @@ impl Owner {
             holder: describe(owner),
             errno,
         })?;
-        self.trust.replace(client_of((owner, 0)).instance);
         match self.header.try_call(rq, &lock::break_lock(owner.entity, &owner.cookie), may_wait).await {
             Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
             _ => Ok(true),
@@ -419,19 +402,12 @@ impl Owner {
     /// # Errors
     /// If the cluster may still list this client as the owner.
     pub(crate) async fn unlock(&self, rq: &Request, cookie: &mut Cookie) -> Result<bool, Errno> {
-        if self.trust.is_held() && self.trust.is_valid() && self.header.check_not_blocklisted().is_ok() {
-            // The heir may look at the lock before the reply has come.
-            self.trust.release_heir();
-        }
         let was_held = self.trust.end();
         let Some(watch) = *cookie else {
             self.notice_loss(was_held);
             return Ok(false);
         };
-        let unlock = async |watch| {
-            let unlocked = self.header.call(rq, &lock::unlock(&lock::auto_cookie(watch))).await;
-            unlocked.inspect(|()| self.trust.release_heir())
-        };
+        let unlock = async |watch| self.header.call(rq, &lock::unlock(&lock::auto_cookie(watch))).await;
         let mut unlocked = unlock(watch).await;
         // A cookie update whose reply was lost may or may not have changed the cookie.
         if unlocked == Err(Errno::ENOENT) {

@@ -55,7 +55,7 @@ impl Owner {
             return Ok(None);
         }
         for _ in 0..ATTEMPTS {
-            let info = self.read_lock(rq).await?;
+            let info = self.header.lock_info(rq).await?;
             if self.other_owner_in(&info).is_none() && !self.policy().needs_call() {
                 return Ok(None);
             }

@@ -18,8 +18,7 @@ impl Sibling for Owner {
 
     fn may_be_fenced(&self) -> bool {
         // In this order: a node that loses its lock counts as blocklisted before it counts as unlocked.
-        self.trust.predecessor().is_some()
-            || !matches!(self.lock.state(), State::Unlocked | State::Disabled)
+        !matches!(self.lock.state(), State::Unlocked | State::Disabled)
             || self.header.readiness.has(Reason::Blocklisted)
             || self.policy.lock().is_ousted()
     }

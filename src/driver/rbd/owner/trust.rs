@@ -7,10 +7,9 @@
 //! was frozen, suspended or cut off meanwhile has noticed nothing. So the lock counts only for a part of an
 //! entry's life after the cluster has last confirmed the lock or the watch.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::host::{Mutex, clock};
+use crate::host::clock;
 
 /// The life of an entry that `rbd lock rm` or librbd makes by default, in seconds.
 const USUAL_ENTRY: u32 = 3600;
@@ -18,8 +17,6 @@ const USUAL_ENTRY: u32 = 3600;
 const SHORTEST: u32 = 15;
 /// The deadline of a client that has not acquired the lock, or has begun to release it.
 const NOT_HELD: u64 = u64::MAX;
-/// No client has this instance id.
-const NOBODY: u64 = 0;
 
 #[derive(Debug)]
 pub(crate) struct Trust {
@@ -27,11 +24,6 @@ pub(crate) struct Trust {
     deadline: AtomicU64,
     /// The watch was lost since the lock was confirmed.
     is_doubted: AtomicBool,
-    /// The instance id of the node's connection from before a reopen, as long as the lock has to name it;
-    /// else [`NOBODY`].
-    predecessor: Arc<AtomicU64>,
-    /// The same value of the connection that replaces this one.
-    heir: Mutex<Option<Arc<AtomicU64>>>,
 }
 
 /// For how long a writer without a lock relies on its watch to announce snapshots. Another client's snapshot
@@ -91,40 +83,12 @@ fn after(at: u64, seconds: u32) -> u64 {
 
 impl Trust {
     pub(super) fn new() -> Self {
-        let (is_doubted, predecessor, heir) = Default::default();
-        Self { deadline: AtomicU64::new(NOT_HELD), is_doubted, predecessor, heir }
+        Self { deadline: AtomicU64::new(NOT_HELD), is_doubted: AtomicBool::new(false) }
     }
 
     /// Whether a change may begin without a confirmation of the lock. Cheap enough for each write.
     pub(crate) fn is_valid(&self) -> bool {
-        if self.is_held() {
-            !self.is_doubted.load(Ordering::Acquire) && !self.is_over()
-        } else {
-            self.predecessor().is_none()
-        }
-    }
-
-    /// Has the lock of the client `instance`, whose trust is `old`, stand for this client's.
-    pub(crate) fn inherit(&self, old: &Self, instance: u64) {
-        self.predecessor.store(instance, Ordering::Release);
-        *old.heir.lock() = Some(Arc::clone(&self.predecessor));
-    }
-
-    /// The client whose lock stands for this client's.
-    pub(super) fn predecessor(&self) -> Option<u64> {
-        Some(self.predecessor.load(Ordering::Acquire)).filter(|instance| *instance != NOBODY)
-    }
-
-    /// Records that this client breaks the lock of `instance`.
-    pub(super) fn replace(&self, instance: u64) {
-        if self.predecessor() == Some(instance) {
-            self.predecessor.store(NOBODY, Ordering::Release);
-        }
-    }
-
-    /// Tells the heir that this client releases a lock which nobody has broken.
-    pub(super) fn release_heir(&self) {
-        self.heir.lock().take().inspect(|heir| heir.store(NOBODY, Ordering::Release));
+        !self.is_held() || !self.is_doubted.load(Ordering::Acquire) && !self.is_over()
     }
 
     /// Whether even a change that has begun must not reach an OSD any more.

@@ -188,7 +188,7 @@ pub(super) async fn acquire_optional(rq: &Request, image: &Image) -> Result<(), 
 /// Has a node with a writer try the lock after a delay, as it may be free by then. Any thread; does not
 /// block.
 pub(super) fn take_back(image: &Image, delay: Duration) {
-    if image.state.owner().policy().takes_back() {
+    if image.state.owner().policy().ends_loan() {
         image.state.owner().jobs.add_after(Job::AcquireOptional, delay);
     }
 }

@@ -212,6 +212,12 @@ impl Policy {
         self.writes() && self.admission != Admission::Refused
     }
 
+    /// Whether the node takes a free lock again that it has lent. A commit may write to a former writer that
+    /// is a base now, and only the lock would show a successor.
+    pub(crate) fn ends_loan(&self) -> bool {
+        self.takes_back() || self.is_base && self.has_been_writer()
+    }
+
     /// Whether the node looks for a dead owner now and then. A writer that shares may miss the lock for good.
     pub(crate) fn watches_owner(&self) -> bool {
         self.takes_back() && self.misses() && self.is_alone()
