@@ -75,7 +75,13 @@ impl Claim {
     /// `EAGAIN` if another writer is in the way; the server's.
     // DIVERGES: a second writer is refused unless both share. The C driver lets it destroy the image.
     // Test: `second_writer_is_refused_unless_both_share`.
-    pub(super) fn take(&mut self, file: &File, held: Writing, wanted: Writing) -> Result<Others, Error> {
+    pub(super) fn take(
+        &mut self,
+        file: &File,
+        held: Writing,
+        wanted: Writing,
+        had_company: bool,
+    ) -> Result<Others, Error> {
         if self.number == 0 {
             self.number = random().map_err(|errno| Error { op: "getentropy", errno })?;
         }
@@ -91,8 +97,14 @@ impl Claim {
             });
             others.and_then(|others| Ok((others, token?))).inspect_err(|_| drop(self.hold(file, held)))
         };
-        let (others, token) = self.patiently(attempt)?;
-        if number_in(token.as_deref()) != Some(self.number) {
+        let (mut others, token) = self.patiently(attempt)?;
+        let is_own_token = number_in(token.as_deref()) == Some(self.number);
+        if others == Others::Sharers && is_own_token && !had_company {
+            // A brick may have kept the lock of the node's earlier connection.
+            let is_other = |found: Found| found.holder != self.holder();
+            others = self.search(file, wanted, is_other).unwrap_or(Others::Sharers);
+        }
+        if !is_own_token {
             let replaced = std::mem::replace(&mut self.previous, token);
             if self.is_unsigned && replaced != self.previous && !self.older.contains(&replaced) {
                 self.older.push(replaced);

@@ -110,7 +110,7 @@ fn empty(file: &File, create: &Create) -> Result<(), Error> {
     const MAX_SHARDS: i64 = 16384;
     let mut claim = Claim::default();
     claim
-        .take(file, Writing::None, Writing::Alone)
+        .take(file, Writing::None, Writing::Alone, false)
         .map_err(|source| Error::claim(&create.options, source))?;
     // A volume that is full has no room for the token until the image is empty.
     drop(claim.sign(file, Writing::Alone));

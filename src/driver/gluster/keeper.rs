@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::image::{Effect, Image};
-use super::ledger::{Actor, Event, Ledger, Phase, Step, Writing};
+use super::ledger::{Actor, Event, Ledger, Position, Step, Writing};
 use super::steps::{drop_held_back, perform};
 use crate::errno::Errno;
 use crate::host::{Condvar, Mutex, Request, block_on, run_both, spawn_thread};
@@ -136,16 +136,7 @@ impl Keeper {
                     }
                     break;
                 }
-                step => {
-                    let (in_step, ended) = channel();
-                    let work = move || {
-                        let _in_step = in_step;
-                        block_on(async |rq| perform(rq, image, Actor::Keeper, step).await)
-                            .unwrap_or(Err(Errno::EIO))
-                    };
-                    let ended = Mutex::new(ended);
-                    run_both("qbr-gluster-look", work, || look_out(image, &ended.lock())).0?;
-                }
+                step => take_step(image, &ledger, step)?,
             }
         }
         Ok(())
@@ -194,19 +185,32 @@ impl Keeper {
     }
 }
 
-/// Has the client drop its writes at each fault, until the keeper's step has `ended`. That step may wait for
-/// other bricks, or behind a change that only an fsync ends.
-fn look_out(image: &Image, ended: &Receiver<()>) {
-    let mut has_dropped = false;
+/// Performs a step of the keeper, which may wait for other bricks than those of the unflushed changes, or
+/// behind a change that only an fsync ends.
+fn take_step(image: &Arc<Image>, ledger: &Ledger, step: Step) -> Result<(), Errno> {
+    let (in_step, ended) = channel();
+    let work = move || {
+        let _in_step = in_step;
+        block_on(async |rq| perform(rq, image, Actor::Keeper, step).await).unwrap_or(Err(Errno::EIO))
+    };
+    if matches!(step, Step::Sign | Step::Hold) && !ledger.needs_sync() {
+        return work();
+    }
+    let ended = Mutex::new(ended);
+    run_both("qbr-gluster-look", work, || look_out(image, ledger.drop_position(), &ended.lock())).0
+}
+
+/// Has the client drop its writes after each fault, until the keeper's step has `ended`. That step drops those
+/// up to `dropped` itself.
+fn look_out(image: &Image, mut dropped: Option<Position>, ended: &Receiver<()>) {
     while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
         let look = async |rq: &Request| {
-            let is_dropping = |ledger: Ledger| ledger.step(Actor::Flush) == Step::Recover(Phase::Drop);
-            let is_due = image.look(rq).await.is_ok_and(|it| is_dropping(it) && it.needs_sync());
-            if is_due && !has_dropped {
+            let due = image.look(rq).await.ok()?.drop_position();
+            if due > dropped {
                 drop_held_back(rq, image).await;
             }
-            is_due
+            due
         };
-        has_dropped = block_on(look) == Ok(true);
+        dropped = block_on(look).unwrap_or_default();
     }
 }

@@ -632,6 +632,11 @@ impl Ledger {
         self.keeps && self.changed > self.synced
     }
 
+    /// The last change that the client has to drop now, if it holds it back.
+    pub(super) fn drop_position(&self) -> Option<Position> {
+        (self.phase == Phase::Drop && self.needs_sync()).then_some(self.changed)
+    }
+
     /// Whether a write may ask for its own sync. Any failure of it then counts as that of an fsync, so the
     /// changes at risk would have to be sent again, which a full volume or a sharer prevents.
     pub(super) fn may_sync_in_write(&self) -> bool {

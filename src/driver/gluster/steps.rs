@@ -106,7 +106,11 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
             // The wider claim would take any token for that of an earlier writer.
             let is_after_outage = ledger.is_claim_in_doubt() && ledger.was_disconnected();
             let renew = |claim: &mut Claim| claim.renew(&image.file, ledger.held(), is_after_outage);
-            let (others, _) = with_locks(image, &mut claim, &ledger, renew).0?;
+            let others = match with_locks(image, &mut claim, &ledger, renew).0 {
+                // Without an outage, a write lock is that of a sharer which begins.
+                Err(error) if error.errno == Errno::EBUSY && !ledger.is_claim_in_doubt() => Others::Sharers,
+                renewed => renewed?.0,
+            };
             record(image, others);
             if others == Others::Rival {
                 return Ok(());
@@ -116,7 +120,7 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
             // After a rebalance the locks would go to the old copy. Unlike them, an fstat follows the file.
             image.file.length()?;
         }
-        let take = |claim: &mut Claim| claim.take(&image.file, ledger.held(), writing);
+        let take = |claim: &mut Claim| claim.take(&image.file, ledger.held(), writing, ledger.has_company());
         let others = with_locks(image, &mut claim, &ledger, take).0?;
         image.apply(Event::Claimed(ledger.mark(), writing));
         record(image, others);

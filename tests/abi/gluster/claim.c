@@ -737,3 +737,41 @@ TEST(wider_claim_that_spans_an_outage_knows_the_token_of_an_earlier_sharer)
     CHECK_INT(write_sector(&bs), 0);
     gluster.close(&bs);
 }
+
+TEST(wider_claim_with_unflushed_changes_is_refused_beside_a_sharer_that_begins)
+{
+    BlockDriverState bs = { 0 }, sharer = { 0 };
+
+    open_writer(&bs, true);
+    CHECK_INT(write_sector(&bs), 0);
+    node_open_ok(&sharer, IMAGE_URI, QBR_O_RDWR);
+    fake_close_gate(FAKE_SET_ATTRIBUTE);
+    CHECK_INT(node_writes(&sharer, true), 0);
+    CHECK_INT(node_writes(&bs, false), -EAGAIN);
+    fake_open_gate(FAKE_SET_ATTRIBUTE);
+    clock_pass(15);
+    CHECK_INT(write_sector(&bs) || write_sector(&sharer), 0);
+    gluster.close(&bs);
+    gluster.close(&sharer);
+}
+
+/* A commit job fails in an outage, and is started again. */
+TEST(lock_of_its_old_connection_is_no_company_for_a_new_shared_claim)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, true);
+    fake_outage(false, false);
+    clock_pass(3);
+    fake_reconnect();
+    clock_pass(3);
+    reopen(&bs, 0);
+    qbr_gluster_set_perm(&bs, 0, QBR_PERM_WRITE);
+    reopen(&bs, QBR_O_RDWR);
+    CHECK_INT(node_writes(&bs, true), 0);
+    CHECK_INT(write_sector(&bs), 0);
+    fake_next_error(FAKE_FSYNC, ENOSPC);
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK_INT(node_writes(&bs, false), 0);
+    gluster.close(&bs);
+}

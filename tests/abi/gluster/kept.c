@@ -408,6 +408,44 @@ TEST(keeper_that_waits_for_the_bricks_still_drops_what_the_client_holds_back)
     gluster.close(&bs);
 }
 
+static struct request *start_write(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov)
+{
+    return request_start(
+        loop_default(),
+        (struct request){ .op = OP_WRITE, .bs = bs, .offset = offset, .bytes = 512, .qiov = qiov });
+}
+
+TEST(write_that_the_client_takes_late_in_an_outage_is_dropped_beside_one_that_hangs)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct request *late, *hung;
+
+    open_changed(&bs);
+    fake_mode(FAKE_WHEN_RELEASED);
+    late = start_write(&bs, 0, qiov);
+    fake_wait_for_held(1);
+    hung = start_write(&bs, 4096, qiov);
+    fake_wait_for_held(2);
+    fake_mode(FAKE_ON_THREAD);
+    fake_outage(true, true);
+    clock_pass(3);
+    CHECK(fake_release(0));
+    clock_pass(3);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_image_overwrite(IMAGE, 0, 512, 's');
+    fake_other_ends();
+    fake_reconnect();
+    fake_next_error(FAKE_PWRITEV, ENOTCONN);
+    fake_release_all();
+    CHECK(request_finish(late) < 0);
+    CHECK(request_finish(hung) < 0);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 's');
+    gluster.close(&bs);
+    qiov_free(qiov);
+    messages_forget();
+}
+
 TEST(shared_node_with_company_replaces_nothing)
 {
     BlockDriverState bs = { 0 };
@@ -424,8 +462,12 @@ TEST(changes_from_the_time_when_the_image_was_shared_replace_nothing)
     BlockDriverState bs = { 0 };
 
     open_as(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_other_ends();
+    fake_close_gate(FAKE_FSTAT);
     CHECK_INT(node_writes(&bs, false), 0);
     cut_power();
+    fake_open_gate(FAKE_FSTAT);
     check_sends_nothing(&bs);
 }
 
