@@ -193,7 +193,8 @@ fn take_step(image: &Arc<Image>, ledger: &Ledger, step: Step) -> Result<(), Errn
         let _in_step = in_step;
         block_on(async |rq| perform(rq, image, Actor::Keeper, step).await).unwrap_or(Err(Errno::EIO))
     };
-    if matches!(step, Step::Sign | Step::Hold) && !ledger.needs_sync() {
+    // The bricks have answered a moment ago, so each open is spared a thread.
+    if ledger.is_claim_new() {
         return work();
     }
     let ended = Mutex::new(ended);

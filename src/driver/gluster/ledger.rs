@@ -547,6 +547,11 @@ impl Ledger {
         self.claim.held != Writing::None && !matches!(self.phase, Phase::Ready | Phase::Ended)
     }
 
+    /// Whether the bricks have just granted the claim, and the keeper has yet to settle it.
+    pub(super) fn is_claim_new(&self) -> bool {
+        self.phase == Phase::Ready && !self.claim.is_settled
+    }
+
     /// Whether a claim that has failed counts as one whose locks an outage has ended. QEMU aborts if a guest
     /// can't get its image back, at the end of a job or from a snapshot that has failed. It does survive the
     /// refusal of an activation, but qcow2 doesn't survive a read that fails in it.
