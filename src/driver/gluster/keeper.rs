@@ -201,8 +201,8 @@ fn take_step(image: &Arc<Image>, ledger: &Ledger, step: Step) -> Result<(), Errn
     run_both("qbr-gluster-look", work, || look_out(image, ledger.drop_position(), &ended.lock())).0
 }
 
-/// Has the client drop its writes after each fault, until the keeper's step has `ended`. That step drops those
-/// up to `dropped` itself.
+/// Has the client drop its writes after each fault, until the keeper's step has `ended`. That step drops
+/// those up to `dropped` itself.
 fn look_out(image: &Image, mut dropped: Option<Position>, ended: &Receiver<()>) {
     while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
         let look = async |rq: &Request| {

@@ -218,6 +218,60 @@ TEST(rbd_blocklisted_writer_that_is_reopened_continues_when_its_entry_is_gone)
     warnings_keep(0);
 }
 
+static void become_base(BlockDriverState *bs)
+{
+    bs->devices = QBR_DEVICE_HAS_OVERLAY;
+    rbd.set_perm(bs, ALONE, ALONE);
+    reopen(bs, 0);
+}
+
+TEST(rbd_fenced_vm_that_has_never_written_commits_nothing_at_a_later_attempt)
+{
+    BlockDriverState bs = { 0 };
+
+    fence(&bs);
+    for (int round = 0; round < 3; round++) {
+        become_base(&bs);
+        reopen(&bs, WRITE_THROUGH);
+        CHECK_INT(rbd_attach(&bs, SHARED), 0);
+        CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 3), -ESHUTDOWN);
+    }
+    rbd_close(&bs);
+    warnings_keep(0);
+}
+
+TEST(rbd_fenced_vm_that_is_reopened_does_not_blocklist_a_silent_successor)
+{
+    BlockDriverState old = { 0 }, new = { 0 };
+    uint64_t client;
+
+    fence(&old);
+    CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -ESHUTDOWN);
+    client = start_vm(&new, ALONE, WRITE_THROUGH);
+    ceph_cut_off(client);
+    clock_pass(40);
+    reopen(&old, WRITE_THROUGH);
+    clock_pass(20);
+    CHECK_INT(rbd_write_at(&old, 0, BLOCK, 3), -ESHUTDOWN);
+    ceph_return(client);
+    clock_pass(5);
+    CHECK_INT(rbd_write_at(&new, 0, BLOCK, 4), 0);
+    close_two(&new, &old);
+}
+
+TEST(rbd_former_writer_whose_release_was_blocklisted_still_notices_a_successor)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t client = start_former_writer(&bs);
+
+    become_base(&bs);
+    ceph_block(client);
+    CHECK_INT(rbd.inactivate(&bs), -ESHUTDOWN);
+    ceph_unblock(client);
+    check_image(&bs, 0, BLOCK, 1);
+    check_commits_nothing_after_a_successor(&bs, client);
+}
+
 TEST(rbd_former_writer_that_is_a_base_takes_its_lock_back)
 {
     /* RequestLock from the client 9999 with the handle 1. */
@@ -225,8 +279,7 @@ TEST(rbd_former_writer_that_is_a_base_takes_its_lock_back)
     BlockDriverState bs = { 0 };
     uint64_t client = start_former_writer(&bs);
 
-    bs.devices = QBR_DEVICE_HAS_OVERLAY;
-    rbd.set_perm(&bs, ALONE, ALONE);
+    become_base(&bs);
     ceph_tell(ceph_header(IMAGE), request, sizeof(request));
     clock_pass(1);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);

@@ -62,7 +62,7 @@ impl Recovery {
         // This fails while the entry exists.
         let is_owner = state.owner().find_own_cookie(rq).await?.is_some();
         let has_only_read = state.owner().policy().has_only_read();
-        let proof = if has_only_read || is_owner && state.access() == Access::Read {
+        let proof = if has_only_read {
             if !is_owner {
                 // The node must not replay the journal, or serve an operation, under a broken lock.
                 state.owner().transition(Event::Doubt);

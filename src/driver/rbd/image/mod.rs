@@ -186,9 +186,9 @@ impl Image {
         self.operations.replay().set_waived(false);
     }
 
-    /// Takes over what QEMU knows of the image `old`, which this one replaces. A writer whose lock still names
-    /// its old connection has to keep that connection, and the result is false. Only that lock shows that no
-    /// successor has written, so any other writer that was blocklisted stays down.
+    /// Takes over what QEMU knows of the image `old`, which this one replaces. A writer whose lock still
+    /// names its old connection has to keep that connection, and the result is false. Only that lock shows
+    /// that no successor has written, so any other writer that was blocklisted stays down.
     ///
     /// # Errors
     /// The librados error.

@@ -380,6 +380,8 @@ impl Owner {
         if self.header.lock_info(rq).await? != *seen {
             return Ok(false);
         }
+        // Or that of this node.
+        self.header.check_not_blocklisted()?;
         self.header.stats.event(format_args!("blocklisting {}, to break its lock", describe(owner)));
         // The blocklist fences the owner's writes that are still in flight.
         let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;

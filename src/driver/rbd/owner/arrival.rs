@@ -12,6 +12,7 @@ use super::acquire::{NOTIFY_TIMEOUT, client_of, describe};
 use super::fence::Intent;
 use super::lock::State;
 use super::policy::{Answer, Holder, Occasion, Roll, Verdict};
+use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::share;
 use crate::driver::rbd::error::{Error, Rival};
 use crate::driver::rbd::format::lock::Info;
@@ -29,8 +30,8 @@ impl Owner {
     /// no watch. Drops `waiter` before it waits for a dead owner. Needs no guard.
     ///
     /// # Errors
-    /// `EROFS` if another client refuses the node; as [`Owner::confirm_siblings`], [`Owner::doubt_watchers`]
-    /// and [`Owner::break_lock`].
+    /// `EROFS` if another client refuses the node; `ESHUTDOWN` if it stays down; as
+    /// [`Owner::confirm_siblings`], [`Owner::doubt_watchers`] and [`Owner::break_lock`].
     // DIVERGES: a second writer is refused unless both share the image. With librbd both write in turn.
     // Test: `rbd_second_writer_is_refused_unless_both_share`.
     pub(crate) async fn call_roll<T>(
@@ -39,6 +40,10 @@ impl Owner {
         occasion: Occasion,
         waiter: T,
     ) -> Result<Option<Duration>, Error> {
+        // A node that stays down must neither refuse nor blocklist its successor.
+        if self.header.readiness.has(Reason::Down) {
+            self.header.check_not_blocklisted()?;
+        }
         {
             let policy = self.policy();
             policy.check_admission()?;

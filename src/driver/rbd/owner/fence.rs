@@ -192,11 +192,11 @@ pub(crate) struct Fence {
 
 impl Fence {
     /// Joins the group of another node, or begins one.
-    pub(crate) fn join(&self, own: &Arc<impl Sibling + 'static>, sibling: Option<&Self>) {
+    pub(crate) fn join(&self, own: Weak<impl Sibling + 'static>, sibling: Option<&Self>) {
         let group = sibling.and_then(|it| it.membership.get()).map(|(group, _)| Arc::clone(group));
         let group = group.unwrap_or_default();
         let id = group.lock().next_number();
-        let member = Member { sibling: Some(Arc::<_>::downgrade(own) as _), node: id, ..Member::default() };
+        let member = Member { sibling: Some(own), node: id, ..Member::default() };
         group.lock().members.insert(id, member);
         self.membership.get_or_init(|| (group, id));
         self.is_due.store(sibling.is_some(), Ordering::Release);

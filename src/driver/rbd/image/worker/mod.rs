@@ -96,7 +96,8 @@ impl Image {
     pub(crate) fn prepare_migration(self: &Arc<Self>) {
         let siblings = switchover::siblings(self);
         let sibling = siblings.iter().find(|node| node.state.owner().is_in_process_of(self.state.owner()));
-        self.state.owner().fence.join(self.state.owner(), sibling.map(|node| &node.state.owner().fence));
+        let owner = self.state.owner();
+        owner.fence.join(Arc::downgrade(owner), sibling.map(|node| &node.state.owner().fence));
         switchover::add(self);
     }
 

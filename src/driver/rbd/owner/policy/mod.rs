@@ -98,6 +98,8 @@ pub(crate) struct Policy {
     admission: Admission,
     /// The writer that was last admitted, unless another one has replaced it.
     admitted: Writing,
+    /// A guest, or a writer that shares nothing, has ever been admitted. It may still rely on the image.
+    was_admitted: bool,
     /// See [`Users::has_guest`]; as of the writer's arrival.
     has_guest: bool,
     /// The writer has never been admitted, and [remembers](Users::remembers) nothing. So its refusal says
@@ -351,7 +353,7 @@ impl Policy {
         (self.migration, self.admission, self.admitted) = (old.migration, old.admission, old.admitted);
         (self.has_guest, self.is_stranger) = (old.has_guest, old.is_stranger);
         (self.backup, self.is_asked_by_backup) = (old.backup, old.is_asked_by_backup);
-        self.has_local_rival = old.has_local_rival;
+        (self.has_local_rival, self.was_admitted) = (old.has_local_rival, old.was_admitted);
         self.refusal.clone_from(&old.refusal);
         self.lose_watch();
     }
@@ -468,7 +470,7 @@ impl Policy {
 
     /// Whether a guest or a tool relies on being the image's writer, or has done so.
     pub(crate) fn has_been_writer(&self) -> bool {
-        self.has_written || self.admitted != Writing::None
+        self.has_written || self.was_admitted || self.admitted != Writing::None
     }
 
     /// Whether the node is read-only, and has never been a writer. A reopen would let a former writer's guest

@@ -371,6 +371,7 @@ impl Policy {
         if self.admission.is_pending() {
             // A keeper has refused all others, so it is not judged again when a `-drive` gets its device.
             self.admitted = if self.facts.is_exclusive { Writing::Alone } else { self.permission.prepared };
+            self.was_admitted |= self.admitted > Writing::Shared;
             self.is_stranger = false;
             self.apply(Event::Pass);
         }
