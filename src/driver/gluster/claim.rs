@@ -167,12 +167,8 @@ impl Claim {
             if writing == Writing::Alone || by_locks == Others::Sharers {
                 check_rival()?;
             }
-            if by_locks == Others::Sharers {
-                // Behind another holder's read lock, a brick would add ours to its list once more.
-                file.lock(WRITES, Lock::None, self.holder())?;
-            }
-            self.hold(file, writing)
-                .map_err(|error| if error.errno == Errno::EAGAIN { WRITE_LOCK } else { error })?;
+            let held = if by_locks == Others::Sharers { self.relock(file) } else { self.hold(file, writing) };
+            held.map_err(|error| if error.errno == Errno::EAGAIN { WRITE_LOCK } else { error })?;
             check_rival()?;
             let token = file.attribute(TOKEN)?;
             Ok((judge(token.as_deref()).max(by_locks), token))
@@ -192,6 +188,18 @@ impl Claim {
                 Ok((others, lacks_token))
             }
         }
+    }
+
+    /// As [`Claim::hold`], beside sharers. Behind another holder's read lock, a brick would add ours to its
+    /// list once more, so ours ends first.
+    fn relock(&self, file: &File) -> Result<(), Error> {
+        let lock = |byte, lock| file.lock(byte, lock, self.holder());
+        // This keeps a sharer from widening its claim meanwhile. So does any lock that is in its way.
+        lock(EXCLUDES, Lock::Write)
+            .or_else(|error| if error.errno == Errno::EAGAIN { Ok(()) } else { Err(error) })?;
+        let locked = lock(WRITES, Lock::None).and_then(|()| lock(WRITES, Lock::Read));
+        locked.and(lock(EXCLUDES, Lock::None))?;
+        file.hide_locks()
     }
 
     /// Keeps new writers out of a shared image until the next [`Claim::hold`], and returns who has had it.

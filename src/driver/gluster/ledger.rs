@@ -143,6 +143,8 @@ pub(super) enum Event {
     SignedInVain,
     /// The node is about to give its locks their lasting form for this claim, or to remove them.
     Holds(Writing),
+    /// A recovery is about to take the locks again: only those that the permissions still need.
+    Relocks,
     /// The locks may be missing on some bricks, but not on a quorum.
     LocksUnsure,
     /// The node has taken its locks again.
@@ -344,6 +346,7 @@ impl Ledger {
                 timers.until_renewal = timers.until_renewal.min(SECOND_RENEWAL_TICKS);
             }
             Event::Holds(writing) => self.holds(writing),
+            Event::Relocks => claim.held = claim.held.min(claim.wanted.max(Writing::Shared)),
             Event::LocksUnsure => {
                 claim.renewals = 2;
                 (timers.until_renewal, timers.pause, timers.next_pause) = (0, 0, 0);

@@ -106,11 +106,7 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
             // The wider claim would take any token for that of an earlier writer.
             let is_after_outage = ledger.is_claim_in_doubt() && ledger.was_disconnected();
             let renew = |claim: &mut Claim| claim.renew(&image.file, ledger.held(), is_after_outage);
-            let others = match with_locks(image, &mut claim, &ledger, renew).0 {
-                // Without an outage, a write lock is that of a sharer which begins.
-                Err(error) if error.errno == Errno::EBUSY && !ledger.is_claim_in_doubt() => Others::Sharers,
-                renewed => renewed?.0,
-            };
+            let (others, _) = with_locks(image, &mut claim, &ledger, renew).0?;
             record(image, others);
             if others == Others::Rival {
                 return Ok(());
@@ -141,6 +137,9 @@ pub(super) fn presume_claim(
 ) -> Result<(), gfapi::Error> {
     let claim = image.claim.lock();
     let ledger = image.ledger();
+    // Without an outage, a write lock may be that of a sharer which begins.
+    let is_beside_start = error.errno == Errno::EBUSY && !ledger.is_claim_in_doubt();
+    let error = if is_beside_start { gfapi::Error { errno: Errno::EAGAIN, ..error } } else { error };
     let is_refused = error.errno == Errno::EAGAIN;
     let obstacle = if is_refused { claim.obstacle(&image.file) } else { Ok(Obstacle::Outage) };
     // A search that fails can remove a lock.
@@ -153,6 +152,9 @@ pub(super) fn presume_claim(
     let errno = if is_refused { Errno::EIO } else { error.errno };
     image.apply(Event::Fault(Fault::Outage, errno));
     image.apply(Event::Claimed(ledger.mark(), writing));
+    if ledger.has_company() {
+        image.apply(Event::Company);
+    }
     drop(claim);
     Ok(())
 }
@@ -210,6 +212,9 @@ fn sign_at_last(image: &Image) {
 /// meanwhile, and has lost its own token in a power cut, sees that this node has continued.
 fn renew(image: &Image, is_after_fault: bool) -> Result<(), gfapi::Error> {
     let mut claim = image.claim.lock();
+    if is_after_fault {
+        image.apply(Event::Relocks);
+    }
     let before = look(image)?;
     let held = before.held();
     if held == Writing::None || before.has_ended() {

@@ -775,3 +775,79 @@ TEST(lock_of_its_old_connection_is_no_company_for_a_new_shared_claim)
     CHECK_INT(node_writes(&bs, false), 0);
     gluster.close(&bs);
 }
+
+static void try_to_be_alone(void)
+{
+    CHECK(!fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+}
+
+TEST(renewal_beside_a_sharer_never_lets_it_have_the_image_alone)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_second_set();
+    open_writer(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_after_lock(try_to_be_alone);
+    clock_pass(35);
+    fake_after_lock(NULL);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
+/* A backup of a shared disk begins and ends in an outage. */
+TEST(node_that_shares_again_in_an_outage_continues_beside_a_sharer)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_outage(false, true);
+    clock_pass(3);
+    CHECK_INT(node_writes(&bs, false), 0);
+    clock_pass(1);
+    CHECK_INT(node_writes(&bs, true), 0);
+    fake_reconnect();
+    clock_pass(3);
+    CHECK_INT(write_sector(&bs), 0);
+    gluster.close(&bs);
+}
+
+TEST(wider_claim_with_unflushed_changes_passes_a_write_lock_of_its_old_connection)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, true);
+    fake_outage(false, false);
+    clock_pass(3);
+    fake_reconnect();
+    clock_pass(5);
+    fake_leave_write_locks();
+    CHECK_INT(write_sector(&bs), 0);
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_drop_old_connections();
+    clock_pass(20);
+    CHECK_INT(do_flush(&bs), 0);
+    gluster.close(&bs);
+    messages_forget();
+}
+
+TEST(presumed_claim_remembers_its_company)
+{
+    BlockDriverState first = { 0 }, bs = { 0 };
+
+    open_writer(&first, false);
+    CHECK_INT(node_writes(&first, true), 0);
+    clock_pass(1);
+    node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
+    CHECK_INT(node_writes(&bs, true), 0);
+    qbr_gluster_set_perm(&bs, 0, QBR_PERM_WRITE);
+    clock_pass(2);
+    fake_fail(FAKE_LOCK, ENOTCONN);
+    CHECK_INT(node_writes(&bs, true), 0);
+    fake_pass(FAKE_LOCK);
+    clock_pass(15);
+    CHECK_INT(node_writes(&bs, false), -EAGAIN);
+    gluster.close(&first);
+    gluster.close(&bs);
+}

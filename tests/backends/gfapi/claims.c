@@ -26,6 +26,7 @@ static struct lock {
 } *locks;
 static struct fake_image *opened_by_other;
 static bool lacks_hooks, hides_old_locks;
+static void (*_Atomic after_lock)(void);
 
 static bool is_own(const struct lock *lock, const struct glfs_fd *fd)
 {
@@ -91,7 +92,7 @@ int glfs_fd_set_lkowner(struct glfs_fd *fd, void *data, int len)
     return 0;
 }
 
-int glfs_posix_lock(struct glfs_fd *fd, int cmd, struct flock *flock)
+static int posix_lock(struct glfs_fd *fd, int cmd, struct flock *flock)
 {
     struct lock *other;
 
@@ -116,6 +117,17 @@ int glfs_posix_lock(struct glfs_fd *fd, int cmd, struct flock *flock)
         add((struct lock){ NULL, fd->image, fd->fs, fd->owner, flock->l_start, flock->l_type, flock->l_pid });
     }
     return fake_end(0);
+}
+
+int glfs_posix_lock(struct glfs_fd *fd, int cmd, struct flock *flock)
+{
+    int ret = posix_lock(fd, cmd, flock);
+    void (*call)(void) = after_lock;
+
+    if (!ret && call) {
+        call();
+    }
+    return ret;
 }
 
 ssize_t glfs_fgetxattr(struct glfs_fd *fd, const char *name, void *value, size_t size)
@@ -159,6 +171,11 @@ int glfs_fsetxattr(struct glfs_fd *fd, const char *name, const void *value, size
 }
 
 /* --- For tests ------------------------------------------------------------------------------------------ */
+
+void fake_after_lock(void (*call)(void))
+{
+    after_lock = call;
+}
 
 bool fake_other_starts(const char *path, enum fake_writer writer)
 {

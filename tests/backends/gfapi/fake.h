@@ -188,6 +188,8 @@ enum fake_writer {
 };
 /* Returns false if a lock refuses the writer. */
 bool fake_other_starts(const char *path, enum fake_writer writer);
+/* Has @call run after each call for a lock that succeeds; NULL ends that. */
+void fake_after_lock(void (*call)(void));
 /* The other host has the write locks with which a claim begins, and gets no further. */
 void fake_other_begins_claim(const char *path);
 /* A brick returns with the locks of a writer that was cut off with it. They count as an old connection's. */
