@@ -231,7 +231,8 @@ TEST(rbd_fenced_vm_that_has_never_written_commits_nothing_at_a_later_attempt)
 
     fence(&bs);
     for (int round = 0; round < 3; round++) {
-        become_base(&bs);
+        rbd_unplug(&bs);
+        reopen(&bs, 0);
         reopen(&bs, WRITE_THROUGH);
         CHECK_INT(rbd_attach(&bs, SHARED), 0);
         CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 3), -ESHUTDOWN);
@@ -270,6 +271,58 @@ TEST(rbd_former_writer_whose_release_was_blocklisted_still_notices_a_successor)
     ceph_unblock(client);
     check_image(&bs, 0, BLOCK, 1);
     check_commits_nothing_after_a_successor(&bs, client);
+}
+
+/* As an active commit does. */
+static int start_commit(BlockDriverState *bs)
+{
+    reopen(bs, WRITE_THROUGH);
+    return rbd_attach(bs, SHARED);
+}
+
+/* A commit of an empty overlay writes nothing before the guest gets the base. */
+TEST(rbd_commit_is_judged_at_its_start_and_keeps_other_writers_out)
+{
+    BlockDriverState bs = { 0 }, other = { .devices = QBR_DEVICE_HAS_OVERLAY }, vm = { 0 };
+
+    start_former_writer(&bs);
+    become_base(&bs);
+    process_name = "VM other";
+    rbd_open_ok(&other, IMAGE_OPTIONS, 0);
+    rbd.set_perm(&other, ALONE, ALONE);
+    CHECK_INT(start_commit(&bs), -EROFS);
+    rbd.close(&other);
+    CHECK_INT(start_commit(&bs), 0);
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    rbd.close(&vm);
+    rbd_open_ok(&other, IMAGE_OPTIONS, 0);
+    rbd.set_perm(&other, ALONE, ALONE);
+    rbd.set_perm(&bs, ALONE, SHARED);
+    bs.devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 3), 0);
+    close_two(&other, &bs);
+}
+
+TEST(rbd_vm_whose_release_has_long_had_no_answer_is_not_inactivated)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t client;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
+    client = start_vm(&bs, ALONE, WRITE_THROUGH);
+    ceph_cut_off(client);
+    migration_is_ending = true;
+    CHECK_INT(rbd_inactivate(&bs), 0);
+    CHECK_INT(rbd_activate(&bs, ALONE, false), 0);
+    clock_pass(700);
+    CHECK_INT(rbd_inactivate(&bs), -ETIMEDOUT);
+    ceph_return(client);
+    clock_pass(10);
+    CHECK_INT(rbd_inactivate(&bs), 0);
+    rbd_close(&bs);
+    warnings_keep(0);
 }
 
 TEST(rbd_former_writer_that_is_a_base_takes_its_lock_back)

@@ -208,6 +208,29 @@ def second_vm_does_not_start_on_the_base_of_an_external_snapshot(t):
 
 
 @test()
+def commit_of_an_empty_overlay_is_refused_at_its_start_beside_another_vm_on_the_base(t):
+    make_disk(t)
+    t.img("create", "-q", "-f", "qcow2", t.path("other"), str(SIZE))
+    base, file = node(t, node="base", **{"read-only": True}), {"driver": "file", "filename": t.path("other")}
+    commit = {"job-id": "j", "device": "top"}
+    with Vm(t, node(t)) as vm:
+        vm.attach().works()
+        overlay(t, vm)
+        vm.command("blockdev-snapshot", node="r", overlay="top")
+        with Vm(t, {"driver": "qcow2", "node-name": "r", "file": file, "backing": base}) as other:
+            other.attach()
+            check_refused(lambda: vm.raw("block-commit", commit))
+            check_equal(other.quit(), 0)
+        vm.raw("block-commit", commit)
+        wait_for(lambda: vm.command("query-block-jobs")[0]["ready"], 60, "the job")
+        with Vm(t, node(t)) as second:
+            check_refused(second.start)
+        vm.command("block-job-complete", device="j")
+        wait_for(lambda: not vm.command("query-block-jobs"), 60, "the end of the job")
+        compare(bytes(vm.works().content), exported(t), "the image")
+
+
+@test()
 def vm_starts_on_an_image_whose_snapshot_is_the_base_of_another_vm(t):
     make_disk(t)
     plain(t).rbd("snap", "create", "--no-progress", f"{spec(t)}@s")

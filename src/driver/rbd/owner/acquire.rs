@@ -404,7 +404,10 @@ impl Owner {
     /// # Errors
     /// If the cluster may still list this client as the owner.
     pub(crate) async fn unlock(&self, rq: &Request, cookie: &mut Cookie) -> Result<bool, Errno> {
-        let was_held = self.trust.end();
+        self.trust.release(async |was_held| self.send_unlock(rq, cookie, was_held).await).await
+    }
+
+    async fn send_unlock(&self, rq: &Request, cookie: &mut Cookie, was_held: bool) -> Result<bool, Errno> {
         let Some(watch) = *cookie else {
             self.notice_loss(was_held);
             return Ok(false);

@@ -24,6 +24,8 @@ pub(crate) struct Trust {
     deadline: AtomicU64,
     /// The watch was lost since the lock was confirmed.
     is_doubted: AtomicBool,
+    /// The last deadline, while a release has no answer; else [`NOT_HELD`].
+    releasing: AtomicU64,
 }
 
 /// For how long a writer without a lock relies on its watch to announce snapshots. Another client's snapshot
@@ -83,7 +85,11 @@ fn after(at: u64, seconds: u32) -> u64 {
 
 impl Trust {
     pub(super) fn new() -> Self {
-        Self { deadline: AtomicU64::new(NOT_HELD), is_doubted: AtomicBool::new(false) }
+        Self {
+            deadline: AtomicU64::new(NOT_HELD),
+            is_doubted: AtomicBool::new(false),
+            releasing: AtomicU64::new(NOT_HELD),
+        }
     }
 
     /// Whether a change may begin without a confirmation of the lock. Cheap enough for each write.
@@ -94,6 +100,19 @@ impl Trust {
     /// Whether even a change that has begun must not reach an OSD any more.
     pub(crate) fn is_over(&self) -> bool {
         clock::since_boot() >= self.deadline.load(Ordering::Acquire)
+    }
+
+    /// As [`Trust::is_over`], also for a lock that is being released.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.is_over() || clock::since_boot() >= self.releasing.load(Ordering::Acquire)
+    }
+
+    /// Gives the lock up, and runs `release`, which gets whether the lock was held.
+    pub(super) async fn release<T>(&self, release: impl AsyncFnOnce(bool) -> T) -> T {
+        self.releasing.store(self.deadline.load(Ordering::Acquire), Ordering::Release);
+        let result = release(self.end()).await;
+        self.releasing.store(NOT_HELD, Ordering::Release);
+        result
     }
 
     /// Records that the cluster has named this client as the owner.

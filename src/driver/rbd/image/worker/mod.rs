@@ -243,7 +243,7 @@ impl Image {
             self.cache.report("can't be written now, so the node stays active");
             return Err(Errno::EIO.into());
         }
-        if owner.trust.is_over() {
+        if owner.trust.is_unconfirmed() {
             self.state.stats().error(&format!(
                 "rbd image '{}' stays active: the cluster has long not confirmed its lock",
                 owner.header.text()

@@ -358,9 +358,14 @@ impl Policy {
         self.lose_watch();
     }
 
-    /// Whether a backup is getting the node as its target, and fails if it is refused.
+    /// Whether a backup is getting the node as its target, and fails if it is refused. A commit into a base
+    /// counts as one: it may write nothing before the guest gets the node.
     fn starts_backup(&self, users: Users) -> bool {
-        users.is_loose_backup && self.backup != Backup::Running
+        let is_commit = self.is_base
+            && users.is_base
+            && (self.permission.committed, users.writing) == (Writing::None, Writing::Shared)
+            && !self.migration.is_activating();
+        is_commit || users.is_loose_backup && self.backup != Backup::Running
     }
 
     /// Has a backup that starts judged like a write. The target may have had an idle writer all along: an
@@ -372,7 +377,7 @@ impl Policy {
         self.backup = Backup::Starting;
         if self.admission == Admission::Idle {
             self.apply(Event::Ask);
-            self.is_asked_by_backup = true;
+            self.is_asked_by_backup = users.is_loose_backup;
         }
     }
 

@@ -5,8 +5,8 @@
 //! mean for its [admission](super::admission) and its cache. No I/O.
 //!
 //! - A writer is judged when its device gets the disk, and at each activation. An export or a tool is
-//!   judged at its first write; until then it refuses nobody, and breaks no lock. The start of a backup
-//!   counts as a write to its target.
+//!   judged at its first write; until then it refuses nobody, and breaks no lock. The start of a backup or
+//!   of a commit counts as a write to its target.
 //! - A writer that was admitted stays so, unless a successor was admitted without seeing it.
 //! - A node that was refused writes nothing, and takes no lock.
 //! - While another writer has the image, nothing is cached.
