@@ -58,11 +58,19 @@ class Link:
     @contextlib.contextmanager
     def broken(self):
         """Drops their packets in both directions. A connection is marked by its next packet to the server."""
-        table, mark = f"ip link{self._group}", self._group
-        self._nft(
-            f"table {table} {{ chain output {{ type filter hook output priority filter; "
-            f"meta skgid {mark} ct mark set {mark}; ct mark {mark} drop; meta skgid {mark} drop; }}; }}"
-        )
+        mark = self._group
+        rules = f"meta skgid {mark} ct mark set {mark}; ct mark {mark} drop; meta skgid {mark} drop;"
+        with self._filter("link", rules):
+            yield
+
+    def muted(self, ports):
+        """Drops the packets to ports that have no connection any more. A reset would answer them."""
+        return self._filter("mute", "".join(f"tcp dport {port} drop; " for port in ports))
+
+    @contextlib.contextmanager
+    def _filter(self, name, rules):
+        table = f"ip {name}{self._group}"
+        self._nft(f"table {table} {{ chain output {{ type filter hook output priority filter; {rules} }}; }}")
         try:
             yield
         finally:

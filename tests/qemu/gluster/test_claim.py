@@ -457,11 +457,13 @@ def commit_is_completed_beside_old_locks(t, kind):
                 stale = half_open_peers(*pids)
                 for port in stale:
                     stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
+                # So would a reply that a brick repeats.
+                stack.enter_context(link.muted(stale))
             wait_for(lambda: vm.logged("Connected, attached") >= goal, 90, "the reconnection", LONG_PAUSE)
-        check(stale & half_open_peers(pids[0]), "the first brick has noticed the reset")
-        # Otherwise the claim might be one of an outage.
-        vm.write(3, flush=True)
-        complete(vm)
+            check(stale & half_open_peers(pids[0]), "the first brick has noticed the reset")
+            # Otherwise the claim might be one of an outage.
+            vm.write(3, flush=True)
+            complete(vm)
         vm.write(3, flush=True)
         if bricks > 1:
             # The judge's search fails while the bricks of a dispersed set differ.
