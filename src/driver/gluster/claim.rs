@@ -194,9 +194,12 @@ impl Claim {
     /// list once more, so ours ends first.
     fn relock(&self, file: &File) -> Result<(), Error> {
         let lock = |byte, lock| file.lock(byte, lock, self.holder());
-        // This keeps a sharer from widening its claim meanwhile. So does any lock that is in its way.
-        lock(EXCLUDES, Lock::Write)
-            .or_else(|error| if error.errno == Errno::EAGAIN { Ok(()) } else { Err(error) })?;
+        // This keeps a sharer from widening its claim meanwhile. So does a read lock that is in its way.
+        if let Err(error) = lock(EXCLUDES, Lock::Write)
+            && (error.errno != Errno::EAGAIN || !self.is_locked(file, EXCLUDES, |_| true)?)
+        {
+            return Err(error);
+        }
         let locked = lock(WRITES, Lock::None).and_then(|()| lock(WRITES, Lock::Read));
         locked.and(lock(EXCLUDES, Lock::None))?;
         file.hide_locks()

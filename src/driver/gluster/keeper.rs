@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::image::{Effect, Image};
-use super::ledger::{Actor, Event, Ledger, Position, Step, Writing};
+use super::ledger::{Actor, Event, Ledger, Step, Writing};
 use super::steps::{drop_held_back, perform};
 use crate::errno::Errno;
 use crate::host::{Condvar, Mutex, Request, block_on, run_both, spawn_thread};
@@ -198,20 +198,19 @@ fn take_step(image: &Arc<Image>, ledger: &Ledger, step: Step) -> Result<(), Errn
         return work();
     }
     let ended = Mutex::new(ended);
-    run_both("qbr-gluster-look", work, || look_out(image, ledger.drop_position(), &ended.lock())).0
+    run_both("qbr-gluster-look", work, || look_out(image, &ended.lock())).0
 }
 
-/// Has the client drop its writes after each fault, until the keeper's step has `ended`. That step drops
-/// those up to `dropped` itself.
-fn look_out(image: &Image, mut dropped: Option<Position>, ended: &Receiver<()>) {
+/// Has the client drop its writes during an outage, until the keeper's step has `ended`. Once is not enough,
+/// as the client may yet take a write that is in flight.
+fn look_out(image: &Image, ended: &Receiver<()>) {
     while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
         let look = async |rq: &Request| {
-            let due = image.look(rq).await.ok()?.drop_position();
-            if due > dropped {
+            if image.look(rq).await.is_ok_and(|ledger| ledger.has_to_drop()) {
                 drop_held_back(rq, image).await;
             }
-            due
         };
-        dropped = block_on(look).unwrap_or_default();
+        // A panic has been printed.
+        block_on(look).unwrap_or_default();
     }
 }

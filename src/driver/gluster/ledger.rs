@@ -143,7 +143,7 @@ pub(super) enum Event {
     SignedInVain,
     /// The node is about to give its locks their lasting form for this claim, or to remove them.
     Holds(Writing),
-    /// A recovery is about to take the locks again: only those that the permissions still need.
+    /// A recovery is about to take the locks again. A node that shares by now must not refuse a sharer.
     Relocks,
     /// The locks may be missing on some bricks, but not on a quorum.
     LocksUnsure,
@@ -346,7 +346,8 @@ impl Ledger {
                 timers.until_renewal = timers.until_renewal.min(SECOND_RENEWAL_TICKS);
             }
             Event::Holds(writing) => self.holds(writing),
-            Event::Relocks => claim.held = claim.held.min(claim.wanted.max(Writing::Shared)),
+            Event::Relocks if claim.wanted == Writing::Shared => claim.held = claim.held.min(claim.wanted),
+            Event::Relocks => {}
             Event::LocksUnsure => {
                 claim.renewals = 2;
                 (timers.until_renewal, timers.pause, timers.next_pause) = (0, 0, 0);
@@ -640,9 +641,9 @@ impl Ledger {
         self.keeps && self.changed > self.synced
     }
 
-    /// The last change that the client has to drop now, if it holds it back.
-    pub(super) fn drop_position(&self) -> Option<Position> {
-        (self.phase == Phase::Drop && self.needs_sync()).then_some(self.changed)
+    /// Whether the client may hold writes back that it has to drop.
+    pub(super) fn has_to_drop(&self) -> bool {
+        self.phase == Phase::Drop && self.needs_sync()
     }
 
     /// Whether a write may ask for its own sync. Any failure of it then counts as that of an fsync, so the

@@ -781,18 +781,23 @@ static void try_to_be_alone(void)
     CHECK(!fake_other_starts(IMAGE, FAKE_SUCCESSOR));
 }
 
-TEST(renewal_beside_a_sharer_never_lets_it_have_the_image_alone)
+static void renews_beside_a_sharer(void (*after_lock)(void))
 {
     BlockDriverState bs = { 0 };
 
     fake_second_set();
     open_writer(&bs, true);
     CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
-    fake_after_lock(try_to_be_alone);
+    fake_after_lock(after_lock);
     clock_pass(35);
     fake_after_lock(NULL);
     CHECK_INT(write_sector(&bs), 0);
     gluster.close(&bs);
+}
+
+TEST(renewal_beside_a_sharer_never_lets_it_have_the_image_alone)
+{
+    renews_beside_a_sharer(try_to_be_alone);
 }
 
 /* A backup of a shared disk begins and ends in an outage. */
@@ -850,4 +855,42 @@ TEST(presumed_claim_remembers_its_company)
     CHECK_INT(node_writes(&bs, false), -EAGAIN);
     gluster.close(&first);
     gluster.close(&bs);
+}
+
+/* The sharer's first attempt has byte 201 after the renewal's two searches, and its second one follows. */
+static void widen_in_two_attempts(void)
+{
+    static int calls;
+
+    if (++calls == 2) {
+        fake_other_locks(IMAGE, 201, true);
+    } else if (calls == 3) {
+        fake_other_ends();
+        try_to_be_alone();
+        fake_other_locks(IMAGE, 101, false);
+    }
+}
+
+TEST(renewal_waits_for_a_sharer_that_tries_to_have_the_image_alone)
+{
+    renews_beside_a_sharer(widen_in_two_attempts);
+}
+
+TEST(node_that_has_lost_its_permission_in_an_outage_still_sees_a_tool)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, false);
+    CHECK_INT(write_sector(&bs), 0);
+    fake_outage(false, true);
+    clock_pass(3);
+    qbr_gluster_set_perm(&bs, 0, QBR_PERM_WRITE);
+    clock_pass(15);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_other_ends();
+    fake_reconnect();
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK(write_sector(&bs) < 0);
+    gluster.close(&bs);
+    messages_forget();
 }

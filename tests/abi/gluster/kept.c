@@ -541,7 +541,8 @@ TEST(fsync_that_outlasts_the_absence_of_a_brick_does_not_count)
     fake_close_gate(FAKE_FSYNC);
     fake_disconnect();
     clock_pass(3);
-    CHECK_INT(fake_count(FAKE_FSYNC), 1);
+    /* That of the keeper, and that of the thread which looks out for it. */
+    CHECK_INT(fake_count(FAKE_FSYNC), 2);
     cut_power();
     fake_open_gate(FAKE_FSYNC);
     check_goes_on(&bs);
@@ -848,4 +849,49 @@ TEST(copies_that_fail_on_a_full_volume_are_followed_by_an_fsync)
     /* One before the copies, and one after them. */
     CHECK_INT(fake_count(FAKE_FSYNC) - fsyncs, 2);
     gluster.close(&bs);
+}
+
+TEST(copy_that_the_client_takes_late_in_a_second_outage_is_dropped_too)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct request *read;
+    unsigned writes;
+
+    node_with_image(&bs, LENGTH);
+    CHECK_INT(node_writes(&bs, false), 0);
+    write_byte(&bs, 0, 512, 'a', 0);
+    write_byte(&bs, 8192, 512, 'b', 0);
+    fake_outage(false, true);
+    clock_pass(3);
+    writes = fake_count(FAKE_PWRITEV);
+    fake_reconnect();
+    fake_mode(FAKE_WHEN_RELEASED);
+    read = request_start(loop_default(),
+                         (struct request){ .op = OP_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    for (int i = 0; i < 100; i++) {
+        clock_pass(0.1);
+        if (fake_count(FAKE_PWRITEV) > writes) {
+            break;
+        }
+        fake_release(0);
+    }
+    CHECK_INT(fake_count(FAKE_PWRITEV), writes + 2);
+    fake_mode(FAKE_ON_THREAD);
+    fake_outage(true, true);
+    clock_pass(3);
+    CHECK(fake_release(0));
+    clock_pass(30);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_image_overwrite(IMAGE, 0, 512, 's');
+    fake_other_ends();
+    fake_reconnect();
+    fake_next_error(FAKE_PWRITEV, ENOTCONN);
+    fake_release_all();
+    CHECK(request_finish(read) < 0);
+    clock_pass(3);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 's');
+    gluster.close(&bs);
+    qiov_free(qiov);
+    messages_forget();
 }

@@ -285,3 +285,15 @@ void fake_without_hooks(void)
     lacks_hooks = true;
     fake_release_lock();
 }
+
+void fake_other_locks(const char *path, int byte, bool is_write)
+{
+    short type = is_write ? F_WRLCK : F_RDLCK;
+
+    fake_acquire();
+    if (conflict(fake_find(path), NULL, byte, type)) {
+        fake_violate("the other host has a lock that the bricks would refuse");
+    }
+    add((struct lock){ .image = fake_find(path), .byte = byte, .type = type, .pid = OTHER_PID });
+    fake_release_lock();
+}

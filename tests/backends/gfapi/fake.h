@@ -192,6 +192,8 @@ bool fake_other_starts(const char *path, enum fake_writer writer);
 void fake_after_lock(void (*call)(void));
 /* The other host has the write locks with which a claim begins, and gets no further. */
 void fake_other_begins_claim(const char *path);
+/* The other host takes one lock, which has to be free. */
+void fake_other_locks(const char *path, int byte, bool is_write);
 /* A brick returns with the locks of a writer that was cut off with it. They count as an old connection's. */
 void fake_other_returns(const char *path, int holder);
 /* The holder that the driver derives from the tokens of the other host. */
