@@ -131,12 +131,11 @@ static uint64_t start_former_writer(BlockDriverState *bs)
     return client;
 }
 
-/* As a commit job does. Returns the result of its write. */
+/* As a commit job does. Returns the first error. */
 static int64_t commit_to(BlockDriverState *bs)
 {
     reopen(bs, WRITE_THROUGH);
-    CHECK_INT(rbd_attach(bs, ALONE), 0);
-    return rbd_write_at(bs, 0, BLOCK, 3);
+    return rbd_attach(bs, ALONE) ?: rbd_write_at(bs, 0, BLOCK, 3);
 }
 
 static void fenced_reader_commits_nothing(bool sees_its_entry)
@@ -280,24 +279,94 @@ static int start_commit(BlockDriverState *bs)
     return rbd_attach(bs, SHARED);
 }
 
+static void open_base_of_another_vm(BlockDriverState *bs)
+{
+    const char *name = process_name;
+
+    process_name = "VM other";
+    bs->devices = QBR_DEVICE_HAS_OVERLAY;
+    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
+    rbd.set_perm(bs, ALONE, ALONE);
+    process_name = name;
+}
+
+static void borrow_lock(void)
+{
+    /* RequestLock from the client 9999 with the handle 1. */
+    static const unsigned char request[27] = { 6, 1, 21, [6] = 2, [10] = 0x0f, 0x27, [18] = 1 };
+
+    ceph_tell(ceph_header(IMAGE), request, sizeof(request));
+    clock_pass(1);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+}
+
+/* A commit of a middle layer shares nothing, and neither does a format. */
+TEST(rbd_any_commit_into_the_base_of_another_vm_is_refused_and_keeps_the_lock)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+    uint64_t client = start_former_writer(&bs);
+
+    become_base(&bs);
+    open_base_of_another_vm(&other);
+    reopen(&bs, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&bs, ALONE), -EROFS);
+    CHECK_INT(rbd_attach(&bs, SHARED), -EROFS);
+    clock_pass(10);
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    close_two(&other, &bs);
+}
+
+TEST(rbd_first_commit_after_a_migration_is_judged_at_its_start)
+{
+    BlockDriverState bs = { .devices = QBR_DEVICE_HAS_OVERLAY }, other = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_INACTIVE);
+    rbd.set_perm(&bs, ALONE, ALONE);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &bs }), 0);
+    vm_is_running = true;
+    open_base_of_another_vm(&other);
+    CHECK_INT(start_commit(&bs), -EROFS);
+    close_two(&other, &bs);
+}
+
+TEST(rbd_vm_that_a_successor_has_ousted_commits_nothing)
+{
+    BlockDriverState bs = { 0 }, new = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&bs, ALONE, WRITE_THROUGH);
+    borrow_lock();
+    ceph_freeze(client);
+    clock_pass(40);
+    process_name = "VM successor";
+    start_vm(&new, ALONE, WRITE_THROUGH);
+    ceph_return(client);
+    clock_pass(10);
+    become_base(&bs);
+    rbd.close(&new);
+    CHECK_INT(start_commit(&bs), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 3), -EROFS);
+    rbd_close(&bs);
+    warnings_keep(0);
+}
+
 /* A commit of an empty overlay writes nothing before the guest gets the base. */
 TEST(rbd_commit_is_judged_at_its_start_and_keeps_other_writers_out)
 {
-    BlockDriverState bs = { 0 }, other = { .devices = QBR_DEVICE_HAS_OVERLAY }, vm = { 0 };
+    BlockDriverState bs = { 0 }, other = { 0 }, vm = { 0 };
 
     start_former_writer(&bs);
     become_base(&bs);
-    process_name = "VM other";
-    rbd_open_ok(&other, IMAGE_OPTIONS, 0);
-    rbd.set_perm(&other, ALONE, ALONE);
+    open_base_of_another_vm(&other);
     CHECK_INT(start_commit(&bs), -EROFS);
     rbd.close(&other);
     CHECK_INT(start_commit(&bs), 0);
     rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
     CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
     rbd.close(&vm);
-    rbd_open_ok(&other, IMAGE_OPTIONS, 0);
-    rbd.set_perm(&other, ALONE, ALONE);
+    open_base_of_another_vm(&other);
     rbd.set_perm(&bs, ALONE, SHARED);
     bs.devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
     CHECK_INT(rbd_attach(&bs, ALONE), 0);
@@ -327,15 +396,11 @@ TEST(rbd_vm_whose_release_has_long_had_no_answer_is_not_inactivated)
 
 TEST(rbd_former_writer_that_is_a_base_takes_its_lock_back)
 {
-    /* RequestLock from the client 9999 with the handle 1. */
-    static const unsigned char request[27] = { 6, 1, 21, [6] = 2, [10] = 0x0f, 0x27, [18] = 1 };
     BlockDriverState bs = { 0 };
     uint64_t client = start_former_writer(&bs);
 
     become_base(&bs);
-    ceph_tell(ceph_header(IMAGE), request, sizeof(request));
-    clock_pass(1);
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    borrow_lock();
     clock_pass(10);
     CHECK_INT(ceph_lock_holder(IMAGE), client);
     check_commits_nothing_after_a_successor(&bs, client);
@@ -426,7 +491,7 @@ TEST(rbd_fenced_vm_commits_nothing_to_a_second_node_when_the_first_is_deleted)
     rbd.set_perm(&second, ALONE, ALONE);
     rbd_unplug(&old);
     rbd.close(&old);
-    CHECK_INT(rbd_attach(&second, ALONE), 0);
+    CHECK_INT(rbd_attach(&second, ALONE), -EROFS);
     check_writes_nothing(&second);
     CHECK_INT(rbd_flush(&second), -EROFS);
     CHECK_INT(rbd_inactivate(&second), -EROFS);

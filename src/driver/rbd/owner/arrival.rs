@@ -152,10 +152,10 @@ impl Owner {
         }
     }
 
-    /// Records a refusal, and returns it. The node's rival needs the lock.
+    /// Records a refusal, and returns it. The node's rival needs the lock, unless it is a base too.
     pub(crate) fn refuse(&self, rival: Rival) -> Error {
         let error = self.policy().refuse(rival);
-        if self.lock.state() == State::Locked {
+        if self.lock.state() == State::Locked && !self.policy().is_former_writers_base() {
             self.jobs.add(Job::Release);
         }
         error

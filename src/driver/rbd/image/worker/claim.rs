@@ -41,6 +41,9 @@ const OWNER_CHECK: Duration = Duration::from_secs(60);
 /// # Errors
 /// As those; then nothing is changed.
 pub(super) fn prepare(image: &Image, users: Users) -> Result<(), Error> {
+    if qemu::is_vm_running() {
+        image.state.owner().policy().run();
+    }
     prepare_writer(image, users)?;
     if image.state.owner().policy().is_backup_starting() {
         admit_backup(image).inspect_err(|_| image.state.owner().policy().abort_writer())?;
@@ -67,9 +70,11 @@ fn admit_backup(image: &Image) -> Result<(), Error> {
         timeout = BREAK_TIMEOUT;
     }
     let policy = owner.policy();
-    match policy.last_rival() {
+    let (rival, is_in_doubt) = (policy.last_rival(), policy.is_in_doubt());
+    drop(policy);
+    match rival {
         Some(rival) => Err(rival.into()),
-        None if policy.is_in_doubt() => Err(Error::MayBeInUse(owner.header.text())),
+        None if is_in_doubt => image.check_not_fenced().and(Err(Error::MayBeInUse(owner.header.text()))),
         None => Ok(()),
     }
 }

@@ -217,7 +217,12 @@ impl Policy {
     /// Whether the node takes a free lock again that it has lent. A commit may write to a former writer that
     /// is a base now, and only the lock would show a successor.
     pub(crate) fn ends_loan(&self) -> bool {
-        self.takes_back() || self.is_base && self.has_been_writer()
+        self.takes_back() || self.is_former_writers_base()
+    }
+
+    /// Whether the node's own guest has had the image as its disk, and now has it as a base.
+    pub(crate) fn is_former_writers_base(&self) -> bool {
+        self.is_base && self.has_been_writer()
     }
 
     /// Whether the node looks for a dead owner now and then. A writer that shares may miss the lock for good.
@@ -335,6 +340,10 @@ impl Policy {
     /// Records that the VM runs.
     pub(crate) fn run(&mut self) {
         self.migration.run();
+        // A base gets no writer at its activation.
+        if self.is_base {
+            self.migration.complete();
+        }
     }
 
     /// Whether another process may run the VM now.
@@ -358,14 +367,12 @@ impl Policy {
         self.lose_watch();
     }
 
-    /// Whether a backup is getting the node as its target, and fails if it is refused. A commit into a base
-    /// counts as one: it may write nothing before the guest gets the node.
+    /// Whether a backup is getting the node as its target, and fails if it is refused. A commit counts as one:
+    /// it may write nothing before the guest gets the node, and another VM may have the same base by now.
     fn starts_backup(&self, users: Users) -> bool {
-        let is_commit = self.is_base
-            && users.is_base
-            && (self.permission.committed, users.writing) == (Writing::None, Writing::Shared)
-            && !self.migration.is_activating();
-        is_commit || users.is_loose_backup && self.backup != Backup::Running
+        let is_new_writer = self.permission.committed == Writing::None && users.writing != Writing::None;
+        let is_commit = self.is_base && users.is_base && is_new_writer && !self.migration.is_activating();
+        is_commit && !self.is_ousted() || users.is_loose_backup && self.backup != Backup::Running
     }
 
     /// Has a backup that starts judged like a write. The target may have had an idle writer all along: an

@@ -145,7 +145,9 @@ impl Policy {
             self.refusal.get_or_insert_with(|| rival.clone());
         }
         self.others.last_rival = Some(rival.clone());
-        self.give_up();
+        if !self.is_former_writers_base() {
+            self.give_up();
+        }
         rival.into()
     }
 
