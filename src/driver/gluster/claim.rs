@@ -191,16 +191,15 @@ impl Claim {
     }
 
     /// As [`Claim::hold`], beside sharers. Behind another holder's read lock, a brick would add ours to its
-    /// list once more, so ours ends first.
+    /// list once more. So ours ends first, while a write lock keeps the sharers from widening their claims.
     fn relock(&self, file: &File) -> Result<(), Error> {
         let lock = |byte, lock| file.lock(byte, lock, self.holder());
-        // This keeps a sharer from widening its claim meanwhile. So does a read lock that is in its way.
-        if let Err(error) = lock(EXCLUDES, Lock::Write)
-            && (error.errno != Errno::EAGAIN || !self.is_locked(file, EXCLUDES, |_| true)?)
-        {
-            return Err(error);
+        match lock(EXCLUDES, Lock::Write) {
+            Err(error) if error.errno == Errno::EAGAIN => return self.hold(file, Writing::Shared),
+            guarded => guarded?,
         }
-        let locked = lock(WRITES, Lock::None).and_then(|()| lock(WRITES, Lock::Read));
+        // A sharer that tries to widen its claim meanwhile gives this byte back.
+        let locked = lock(WRITES, Lock::None).and_then(|()| self.patiently(|| lock(WRITES, Lock::Read)));
         locked.and(lock(EXCLUDES, Lock::None))?;
         file.hide_locks()
     }

@@ -3,6 +3,7 @@
 /* A writer's claim on its image: who is refused, when the claim ends, and what outages do to it. */
 
 #include <pthread.h>
+#include <string.h>
 
 #include "../request.h"
 
@@ -874,6 +875,53 @@ static void widen_in_two_attempts(void)
 TEST(renewal_waits_for_a_sharer_that_tries_to_have_the_image_alone)
 {
     renews_beside_a_sharer(widen_in_two_attempts);
+}
+
+/* QEMU's file driver locks byte 201, tests byte 101, and gives up. */
+static void widen_on_a_mount(void)
+{
+    static int calls;
+
+    if (++calls == 2) {
+        fake_other_locks(IMAGE, 201, false);
+    } else if (calls == 4) {
+        CHECK_CONTAINS(fake_locks(IMAGE), "101r");
+        fake_other_ends();
+        fake_other_locks(IMAGE, 101, false);
+    }
+}
+
+TEST(renewal_keeps_its_lock_beside_a_mount_that_tries_to_have_the_image_alone)
+{
+    renews_beside_a_sharer(widen_on_a_mount);
+}
+
+static _Atomic bool is_in_gap;
+
+static void take_the_free_byte(void)
+{
+    if (!is_in_gap && !strcmp(fake_locks(IMAGE), "201w")) {
+        fake_other_locks(IMAGE, 101, true);
+        is_in_gap = true;
+    }
+}
+
+TEST(renewal_keeps_a_sharer_out_until_it_has_its_lock_back)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_second_set();
+    open_writer(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    fake_after_lock(take_the_free_byte);
+    while (!is_in_gap) {
+        clock_pass(0.25);
+    }
+    fake_other_ends();
+    try_to_be_alone();
+    clock_pass(1);
+    CHECK_TEXT(fake_locks(IMAGE), "101r");
+    gluster.close(&bs);
 }
 
 TEST(node_that_has_lost_its_permission_in_an_outage_still_sees_a_tool)
