@@ -20,7 +20,7 @@ WRAPPED := pthread_create open64 clock_gettime time syscall pthread_cond_timedwa
 $(OUT)/abi-test-$(PROFILE): $(OBJECTS) $(GENERATED)/counted-$(PROFILE).a
 	@$(CC) $(FLAGS) $(WRAPPED:%=-Wl,--wrap=%) -o $@ $^ -lpthread -ldl -lm
 
-$(GENERATED)/counted-$(PROFILE).a: $(ARCHIVE) $(TOP)/tests/abi/abi.mk
+$(GENERATED)/counted-$(PROFILE).a: $(ARCHIVE) $(GENERATED)/archive-$(PROFILE) $(TOP)/tests/abi/abi.mk
 	@objcopy $(foreach name,$(COUNTED),--redefine-sym $(name)=archive_$(name)) $< $@
 
 $(OUT)/%.o: $(TOP)/tests/%.c $(TOP)/tests/abi/abi.mk

@@ -77,7 +77,7 @@ example() (
     mkdir -p "$out/example"/build/{lib,include/qemu-block-rs} && cd "$out/example" || exit
     ln -s "$QBR_TOP"/{adapter,examples,include,examples/rbd-name.c} .
     ln -s "$QBR_TOP"/{adapter/qbr-host.h,include/qemu-block-rs.h} build/include/qemu-block-rs
-    ln -s "$(realpath "$archive")" build/lib
+    ln -s "$(realpath "$archive")" build/lib/libqemu_block_rs.a
     sed "s|@prefix@|build|; s|@libdir@|build/lib|; s|@includedir@|build/include|;
         s|@libs@|-lgfapi -lrados -lm|" "$QBR_TOP/packaging/qemu-block-rs.pc.in" > qemu-block-rs.pc
     if grep -E 'unresolved|undefined|noinhibit' - qemu-block-rs.pc <<< "$2"; then exit 1; fi
@@ -105,7 +105,9 @@ mkdir -p "$generated"
 # The adapter's own check of versions, taken out of its source, which needs QEMU's headers otherwise.
 sed -n '/^bool qbr_host_accepts_archive/,/^}/p' "$QBR_TOP/adapter/qbr-host.c" > "$generated/accepts.inc.new"
 [[ -s $generated/accepts.inc.new ]] || die "adapter/qbr-host.c has no qbr_host_accepts_archive"
-for file in exports.inc accepts.inc; do
+# make would keep the last archive if this one is older.
+stat -Lc '%n %s %y' "$archive" > "$generated/archive-$profile.new"
+for file in exports.inc accepts.inc "archive-$profile"; do
     cmp -s "$generated/$file.new" "$generated/$file" || mv "$generated/$file.new" "$generated/$file"
     rm -f "$generated/$file.new"
 done
