@@ -23,7 +23,7 @@ use crate::host::image::{
     RbdEncryption, rbd_info, secret_base64, set_cluster_size, snapshot_name, snapshot_table,
 };
 use crate::host::options::{CreateOpts, from_create_options, put_into_qdict, take_from_qdict};
-use crate::host::qemu::{Bs, DrainedSection, is_qemu_img, report_error};
+use crate::host::qemu::{Bs, DrainedSection, is_migration_ending, is_qemu_img, report_error};
 use crate::host::stats::{RequestKind, Stats};
 use crate::host::{Flags, HostError, set_error};
 use crate::iov::GuestIov;
@@ -671,6 +671,7 @@ fn users(node: Bs, perm: u64, shared: u64) -> Users {
         remembers: devices.writes || devices.is_format || devices.has_overlay,
         is_copied: devices.is_only_backup || is_qemu_img(),
         is_base: devices.has_overlay,
+        is_resuming: is_migration_ending(),
     }
 }
 

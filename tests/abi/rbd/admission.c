@@ -301,19 +301,59 @@ static void borrow_lock(void)
 }
 
 /* A commit of a middle layer shares nothing, and neither does a format. */
-TEST(rbd_any_commit_into_the_base_of_another_vm_is_refused_and_keeps_the_lock)
+static void refuses_commits(bool is_exclusive, bool is_lent)
 {
     BlockDriverState bs = { 0 }, other = { 0 };
-    uint64_t client = start_former_writer(&bs);
+    uint64_t client;
 
+    mapped_image();
+    if (is_exclusive) {
+        ceph_image_setting(IMAGE, "rbd_default_map_options", "exclusive");
+    }
+    client = start_vm(&bs, ALONE, WRITE_THROUGH);
     become_base(&bs);
     open_base_of_another_vm(&other);
+    if (is_lent) {
+        borrow_lock();
+    }
     reopen(&bs, WRITE_THROUGH);
     CHECK_INT(rbd_attach(&bs, ALONE), -EROFS);
     CHECK_INT(rbd_attach(&bs, SHARED), -EROFS);
     clock_pass(10);
     CHECK_INT(ceph_lock_holder(IMAGE), client);
     close_two(&other, &bs);
+}
+
+TEST(rbd_any_commit_into_the_base_of_another_vm_is_refused_and_keeps_the_lock)
+{
+    refuses_commits(false, false);
+}
+
+TEST(rbd_any_commit_into_the_base_of_another_vm_is_refused_with_exclusive)
+{
+    refuses_commits(true, false);
+}
+
+TEST(rbd_base_takes_a_lent_lock_back_after_a_refused_commit)
+{
+    refuses_commits(false, true);
+}
+
+/* QEMU would abort at the guest's next write. */
+TEST(rbd_writable_base_that_stays_active_gets_its_format_back)
+{
+    BlockDriverState bs = { .devices = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_OVERLAY };
+
+    mapped_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    clock_pass(2);
+    rbd_blocklist(&bs);
+    migration_is_ending = true;
+    CHECK_INT(rbd_inactivate(&bs), -ESHUTDOWN);
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    rbd_close(&bs);
+    warnings_keep(0);
 }
 
 TEST(rbd_first_commit_after_a_migration_is_judged_at_its_start)

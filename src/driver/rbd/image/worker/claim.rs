@@ -89,8 +89,7 @@ fn start_roll_call(image: &Image) -> Receiver<()> {
 
 fn prepare_writer(image: &Image, users: Users) -> Result<(), Error> {
     let owner = image.state.owner();
-    // After a failed migration QEMU starts the VM whatever this returns, and would abort at its first write.
-    let may_fail = owner.policy().prepare_writer(users) && !qemu::is_migration_ending();
+    let may_fail = owner.policy().prepare_writer(users) && !users.is_resuming;
     owner.policy().prepare_backup(users);
     // A backup has its own wait.
     let may_fail = may_fail && !users.is_loose_backup;

@@ -371,7 +371,8 @@ impl Policy {
     /// it may write nothing before the guest gets the node, and another VM may have the same base by now.
     fn starts_backup(&self, users: Users) -> bool {
         let is_new_writer = self.permission.committed == Writing::None && users.writing != Writing::None;
-        let is_commit = self.is_base && users.is_base && is_new_writer && !self.migration.is_activating();
+        let is_resuming = users.is_resuming || self.migration.is_activating();
+        let is_commit = self.is_base && users.is_base && is_new_writer && !is_resuming;
         is_commit && !self.is_ousted() || users.is_loose_backup && self.backup != Backup::Running
     }
 
@@ -457,7 +458,7 @@ impl Policy {
         if prepared <= self.permission.committed {
             return;
         }
-        if !self.has_writer() && self.facts.state != State::Locked {
+        if !self.has_writer() && self.facts.state != State::Locked && !self.is_former_writers_base() {
             // A node that was refused must not take the lock when it becomes free.
             self.give_up();
         }

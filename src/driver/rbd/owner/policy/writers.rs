@@ -258,8 +258,8 @@ impl Policy {
     fn caller(&self, is_for_write: bool) -> Caller {
         let (is_newcomer, is_pending) = (self.is_newcomer(), self.admission.is_pending());
         let is_judged = if is_newcomer {
-            // A newcomer owns the lock if it has replayed a journal.
-            self.facts.state != State::Locked
+            // A newcomer owns the lock if it has replayed a journal. That keeps out no other VM's base.
+            self.facts.state != State::Locked || self.is_base && is_pending
         } else {
             // A rollback has no permission to write: QEMU detaches the format for it.
             is_pending && !self.is_early() && !self.facts.is_shared
