@@ -330,7 +330,10 @@ impl Ledger {
         let Self { claim, timers, .. } = self;
         match event {
             Event::Checks(writing) => claim.wanted = claim.wanted.max(writing),
-            Event::Sets(writing) => (claim.granted, claim.wanted) = (writing, writing),
+            Event::Sets(writing) => {
+                (claim.granted, claim.wanted) = (writing, writing);
+                claim.has_past |= claim.held.min(writing) != Writing::None;
+            }
             Event::Aborts => claim.wanted = claim.granted,
             Event::Leaves => claim.has_past = false,
             Event::Claimed(mark, writing) => self.claimed(mark, writing),
@@ -641,9 +644,9 @@ impl Ledger {
         self.keeps && self.changed > self.synced
     }
 
-    /// Whether the client may hold writes back that it has to drop.
+    /// Whether the client may hold writes back that it has to drop, also of a change that hasn't ended.
     pub(super) fn has_to_drop(&self) -> bool {
-        self.phase == Phase::Drop && self.needs_sync()
+        self.phase == Phase::Drop
     }
 
     /// Whether a write may ask for its own sync. Any failure of it then counts as that of an fsync, so the

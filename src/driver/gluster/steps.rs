@@ -106,7 +106,11 @@ pub(super) fn take_claim(image: &Image, writing: Writing) -> Result<(), gfapi::E
             // The wider claim would take any token for that of an earlier writer.
             let is_after_outage = ledger.is_claim_in_doubt() && ledger.was_disconnected();
             let renew = |claim: &mut Claim| claim.renew(&image.file, ledger.held(), is_after_outage);
-            let (others, _) = with_locks(image, &mut claim, &ledger, renew).0?;
+            let (renewed, _) = with_locks(image, &mut claim, &ledger, renew);
+            if renewed.is_err() {
+                image.apply(Event::LocksUnsure);
+            }
+            let (others, _) = renewed?;
             record(image, others);
             if others == Others::Rival {
                 return Ok(());

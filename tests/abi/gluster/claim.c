@@ -942,3 +942,80 @@ TEST(node_that_has_lost_its_permission_in_an_outage_still_sees_a_tool)
     gluster.close(&bs);
     messages_forget();
 }
+
+/* The migration fails before the keeper, which waits for a brick, has ended the claim. */
+TEST(node_that_is_activated_with_its_claim_gets_its_image_back_in_an_outage)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_second_set();
+    open_writer(&bs, false);
+    fake_close_gate(FAKE_GET_ATTRIBUTE);
+    clock_pass(32);
+    bs.inactive = true;
+    qbr_gluster_set_perm(&bs, 0, QBR_PERM_WRITE);
+    bs.inactive = false;
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_open_gate(FAKE_GET_ATTRIBUTE);
+    clock_pass(60);
+    CHECK_INT(write_sector(&bs), 0);
+    CHECK_INT(do_flush(&bs), 0);
+    qbr_gluster_set_perm(&bs, 0, 0);
+    clock_pass(1);
+    fake_outage(false, true);
+    clock_pass(3);
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_reconnect();
+    gluster.close(&bs);
+}
+
+TEST(lock_that_a_refused_wider_claim_has_given_up_is_taken_again)
+{
+    BlockDriverState bs = { 0 };
+
+    open_writer(&bs, true);
+    CHECK(fake_other_starts(IMAGE, FAKE_SHARER));
+    CHECK_INT(write_sector(&bs), 0);
+    fake_after_lock(take_the_free_byte);
+    CHECK_INT(node_writes(&bs, false), -EAGAIN);
+    CHECK(is_in_gap);
+    fake_after_lock(NULL);
+    fake_other_ends();
+    clock_pass(120);
+    CHECK_INT(write_sector(&bs), 0);
+    CHECK_TEXT(fake_locks(IMAGE), "101r");
+    gluster.close(&bs);
+}
+
+TEST(zeroes_that_the_client_takes_late_in_an_outage_are_dropped)
+{
+    BlockDriverState bs = { 0 };
+    struct request *zero;
+
+    fake_shards();
+    node_with_image(&bs, 12 << 20);
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_mode(FAKE_WHEN_RELEASED);
+    zero = request_start(loop_default(), (struct request){ .op = OP_ZERO, .bs = &bs, .bytes = 8 << 20 });
+    fake_wait_for_held(1);
+    CHECK(fake_release(0));
+    fake_wait_for_held(2);
+    fake_mode(FAKE_ON_THREAD);
+    fake_outage(true, true);
+    clock_pass(3);
+    CHECK(fake_release(0));
+    clock_pass(3);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_image_overwrite(IMAGE, 0, 512, 's');
+    fake_image_overwrite(IMAGE, 4 << 20, 512, 's');
+    fake_other_ends();
+    fake_reconnect();
+    fake_next_error(FAKE_PWRITEV, ENOTCONN);
+    fake_release_all();
+    CHECK(request_finish(zero) < 0);
+    clock_pass(3);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[0], 's');
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[4 << 20], 's');
+    gluster.close(&bs);
+    messages_forget();
+}
