@@ -660,6 +660,8 @@ fn users(node: Bs, perm: u64, shared: u64) -> Users {
         () if perm & QBR_PERM_WRITE == 0 => Writing::None,
         () if devices.is_alone || node.shared_by_users(shared) & QBR_PERM_WRITE == 0 => Writing::Alone,
         () if devices.writes => Writing::Device,
+        // An active commit shares the base, but no other writer may change it below the guest.
+        () if devices.has_overlay => Writing::Alone,
         () => Writing::Shared,
     };
     Users {

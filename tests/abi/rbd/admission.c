@@ -356,18 +356,41 @@ TEST(rbd_writable_base_that_stays_active_gets_its_format_back)
     warnings_keep(0);
 }
 
-TEST(rbd_first_commit_after_a_migration_is_judged_at_its_start)
+static void judges_the_first_commit_after_a_migration(bool is_running)
 {
     BlockDriverState bs = { .devices = QBR_DEVICE_HAS_OVERLAY }, other = { 0 };
 
     mapped_image();
-    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_INACTIVE);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
     rbd.set_perm(&bs, ALONE, ALONE);
     CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &bs }), 0);
-    vm_is_running = true;
+    vm_is_running = is_running;
+    clock_pass(60);
     open_base_of_another_vm(&other);
     CHECK_INT(start_commit(&bs), -EROFS);
     close_two(&other, &bs);
+}
+
+TEST(rbd_first_commit_after_a_migration_is_judged_at_its_start)
+{
+    judges_the_first_commit_after_a_migration(true);
+}
+
+TEST(rbd_first_commit_of_a_paused_target_is_judged_at_its_start)
+{
+    judges_the_first_commit_after_a_migration(false);
+}
+
+TEST(rbd_export_that_was_long_idle_does_not_write_to_what_has_become_a_base)
+{
+    BlockDriverState export = { 0 }, other = { 0 };
+
+    mapped_image();
+    start_export(&export, WRITE_THROUGH);
+    clock_pass(60);
+    open_base_of_another_vm(&other);
+    CHECK_INT(rbd_write_at(&export, 0, BLOCK, 3), -EROFS);
+    close_two(&other, &export);
 }
 
 TEST(rbd_vm_that_a_successor_has_ousted_commits_nothing)
@@ -405,6 +428,7 @@ TEST(rbd_commit_is_judged_at_its_start_and_keeps_other_writers_out)
     CHECK_INT(start_commit(&bs), 0);
     rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
     CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    CHECK_INT(rbd_plug(&vm, SHARED), -EROFS);
     rbd.close(&vm);
     open_base_of_another_vm(&other);
     rbd.set_perm(&bs, ALONE, SHARED);

@@ -13,7 +13,7 @@ use crate::driver::rbd::error::Rival;
 pub(super) struct Others {
     pub(super) heard: Heard,
     /// A roll call that has decided nothing, as the node's writer had yet to ask. It can admit that writer.
-    pub(super) unused: Option<Roll>,
+    pub(super) unused: Option<(Roll, Instant)>,
     /// Another client may write, and one of them is a node of this process.
     pub(super) has_writer: bool,
     pub(super) has_local_writer: bool,

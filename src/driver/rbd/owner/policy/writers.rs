@@ -27,6 +27,8 @@ use crate::driver::rbd::refusal::Writing;
 
 /// The time between two roll calls of a node that would cache if it were alone. Nobody notifies a close.
 const COMPANY_CHECK: Duration = Duration::from_secs(10);
+/// For how long a roll call can admit a later writer. Nobody notifies that the image has become a VM's base.
+const UNUSED_ROLL: Duration = Duration::from_secs(30);
 
 /// The events of the admission.
 impl Policy {
@@ -290,8 +292,9 @@ impl Policy {
         if self.admission != Admission::Candidate || !self.writes() {
             return false;
         }
-        let Some(roll) = self.others.unused.take() else { return false };
+        let Some((roll, made)) = self.others.unused.take() else { return false };
         let is_admitted = roll.heard == self.others.heard
+            && made.elapsed() < UNUSED_ROLL
             && self.is_covered_by(&roll)
             && decide(&self.caller(false), &roll) == Verdict::Admit;
         if is_admitted {
@@ -315,12 +318,12 @@ impl Policy {
         let verdict = decide(&self.caller(is_for_write), roll);
         match verdict {
             Verdict::Admit if self.admission == Admission::Idle || self.is_early() => {
-                (self.others.unused, self.others.is_call_due) = (Some(roll.clone()), false);
+                (self.others.unused, self.others.is_call_due) = (Some((roll.clone(), Instant::now())), false);
             }
             Verdict::Admit => {
                 if self.admission == Admission::Absent && !self.facts.is_exclusive {
                     // A backup has stopped waiting for this result, and may try again.
-                    self.others.unused = Some(roll.clone());
+                    self.others.unused = Some((roll.clone(), Instant::now()));
                 }
                 self.pass(roll);
             }
