@@ -33,6 +33,9 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const RIVAL: Error = Error { op: "glfs_posix_lock", errno: Errno::EAGAIN };
 const WRITE_LOCK: Error = Error { errno: Errno::EBUSY, ..RIVAL };
 
+/// The least holder of a node's locks, beyond the IDs of processes.
+const BEYOND: i32 = 1 << 30;
+
 const THREAD: &str = "qbr-gluster-lock";
 
 /// Who has had the image since the claim was taken.
@@ -263,11 +266,11 @@ impl Claim {
     /// Searches for the locks of sharers.
     fn search(&self, file: &File, writing: Writing, counts: impl Fn(Found) -> bool) -> Result<Others, Error> {
         let is_shared = writing == Writing::Shared
-            && match self.is_locked(file, WRITES, counts) {
+            && match self.find(file, WRITES) {
                 // Without our hooks a dispersed set fails so if its bricks list several holders in different
                 // orders.
                 Err(error) if error.errno == Errno::EIO => true,
-                found => found?,
+                found => found?.is_some_and(counts),
             };
         Ok(if is_shared { Others::Sharers } else { Others::None })
     }
@@ -279,16 +282,24 @@ impl Claim {
         writing: Writing,
         counts: impl Fn(Found) -> bool,
     ) -> Result<(), Error> {
-        let is_locked = |byte| self.is_locked(file, byte, &counts);
+        let find = |byte| Ok::<_, Error>(self.find(file, byte)?.filter(|found| counts(*found)));
         // A reader on a mount has only the second lock, and is no reason to stop a writer that runs.
-        let is_there = (writing == Writing::Alone || is_locked(EXCLUDES)?) && is_locked(WRITES)?;
+        let is_there = match writing {
+            Writing::Alone => find(WRITES)?.is_some(),
+            _ if let Some(excluder) = find(EXCLUDES)? => find(WRITES)?.is_some_and(|writer| {
+                // No writer on a mount has got the image past the lock of a sharer.
+                is_of_node(excluder.holder) || !is_of_node(writer.holder) || writer.is_on_minority
+            }),
+            _ => false,
+        };
         if is_there { Err(RIVAL) } else { Ok(()) }
     }
 
-    fn is_locked(&self, file: &File, byte: i64, counts: impl Fn(Found) -> bool) -> Result<bool, Error> {
+    /// The read lock of another owner.
+    fn find(&self, file: &File, byte: i64) -> Result<Option<Found>, Error> {
         match file.holder(byte, self.holder())? {
             Some(found) if found.is_write => Err(WRITE_LOCK),
-            found => Ok(found.is_some_and(counts)),
+            found => Ok(found),
         }
     }
 
@@ -326,10 +337,13 @@ fn number_in(token: Option<&[u8]>) -> Option<u128> {
     u128::from_str_radix(str::from_utf8(token?).ok()?.split(':').nth(1)?, 16).ok()
 }
 
-/// A number beyond the IDs of processes.
 fn holder_of(number: u128) -> Holder {
-    const BEYOND: i32 = 1 << 30;
     Holder(i32::try_from(number >> 98).unwrap_or(0) | BEYOND)
+}
+
+/// Whether a holder has our driver, and is no process on a mount.
+fn is_of_node(holder: Holder) -> bool {
+    holder.0 >= BEYOND
 }
 
 #[cfg(test)]

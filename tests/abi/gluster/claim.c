@@ -1019,3 +1019,20 @@ TEST(zeroes_that_the_client_takes_late_in_an_outage_are_dropped)
     gluster.close(&bs);
     messages_forget();
 }
+
+TEST(reader_on_a_mount_and_a_sharer_together_are_no_rival)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    open_writer(&first, true);
+    node_open_ok(&second, IMAGE_URI, QBR_O_RDWR);
+    CHECK_INT(node_writes(&second, true), 0);
+    fake_outage(false, true);
+    clock_pass(3);
+    fake_other_locks(IMAGE, 201, false);
+    fake_reconnect();
+    clock_pass(30);
+    CHECK_INT(write_sector(&first) || write_sector(&second), 0);
+    gluster.close(&first);
+    gluster.close(&second);
+}
