@@ -656,12 +656,14 @@ pub unsafe extern "C" fn qbr_rbd_abort_perm_update(bs: *mut BlockDriverState) {
 /// during such a job, so only the guest counts.
 fn users(node: Bs, perm: u64, shared: u64) -> Users {
     let devices = node.devices();
+    // The filter of a backup has its target below it, too.
+    let is_base = devices.has_overlay && !devices.is_backup;
     let writing = match () {
         () if perm & QBR_PERM_WRITE == 0 => Writing::None,
         () if devices.is_alone || node.shared_by_users(shared) & QBR_PERM_WRITE == 0 => Writing::Alone,
         () if devices.writes => Writing::Device,
         // An active commit shares the base, but no other writer may change it below the guest.
-        () if devices.has_overlay => Writing::Alone,
+        () if is_base => Writing::Alone,
         () => Writing::Shared,
     };
     Users {
@@ -672,7 +674,8 @@ fn users(node: Bs, perm: u64, shared: u64) -> Users {
         has_guest: devices.writes && !devices.is_new || devices.has_format,
         remembers: devices.writes || devices.is_format || devices.has_overlay,
         is_copied: devices.is_only_backup || is_qemu_img(),
-        is_base: devices.has_overlay,
+        is_base,
+        is_format: devices.is_format,
         is_resuming: is_migration_ending(),
     }
 }

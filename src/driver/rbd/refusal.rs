@@ -54,6 +54,8 @@ pub struct Users {
     pub is_copied: bool,
     /// A guest writes to an overlay of the node, so the node's data must not change.
     pub is_base: bool,
+    /// A format with tables writes to the node.
+    pub is_format: bool,
     /// A migration is ending. If it has failed, QEMU starts the VM even if a user is refused.
     pub is_resuming: bool,
 }

@@ -381,6 +381,62 @@ TEST(rbd_first_commit_of_a_paused_target_is_judged_at_its_start)
     judges_the_first_commit_after_a_migration(false);
 }
 
+static void refuses_the_commit_of_a_paused_source(unsigned format)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    start_former_writer(&bs);
+    become_base(&bs);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &bs }), 0);
+    clock_pass(60);
+    open_base_of_another_vm(&other);
+    bs.devices |= format;
+    CHECK_INT(start_commit(&bs), -EROFS);
+    close_two(&other, &bs);
+}
+
+TEST(rbd_commit_of_a_paused_source_does_not_change_the_base_of_another_vm)
+{
+    refuses_the_commit_of_a_paused_source(0);
+}
+
+TEST(rbd_commit_of_a_paused_source_does_not_change_the_qcow2_base_of_another_vm)
+{
+    refuses_the_commit_of_a_paused_source(QBR_USER_IS_FORMAT);
+}
+
+/* At its end a mirror job takes the permission to write away for a moment. */
+TEST(rbd_guest_without_its_permission_still_refuses_a_second_vm)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    mapped_image();
+    start_vm(&bs, ALONE, WRITE_THROUGH);
+    bs.devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    rbd.set_perm(&bs, 0, SHARED);
+    process_name = "VM other";
+    rbd_open_ok(&other, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&other, ALONE), -EROFS);
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    CHECK_INT(write_object(&bs, 0), 0);
+    close_two(&other, &bs);
+}
+
+TEST(rbd_target_of_the_backup_of_a_base_is_no_base)
+{
+    BlockDriverState export = { 0 }, target = { .devices = QBR_USER_IS_BACKUP | QBR_DEVICE_HAS_OVERLAY };
+
+    mapped_image();
+    start_export(&export, WRITE_THROUGH);
+    CHECK_INT(write_object(&export, 1), 0);
+    process_name = "VM other";
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&target, SHARED), 0);
+    CHECK_INT(write_object(&target, 0), 0);
+    close_two(&export, &target);
+}
+
 TEST(rbd_export_that_was_long_idle_does_not_write_to_what_has_become_a_base)
 {
     BlockDriverState export = { 0 }, other = { 0 };

@@ -36,6 +36,7 @@ static int attach(BlockDriverState *bs, Error **errp)
 
 static void detach(BlockDriverState *bs)
 {
+    bs->devices = 0;
     CHECK_INT(rbd.check_perm(bs, QBR_PERM_CONSISTENT_READ, 0, NULL), 0);
     rbd.set_perm(bs, QBR_PERM_CONSISTENT_READ, 0);
 }

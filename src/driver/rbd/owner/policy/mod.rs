@@ -91,6 +91,8 @@ pub(crate) struct Policy {
     permission: Permission,
     /// See [`Users::is_base`].
     is_base: bool,
+    /// See [`Users::has_guest`]. At the end of a mirror job, the guest lacks its permission for a moment.
+    is_below_guest: bool,
     backup: Backup,
     /// Only that backup has asked for the admission, and nothing has been written since.
     is_asked_by_backup: bool,
@@ -361,6 +363,7 @@ impl Policy {
         (self.has_written, self.permission, self.is_base) = (old.has_written, old.permission, old.is_base);
         (self.migration, self.admission, self.admitted) = (old.migration, old.admission, old.admitted);
         (self.has_guest, self.is_stranger) = (old.has_guest, old.is_stranger);
+        self.is_below_guest = old.is_below_guest;
         (self.backup, self.is_asked_by_backup) = (old.backup, old.is_asked_by_backup);
         (self.has_local_rival, self.was_admitted) = (old.has_local_rival, old.was_admitted);
         self.refusal.clone_from(&old.refusal);
@@ -371,7 +374,8 @@ impl Policy {
     /// it may write nothing before the guest gets the node, and another VM may have the same base by now.
     fn starts_backup(&self, users: Users) -> bool {
         let is_new_writer = self.permission.committed == Writing::None && users.writing != Writing::None;
-        let is_resuming = users.is_resuming || self.migration.is_activating();
+        // A format that stays writable gets its permission back after a migration.
+        let is_resuming = users.is_format && (users.is_resuming || self.migration.is_activating());
         let is_commit = self.is_base && users.is_base && is_new_writer && !is_resuming;
         is_commit && !self.is_ousted() || users.is_loose_backup && self.backup != Backup::Running
     }
@@ -434,7 +438,7 @@ impl Policy {
     pub(crate) fn commit_writer(&mut self, users: Users) {
         self.prepare_writer(users);
         self.permission.commit();
-        self.is_base = users.is_base;
+        (self.is_base, self.is_below_guest) = (users.is_base, users.has_guest);
         if users.is_backup {
             self.backup = Backup::Running;
         } else {

@@ -271,7 +271,8 @@ impl Policy {
             heard: self.others.heard,
             is_judged,
             is_alone: self.is_alone(),
-            is_veteran: self.admitted != Writing::None,
+            // A commit must not change what has become the base of another VM, too.
+            is_veteran: self.admitted != Writing::None && !(self.is_base && self.has_writer()),
             has_lapsed: self.admission == Admission::Lapsed,
             has_guest: self.has_guest,
             is_exclusive: self.facts.is_exclusive && !self.is_early(),
@@ -426,6 +427,7 @@ impl Policy {
 
     fn card(&self, caller: u64) -> Card {
         let is_companion = self.others.companions.contains(&caller) && !self.withholds_lock();
+        let was_alone = self.admitted == Writing::Alone && !self.facts.is_shared && !self.is_read_only;
         let role = match self.admission {
             _ if self.is_inactive() => Role::Inactive,
             _ if self.facts.is_down => Role::Reader,
@@ -434,6 +436,7 @@ impl Policy {
             _ if !self.writes() && self.is_base && self.is_lockable => {
                 return Card { yields: true, ..Card::of(Role::Alone) };
             }
+            _ if !self.writes() && self.is_below_guest && was_alone => Role::Alone,
             _ if !self.writes() => Role::Reader,
             Admission::Absent | Admission::Idle | Admission::Candidate => Role::Idle,
             _ if is_companion => Role::Idle,
