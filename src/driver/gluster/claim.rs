@@ -287,8 +287,8 @@ impl Claim {
         let is_there = match writing {
             Writing::Alone => find(WRITES)?.is_some(),
             _ if let Some(excluder) = find(EXCLUDES)? => find(WRITES)?.is_some_and(|writer| {
-                // No writer on a mount has got the image past the lock of a sharer.
-                is_of_node(excluder.holder) || !is_of_node(writer.holder) || writer.is_on_minority
+                // Of the locks that the bricks report, our hooks pass that of a mount on first.
+                is_of_node(excluder.holder) || !is_of_node(writer.holder)
             }),
             _ => false,
         };

@@ -1033,6 +1033,11 @@ TEST(reader_on_a_mount_and_a_sharer_together_are_no_rival)
     fake_reconnect();
     clock_pass(30);
     CHECK_INT(write_sector(&first) || write_sector(&second), 0);
+    fake_outage(false, false);
+    clock_pass(3);
+    fake_reconnect();
+    clock_pass(30);
+    CHECK_INT(do_flush(&first) || do_flush(&second), 0);
     gluster.close(&first);
     gluster.close(&second);
 }
