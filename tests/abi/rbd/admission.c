@@ -407,20 +407,68 @@ TEST(rbd_commit_of_a_paused_source_does_not_change_the_qcow2_base_of_another_vm)
 }
 
 /* At its end a mirror job takes the permission to write away for a moment. */
-TEST(rbd_guest_without_its_permission_still_refuses_a_second_vm)
+static void refuses_a_second_vm_without_its_permission(uint64_t shared)
 {
     BlockDriverState bs = { 0 }, other = { 0 };
 
     mapped_image();
-    start_vm(&bs, ALONE, WRITE_THROUGH);
-    bs.devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    start_vm(&bs, shared, WRITE_THROUGH);
     rbd.set_perm(&bs, 0, SHARED);
     process_name = "VM other";
     rbd_open_ok(&other, IMAGE_OPTIONS, WRITE_THROUGH);
     CHECK_INT(rbd_plug(&other, ALONE), -EROFS);
-    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    CHECK_INT(rbd_attach(&bs, shared), 0);
     CHECK_INT(write_object(&bs, 0), 0);
     close_two(&other, &bs);
+}
+
+TEST(rbd_guest_without_its_permission_still_refuses_a_second_vm)
+{
+    refuses_a_second_vm_without_its_permission(ALONE);
+}
+
+TEST(rbd_guest_that_shares_and_lacks_its_permission_still_refuses_a_second_vm)
+{
+    refuses_a_second_vm_without_its_permission(SHARED);
+}
+
+TEST(rbd_source_whose_activation_was_refused_claims_nothing)
+{
+    BlockDriverState source = { 0 }, target = { 0 };
+
+    mapped_image();
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    process_name = "VM target";
+    start_vm(&target, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_activate(&source, ALONE, false), -EROFS);
+    clock_pass(5);
+    migration_is_ending = true;
+    CHECK_INT(rbd_inactivate(&target), 0);
+    CHECK_INT(rbd_activate(&target, ALONE, false), 0);
+    CHECK_INT(write_object(&target, 0), 0);
+    close_two(&source, &target);
+}
+
+TEST(rbd_writable_base_continues_beside_a_target_that_has_never_run)
+{
+    enum { FORMAT = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_OVERLAY };
+    BlockDriverState source = { .devices = FORMAT }, target = { .devices = FORMAT };
+
+    mapped_image();
+    rbd_open_ok(&source, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&source, ALONE), 0);
+    clock_pass(2);
+    process_name = "VM target";
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &target }), 0);
+    CHECK_INT(rbd_attach(&target, ALONE), 0);
+    clock_pass(2);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &source }), 0);
+    CHECK_INT(rbd_attach(&source, ALONE), 0);
+    CHECK_INT(write_object(&source, 0), 0);
+    close_two(&source, &target);
 }
 
 TEST(rbd_target_of_the_backup_of_a_base_is_no_base)

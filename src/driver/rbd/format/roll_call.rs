@@ -25,17 +25,20 @@ pub enum Role {
     Writer,
     /// It tolerates no other writer.
     Alone,
+    /// A guest writes to an overlay of it.
+    Base,
     /// It has a writer, and keeps the lock.
     Keeper,
 }
 
 /// Each role with its result, and with the number that tells the roles of one result apart.
-const ROLES: [(Role, i32, u8); 6] = [
+const ROLES: [(Role, i32, u8); 7] = [
     (Role::Reader, 0, 0),
     (Role::Inactive, 0, 1),
     (Role::Idle, 0, 2),
     (Role::Writer, -libc::EBUSY, 0),
     (Role::Alone, -libc::ETXTBSY, 0),
+    (Role::Base, -libc::ETXTBSY, 1),
     (Role::Keeper, -libc::EROFS, 0),
 ];
 

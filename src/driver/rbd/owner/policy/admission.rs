@@ -154,6 +154,8 @@ pub(super) struct Caller {
     pub(super) is_alone: bool,
     /// Its writer was admitted before.
     pub(super) is_veteran: bool,
+    /// Its writer changes the base of a guest.
+    pub(super) is_commit: bool,
     pub(super) has_lapsed: bool,
     /// Its writer is a guest that may be moving here from another node of this process. A block job is a
     /// second writer: it would copy the image onto itself, and overwrite the guest's new data with old.
@@ -201,6 +203,8 @@ impl Caller {
             // A target that can't say that it yields shares its disks until its VM runs.
             Role::Writer => (self.is_alone || self.is_newcomer) && self.target != Some(answer.client),
             Role::Alone | Role::Keeper => true,
+            // A guest that was there first continues.
+            Role::Base => !self.is_veteran || self.is_commit,
             // librbd may be a backup. It may also have taken the lock while this client waited for space, as
             // `rbd snap purge` does.
             Role::Unknown => self.is_newcomer && is_owner && !self.has_found_no_owner,
@@ -318,6 +322,14 @@ mod tests {
         let roll = answered(Card { yields: true, ..Card::of(Role::Alone) });
         assert!(is_refused(&alone(), &roll));
         assert_eq!(decide(&Caller { is_veteran: true, ..alone() }, &roll), Verdict::Admit);
+    }
+
+    #[test]
+    fn base_refuses_a_new_writer_and_any_commit() {
+        let roll = answered(Card::of(Role::Base));
+        let refused = [(false, false), (true, false), (true, true)]
+            .map(|(is_veteran, is_commit)| is_refused(&Caller { is_veteran, is_commit, ..alone() }, &roll));
+        assert_eq!(refused, [true, false, true]);
     }
 
     #[test]

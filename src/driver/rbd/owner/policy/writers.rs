@@ -271,8 +271,8 @@ impl Policy {
             heard: self.others.heard,
             is_judged,
             is_alone: self.is_alone(),
-            // A commit must not change what has become the base of another VM, too.
-            is_veteran: self.admitted != Writing::None && !(self.is_base && self.has_writer()),
+            is_veteran: self.admitted != Writing::None,
+            is_commit: self.is_base && self.has_writer(),
             has_lapsed: self.admission == Admission::Lapsed,
             has_guest: self.has_guest,
             is_exclusive: self.facts.is_exclusive && !self.is_early(),
@@ -348,7 +348,7 @@ impl Policy {
         let writes = |answer: &&Answer| match answer.card.role {
             Role::Reader | Role::Inactive => false,
             Role::Unknown => may_write(answer.client),
-            Role::Idle | Role::Writer | Role::Alone | Role::Keeper => true,
+            Role::Idle | Role::Writer | Role::Alone | Role::Base | Role::Keeper => true,
         };
         let writers = || roll.answers.iter().filter(writes);
         let has_writer = writers().next().is_some() || !roll.silent.is_empty();
@@ -427,16 +427,21 @@ impl Policy {
 
     fn card(&self, caller: u64) -> Card {
         let is_companion = self.others.companions.contains(&caller) && !self.withholds_lock();
-        let was_alone = self.admitted == Writing::Alone && !self.facts.is_shared && !self.is_read_only;
+        // A node stays `Activating` if its guest is refused.
+        let keeps_claim = self.is_below_guest
+            && self.admitted != Writing::None
+            && !self.is_read_only
+            && !self.migration.is_activating();
         let role = match self.admission {
             _ if self.is_inactive() => Role::Inactive,
             _ if self.facts.is_down => Role::Reader,
             Admission::Refused => Role::Reader,
             // No writer can change a base that is a snapshot.
-            _ if !self.writes() && self.is_base && self.is_lockable => {
-                return Card { yields: true, ..Card::of(Role::Alone) };
-            }
-            _ if !self.writes() && self.is_below_guest && was_alone => Role::Alone,
+            _ if !self.writes() && self.is_base && self.is_lockable => return Card::of(Role::Base),
+            _ if !self.writes() && keeps_claim && !is_companion => match self.admitted {
+                Writing::Alone if !self.facts.is_shared => Role::Alone,
+                _ => Role::Writer,
+            },
             _ if !self.writes() => Role::Reader,
             Admission::Absent | Admission::Idle | Admission::Candidate => Role::Idle,
             _ if is_companion => Role::Idle,
