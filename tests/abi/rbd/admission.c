@@ -450,6 +450,55 @@ TEST(rbd_source_whose_activation_was_refused_claims_nothing)
     close_two(&source, &target);
 }
 
+TEST(rbd_source_is_refused_again_and_again_when_its_target_has_taken_a_snapshot)
+{
+    BlockDriverState source = { 0 }, target = { 0 };
+
+    mapped_image();
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    process_name = "VM target";
+    start_vm(&target, ALONE, WRITE_THROUGH);
+    become_base(&target);
+    CHECK_INT(rbd_activate(&source, ALONE, false), -EROFS);
+    borrow_lock();
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    clock_pass(20);
+    CHECK_INT(rbd_attach(&source, ALONE), -EROFS);
+    CHECK_INT(rbd_attach(&source, ALONE), -EROFS);
+    close_two(&source, &target);
+}
+
+TEST(rbd_running_commit_continues_after_a_lost_watch_beside_a_later_base)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    start_former_writer(&bs);
+    become_base(&bs);
+    CHECK_INT(start_commit(&bs), 0);
+    open_base_of_another_vm(&other);
+    borrow_lock();
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    clock_pass(20);
+    CHECK_INT(write_object(&bs, 0), 0);
+    close_two(&other, &bs);
+}
+
+TEST(rbd_guest_that_shares_since_a_commit_refuses_no_neighbour_without_its_permission)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    start_former_writer(&bs);
+    become_base(&bs);
+    CHECK_INT(start_commit(&bs), 0);
+    bs.devices = QBR_DEVICE_WRITES;
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    rbd.set_perm(&bs, 0, SHARED);
+    process_name = "VM other";
+    start_vm(&other, SHARED, WRITE_THROUGH);
+    close_two(&other, &bs);
+}
+
 TEST(rbd_writable_base_continues_beside_a_target_that_has_never_run)
 {
     enum { FORMAT = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_OVERLAY };

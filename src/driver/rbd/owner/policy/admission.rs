@@ -154,7 +154,7 @@ pub(super) struct Caller {
     pub(super) is_alone: bool,
     /// Its writer was admitted before.
     pub(super) is_veteran: bool,
-    /// Its writer changes the base of a guest.
+    /// Its writer begins to change the base of a guest.
     pub(super) is_commit: bool,
     pub(super) has_lapsed: bool,
     /// Its writer is a guest that may be moving here from another node of this process. A block job is a

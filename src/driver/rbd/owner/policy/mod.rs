@@ -93,6 +93,8 @@ pub(crate) struct Policy {
     is_base: bool,
     /// See [`Users::has_guest`]. At the end of a mirror job, the guest lacks its permission for a moment.
     is_below_guest: bool,
+    /// The last writer that QEMU has committed.
+    last_writer: Writing,
     backup: Backup,
     /// Only that backup has asked for the admission, and nothing has been written since.
     is_asked_by_backup: bool,
@@ -363,7 +365,7 @@ impl Policy {
         (self.has_written, self.permission, self.is_base) = (old.has_written, old.permission, old.is_base);
         (self.migration, self.admission, self.admitted) = (old.migration, old.admission, old.admitted);
         (self.has_guest, self.is_stranger) = (old.has_guest, old.is_stranger);
-        self.is_below_guest = old.is_below_guest;
+        (self.is_below_guest, self.last_writer) = (old.is_below_guest, old.last_writer);
         (self.backup, self.is_asked_by_backup) = (old.backup, old.is_asked_by_backup);
         (self.has_local_rival, self.was_admitted) = (old.has_local_rival, old.was_admitted);
         self.refusal.clone_from(&old.refusal);
@@ -445,6 +447,7 @@ impl Policy {
             self.end_backup();
         }
         if self.has_writer() {
+            self.last_writer = users.writing;
             self.migration.complete();
         } else if self.is_stranger && self.admission == Admission::Refused {
             self.apply(Event::Withdraw);

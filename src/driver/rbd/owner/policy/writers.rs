@@ -91,7 +91,8 @@ impl Policy {
     /// A rival may have been admitted without this node's answer. That can't happen to the owner of the lock:
     /// a roll call waits for its answer, or breaks its lock.
     fn miss(&mut self) {
-        let is_protected = self.facts.is_exclusive || self.facts.state == State::Locked && self.writes();
+        let answers = self.writes() || !self.is_inactive() && self.lasting_claim().is_some();
+        let is_protected = self.facts.is_exclusive || self.facts.state == State::Locked && answers;
         let may_lapse = self.admitted != Writing::None && !self.facts.is_shared;
         if may_lapse && (!is_protected || self.migration.is_standby()) {
             self.apply(Event::Miss);
@@ -272,7 +273,7 @@ impl Policy {
             is_judged,
             is_alone: self.is_alone(),
             is_veteran: self.admitted != Writing::None,
-            is_commit: self.is_base && self.has_writer(),
+            is_commit: self.is_base && self.has_writer() && self.admission != Admission::Lapsed,
             has_lapsed: self.admission == Admission::Lapsed,
             has_guest: self.has_guest,
             is_exclusive: self.facts.is_exclusive && !self.is_early(),
@@ -376,7 +377,11 @@ impl Policy {
         self.others.is_call_due = false;
         if self.admission.is_pending() {
             // A keeper has refused all others, so it is not judged again when a `-drive` gets its device.
-            self.admitted = if self.facts.is_exclusive { Writing::Alone } else { self.permission.prepared };
+            self.admitted = match self.permission.prepared {
+                _ if self.facts.is_exclusive => Writing::Alone,
+                Writing::None if self.is_base => self.admitted,
+                writing => writing,
+            };
             self.was_admitted |= self.admitted > Writing::Shared;
             self.is_stranger = false;
             self.apply(Event::Pass);
@@ -425,23 +430,33 @@ impl Policy {
         has_shared && self.withholds_lock() && !self.is_alone()
     }
 
+    /// The role of a node whose guest was admitted, and still relies on the image without a permission to
+    /// write: the image is its base now, or a mirror job is ending.
+    fn lasting_claim(&self) -> Option<Role> {
+        let was_alone = self.last_writer == Writing::Alone && !self.facts.is_shared;
+        match () {
+            () if self.admitted == Writing::None => None,
+            () if self.is_base => (was_alone && self.admission == Admission::Admitted).then_some(Role::Alone),
+            // A node stays `Activating` if its guest is refused.
+            () if !self.is_below_guest || self.is_read_only || self.migration.is_activating() => None,
+            () => Some(if was_alone { Role::Alone } else { Role::Writer }),
+        }
+    }
+
     fn card(&self, caller: u64) -> Card {
         let is_companion = self.others.companions.contains(&caller) && !self.withholds_lock();
-        // A node stays `Activating` if its guest is refused.
-        let keeps_claim = self.is_below_guest
-            && self.admitted != Writing::None
-            && !self.is_read_only
-            && !self.migration.is_activating();
         let role = match self.admission {
             _ if self.is_inactive() => Role::Inactive,
             _ if self.facts.is_down => Role::Reader,
             Admission::Refused => Role::Reader,
+            _ if !self.writes()
+                && !is_companion
+                && let Some(role) = self.lasting_claim() =>
+            {
+                role
+            }
             // No writer can change a base that is a snapshot.
             _ if !self.writes() && self.is_base && self.is_lockable => return Card::of(Role::Base),
-            _ if !self.writes() && keeps_claim && !is_companion => match self.admitted {
-                Writing::Alone if !self.facts.is_shared => Role::Alone,
-                _ => Role::Writer,
-            },
             _ if !self.writes() => Role::Reader,
             Admission::Absent | Admission::Idle | Admission::Candidate => Role::Idle,
             _ if is_companion => Role::Idle,
