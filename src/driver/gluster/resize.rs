@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::state::Gluster;
-use crate::backend::gfapi::{self, File};
-use crate::errno::Errno;
+use crate::backend::gfapi::{self, File, is_disconnected};
+use crate::errno::{Errno, ToErrno};
 use crate::host::{Request, spawn_blocking};
 use crate::range::ByteRange;
 
@@ -60,6 +60,10 @@ impl Gluster {
     /// no multiple of the request alignment; `ENOMEDIUM` once the node has ended.
     pub async fn truncate(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         self.check_usable()?;
+        if truncate.length != round_up(truncate.length, self.alignment) {
+            // A recovery could neither read nor send a copy that ends within a sector.
+            self.writer.flush(rq).await?;
+        }
         // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that
         // waits for a server while the node is open. Test: `truncate_does_not_block_the_event_loop`.
         self.writer.resize(rq, truncate.length, async || self.truncate_once(rq, truncate).await).await
@@ -98,13 +102,21 @@ fn clear_behind_end(file: &File, old: i64, length: i64) -> Result<(), Error> {
     match grown.and_then(|()| file.punch(added)) {
         Err(source) if source.errno != Errno::ENOTSUP => {
             // A full brick refuses a discard. But the way back to the old length removes that data too.
-            match file.truncate(old) {
-                Ok(()) if source.errno == Errno::ENOSPC && is_grown => Ok(()),
-                _ => Err(failed("grow the image", length, source)),
+            let is_undone = undo_growth(file, old, source.errno);
+            if is_undone && is_grown && source.errno == Errno::ENOSPC {
+                return Ok(());
             }
+            Err(failed("grow the image", length, source))
         }
         _ => Ok(()),
     }
+}
+
+/// Restores the length `old` after a growth has failed with `cause`, and returns whether that has worked.
+fn undo_growth(file: &File, old: i64, cause: Errno) -> bool {
+    // After an outage the image may be a successor's. With shards the client subtracts from the length that
+    // it has cached, so it has to ask for the real one first.
+    !is_disconnected(cause) && file.length().and_then(|_| file.truncate(old)).is_ok()
 }
 
 /// The block layer rounds lengths up to a multiple of this many bytes.
@@ -162,11 +174,11 @@ pub(super) fn resize(file: &File, old: i64, length: i64, mode: Preallocation) ->
             .and_then(|()| zero(file, new))
             .map_err(|source| failed("preallocate the image", length, source)),
     };
-    if grown.is_err() {
+    if let Err(error) = &grown {
         // DIVERGES: an image that can't grow keeps its length; the C driver leaves it at the new one.
         // No caller has seen the new length yet. If this truncate fails too, the caller gets the first error.
         // Test: `truncate_whose_fallocate_fails_restores_the_length`.
-        drop(file.truncate(old));
+        undo_growth(file, old, error.errno());
     }
     grown
 }
@@ -190,7 +202,6 @@ fn failed(what: &'static str, length: i64, source: gfapi::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::errno::ToErrno;
 
     #[test]
     fn parse_knows_the_modes_of_the_c_driver() {

@@ -232,3 +232,83 @@ TEST(truncate_does_not_block_the_event_loop)
     gluster.close(&bs);
     qiov_free(qiov);
 }
+
+enum { MIB = 1 << 20 };
+
+static int64_t length_on_the_bricks(void)
+{
+    int64_t length;
+
+    fake_image_bytes(IMAGE, &length);
+    return length;
+}
+
+static struct request resize_to(BlockDriverState *bs, int64_t length)
+{
+    return (struct request){ .op = OP_TRUNCATE, .bs = bs, .offset = length };
+}
+
+TEST(growth_of_shards_whose_size_is_not_stored_cuts_nothing_off)
+{
+    BlockDriverState bs = { 0 };
+
+    fake_shards();
+    node_with_image(&bs, 12 * MIB);
+    fake_lose_next_length();
+    CHECK_INT(request_run(resize_to(&bs, 20 * MIB)), -ENOTCONN);
+    CHECK_INT(do_flush(&bs), 0);
+    CHECK_INT(length_on_the_bricks(), 12 * MIB);
+    gluster.close(&bs);
+}
+
+/* The growth has set the length, and @call hangs through an outage. */
+static void leaves_a_successor_alone(enum fake_call call, unsigned prealloc)
+{
+    BlockDriverState bs = { 0 };
+    struct request growth = resize_to(&bs, 8 * MIB), *started;
+
+    node_with_image(&bs, 4 * MIB);
+    CHECK_INT(node_writes(&bs, false), 0);
+    growth.prealloc = prealloc;
+    fake_close_gate(call);
+    started = request_start(loop_default(), growth);
+    fake_wait_for(call, 1);
+    fake_outage(false, true);
+    clock_pass(25);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_reconnect();
+    fake_fail_some(call, 0, 1, ENOTCONN);
+    fake_open_gate(call);
+    CHECK(request_finish(started) < 0);
+    CHECK_INT(length_on_the_bricks(), 8 * MIB);
+    gluster.close(&bs);
+    messages_forget();
+}
+
+TEST(preallocation_that_an_outage_has_ended_leaves_a_successor_alone)
+{
+    leaves_a_successor_alone(FAKE_ZEROFILL, QBR_PREALLOC_FULL);
+}
+
+TEST(growth_of_shards_that_an_outage_has_ended_leaves_a_successor_alone)
+{
+    fake_shards();
+    leaves_a_successor_alone(FAKE_IN_TURN, QBR_PREALLOC_OFF);
+}
+
+TEST(node_recovers_after_a_shrink_into_an_unflushed_sector)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(8192);
+
+    fake_sector(512);
+    fake_image(IMAGE, MIB);
+    node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(do_write(&bs, 0, qiov), 0);
+    fake_next_error(FAKE_FSYNC, ENOTCONN);
+    request_run(resize_to(&bs, 5000));
+    CHECK_INT(do_flush(&bs), 0);
+    gluster.close(&bs);
+    qiov_free(qiov);
+}

@@ -363,7 +363,7 @@ int glfs_ftruncate(struct glfs_fd *fd, off_t length, struct glfs_stat *prestat, 
 {
     (void)prestat;
     (void)poststat;
-    return fake_begin_on(FAKE_FTRUNCATE, fd) ? (int)fake_end(fake_set_length(fd->image, length)) : -1;
+    return fake_begin_on(FAKE_FTRUNCATE, fd) ? (int)fake_end(fake_shard_truncate(fd->image, length)) : -1;
 }
 
 int glfs_fallocate(struct glfs_fd *fd, int keep_size, off_t offset, size_t len)

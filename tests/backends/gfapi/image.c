@@ -551,3 +551,24 @@ void fake_seek(enum fake_seek behaviour)
     seek_behaviour = behaviour;
     fake_release_lock();
 }
+
+/* The client caches the new size first, and then adds the difference to the size on the bricks. */
+int fake_shard_truncate(struct fake_image *image, off_t length)
+{
+    off_t delta = length - image->length - image->unrecorded;
+
+    if (!fake_has_shards()) {
+        return fake_set_length(image, length);
+    }
+    if (delta > 0 && loses_length) {
+        loses_length = false;
+        image->unrecorded += delta;
+        return -ENOTCONN;
+    }
+    if (image->unrecorded) {
+        image->length += delta;
+        image->unrecorded = length - image->length;
+        return 0;
+    }
+    return fake_set_length(image, length);
+}

@@ -118,6 +118,8 @@ void fake_write_back(struct fake_image *image, const struct glfs *fs, bool is_lo
 /* The same, by an fsync that succeeds. */
 void fake_sync(struct fake_image *image, const struct glfs *fs);
 int fake_set_length(struct fake_image *image, off_t length);
+/* The same for a truncate, which may have shards. */
+int fake_shard_truncate(struct fake_image *image, off_t length);
 off_t fake_seek_in(struct fake_image *image, off_t offset, int whence);
 ssize_t fake_read(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, size_t most);
 ssize_t fake_write(struct glfs_fd *fd, const struct iovec *iov, int count, off_t offset, size_t most);
