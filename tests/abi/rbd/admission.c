@@ -469,6 +469,43 @@ TEST(rbd_source_is_refused_again_and_again_when_its_target_has_taken_a_snapshot)
     close_two(&source, &target);
 }
 
+TEST(rbd_base_still_refuses_its_source_after_a_refused_commit)
+{
+    BlockDriverState source = { 0 }, target = { 0 }, other = { 0 };
+
+    mapped_image();
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    process_name = "VM target";
+    start_vm(&target, ALONE, WRITE_THROUGH);
+    become_base(&target);
+    open_base_of_another_vm(&other);
+    CHECK_INT(start_commit(&target), -EROFS);
+    rbd.close(&other);
+    CHECK_INT(rbd_activate(&source, ALONE, false), -EROFS);
+    close_two(&source, &target);
+}
+
+TEST(rbd_base_of_an_old_source_does_not_refuse_the_guest_with_exclusive)
+{
+    BlockDriverState source = { 0 }, target = { 0 };
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "exclusive");
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    become_base(&source);
+    CHECK_INT(rbd.inactivate(&source), 0);
+    process_name = "VM target";
+    start_vm(&target, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &source }), 0);
+    clock_pass(60);
+    migration_is_ending = true;
+    CHECK_INT(rbd_inactivate(&target), 0);
+    CHECK_INT(rbd_activate(&target, ALONE, false), 0);
+    CHECK_INT(write_object(&target, 0), 0);
+    close_two(&source, &target);
+}
+
 TEST(rbd_running_commit_continues_after_a_lost_watch_beside_a_later_base)
 {
     BlockDriverState bs = { 0 }, other = { 0 };

@@ -372,8 +372,8 @@ impl Policy {
         self.lose_watch();
     }
 
-    /// Whether a backup is getting the node as its target, and fails if it is refused. A commit counts as one:
-    /// it may write nothing before the guest gets the node, and another VM may have the same base by now.
+    /// Whether a backup is getting the node as its target, and fails if it is refused. A commit counts as
+    /// one: it may write nothing before the guest gets the node, and another VM may have the same base.
     fn starts_backup(&self, users: Users) -> bool {
         let is_new_writer = self.permission.committed == Writing::None && users.writing != Writing::None;
         // A format that stays writable gets its permission back after a migration.

@@ -68,6 +68,11 @@ impl Policy {
         }
         // The source of a migration may be activated again.
         self.admitted = if self.migration.is_activating() { admitted } else { Writing::None };
+        if self.is_base && self.was_admitted && !self.has_writer() && self.last_writer == Writing::Alone {
+            // A commit has not started, and the base still stands for its guest.
+            (self.admission, self.admitted) = (Admission::Admitted, Writing::Alone);
+            self.miss();
+        }
     }
 
     /// Records that the node is about to change data, or to claim the lock.
@@ -92,7 +97,8 @@ impl Policy {
     /// a roll call waits for its answer, or breaks its lock.
     fn miss(&mut self) {
         let answers = self.writes() || !self.is_inactive() && self.lasting_claim().is_some();
-        let is_protected = self.facts.is_exclusive || self.facts.state == State::Locked && answers;
+        let is_protected =
+            self.facts.is_exclusive && !self.is_base || self.facts.state == State::Locked && answers;
         let may_lapse = self.admitted != Writing::None && !self.facts.is_shared;
         if may_lapse && (!is_protected || self.migration.is_standby()) {
             self.apply(Event::Miss);
