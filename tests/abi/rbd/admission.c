@@ -506,6 +506,73 @@ TEST(rbd_base_of_an_old_source_does_not_refuse_the_guest_with_exclusive)
     close_two(&source, &target);
 }
 
+TEST(rbd_base_that_has_lapsed_renews_its_claim_without_a_writer)
+{
+    BlockDriverState source = { 0 }, target = { 0 }, next = { .devices = QBR_DEVICE_HAS_OVERLAY };
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "exclusive");
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    process_name = "VM target";
+    start_vm(&target, ALONE, WRITE_THROUGH);
+    target.devices = QBR_DEVICE_HAS_OVERLAY;
+    rbd.set_perm(&target, ALONE, ALONE);
+    CHECK_INT(rbd_activate(&source, ALONE, false), -EROFS);
+    clock_pass(5);
+    process_name = "VM next";
+    rbd_open_ok(&next, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    CHECK_INT(rbd.inactivate(&target), 0);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &next }), 0);
+    clock_pass(1);
+    rbd.close(&next);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &target }), 0);
+    clock_pass(1);
+    vm_is_running = true;
+    clock_pass(30);
+    vm_is_running = false;
+    CHECK_INT(rbd_attach(&source, ALONE), -EROFS);
+    close_two(&source, &target);
+}
+
+TEST(rbd_writable_base_continues_after_a_failed_migration_beside_a_later_base)
+{
+    BlockDriverState bs = { .devices = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_OVERLAY }, other = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    open_base_of_another_vm(&other);
+    migration_is_ending = true;
+    CHECK_INT(rbd_inactivate(&bs), 0);
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = &bs }), 0);
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    migration_is_ending = false;
+    clock_pass(5);
+    CHECK_INT(rbd_flush(&bs), 0);
+    close_two(&other, &bs);
+}
+
+TEST(rbd_commit_starts_by_the_late_roll_call_of_its_last_attempt)
+{
+    BlockDriverState bs = { 0 };
+
+    start_former_writer(&bs);
+    become_base(&bs);
+    reopen(&bs, WRITE_THROUGH);
+    clock_pass(1);
+    vm_is_running = true;
+    for (int attempt = 0; attempt < 2; attempt++) {
+        ceph_hold_object(ceph_header(IMAGE));
+        CHECK_INT(rbd_attach(&bs, SHARED), attempt ? 0 : -EBUSY);
+        ceph_hold_object("");
+        ceph_release_all();
+        clock_pass(1);
+    }
+    rbd_close(&bs);
+    warnings_keep(0);
+}
+
 TEST(rbd_running_commit_continues_after_a_lost_watch_beside_a_later_base)
 {
     BlockDriverState bs = { 0 }, other = { 0 };

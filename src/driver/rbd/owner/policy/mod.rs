@@ -93,6 +93,8 @@ pub(crate) struct Policy {
     is_base: bool,
     /// See [`Users::has_guest`]. At the end of a mirror job, the guest lacks its permission for a moment.
     is_below_guest: bool,
+    /// The writer has come to a base, and not at the end of a migration.
+    may_be_commit: bool,
     /// The last writer that QEMU has committed.
     last_writer: Writing,
     backup: Backup,
@@ -422,7 +424,7 @@ impl Policy {
         if is_plugged {
             self.apply(Event::Withdraw);
         }
-        self.has_guest = users.has_guest;
+        (self.has_guest, self.may_be_commit) = (users.has_guest, users.is_base && !users.is_resuming);
         self.get_writer();
         if users.is_plugged {
             self.begin_change();
@@ -446,6 +448,7 @@ impl Policy {
         } else {
             self.end_backup();
         }
+        self.may_be_commit &= users.is_base;
         if self.has_writer() {
             self.last_writer = users.writing;
             self.migration.complete();

@@ -185,11 +185,12 @@ impl Policy {
     /// Whether a job has to be started for a roll call. `is_cached` is the node's cache mode.
     pub(crate) fn schedule_call(&mut self, is_cached: bool) -> bool {
         let would_cache = is_cached && self.admission == Admission::Admitted && !self.is_shared_on_purpose();
+        let renews = self.renews_claim();
         let is_due = match self.others.scheduled {
-            None => self.others.is_call_due,
-            Some(last) => would_cache && !self.may_cache() && last.elapsed() >= COMPANY_CHECK,
+            None => self.others.is_call_due || renews,
+            Some(last) => (renews || would_cache && !self.may_cache()) && last.elapsed() >= COMPANY_CHECK,
         };
-        if !is_due || !self.takes_back() {
+        if !is_due || !(self.takes_back() || renews) {
             return false;
         }
         (self.others.is_call_due, self.others.scheduled) = (true, Some(Instant::now()));
@@ -205,7 +206,13 @@ impl Policy {
 
     /// Whether the node has a reason for a roll call in the background.
     pub(crate) fn calls_roll(&self) -> bool {
-        self.takes_back() || self.is_early() && self.others.is_call_due
+        self.takes_back() || self.renews_claim() || self.is_early() && self.others.is_call_due
+    }
+
+    /// Whether the node is a base whose [lasting claim](Policy::lasting_claim) has lapsed.
+    fn renews_claim(&self) -> bool {
+        let is_active = !self.is_inactive() && !self.is_early() && !self.facts.is_down;
+        self.is_base && self.admission == Admission::Lapsed && is_active
     }
 
     fn is_early(&self) -> bool {
@@ -279,7 +286,7 @@ impl Policy {
             is_judged,
             is_alone: self.is_alone(),
             is_veteran: self.admitted != Writing::None,
-            is_commit: self.is_base && self.has_writer() && self.admission != Admission::Lapsed,
+            is_commit: self.may_be_commit && self.has_writer() && self.admission != Admission::Lapsed,
             has_lapsed: self.admission == Admission::Lapsed,
             has_guest: self.has_guest,
             is_exclusive: self.facts.is_exclusive && !self.is_early(),
@@ -329,7 +336,8 @@ impl Policy {
                 (self.others.unused, self.others.is_call_due) = (Some((roll.clone(), Instant::now())), false);
             }
             Verdict::Admit => {
-                if self.admission == Admission::Absent && !self.facts.is_exclusive {
+                let is_unused = self.admission == Admission::Absent || self.is_base && !self.has_writer();
+                if is_unused && !self.facts.is_exclusive {
                     // A backup has stopped waiting for this result, and may try again.
                     self.others.unused = Some((roll.clone(), Instant::now()));
                 }
