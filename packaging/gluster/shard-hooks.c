@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Keeps the lookups of a shard apart from its creation, gives shards the flags of a request, and tells their
- * size. make-hooks builds this file.
+/* Keeps the lookups of a shard apart from its creation, gives shards the flags of a request, tells their
+ * size, and keeps the last one through a truncate. make-hooks builds this file.
  *
  * Each request for a new shard looks the shard up, offers a random GFID, and then tries to create it.
  *
@@ -17,6 +17,7 @@
 #include <string.h>
 
 #include <glusterfs/call-stub.h>
+#include <glusterfs/defaults.h>
 #include <glusterfs/hashfn.h>
 #include <glusterfs/xlator.h>
 
@@ -26,6 +27,8 @@
 #define QUEUES 1024
 /* No brick has this attribute. Its value is the size of the file's shards in decimal, or 0 without shards. */
 #define SHARD_SIZE "user.qbr.shard-size"
+/* A flag of the stack of a truncate to the end of a shard. */
+#define KEEPS_LAST_SHARD (ASKS_FOR_SYNC >> 1)
 
 /* A lookup or mknod that waits or is in flight, with the callback and the cookie of its frame. */
 struct call {
@@ -232,21 +235,47 @@ static int32_t writev_marking(call_frame_t *frame, xlator_t *this, fd_t *fd, str
 }
 
 /* A file keeps the size of its creation, whatever the volume's option says later. */
+static uint64_t shard_size(fd_t *fd, xlator_t *this)
+{
+    uint64_t context = 0;
+
+    /* In Gluster 10 and 11, shard_inode_ctx_t begins with that size. */
+    inode_ctx_get(fd->inode, this, &context);
+    return context ? *(uint64_t *)(uintptr_t)context : 0;
+}
+
+/* The shard translator cuts the last shard that stays to the new length modulo the size of a shard. */
+static int32_t ftruncate_marking(call_frame_t *frame, xlator_t *this, fd_t *fd, off_t length, dict_t *xdata)
+{
+    uint64_t size = shard_size(fd, this);
+
+    frame->root->flags |= size && length && length % size == 0 ? KEEPS_LAST_SHARD : 0;
+    return shard.ftruncate(frame, this, fd, length, xdata);
+}
+
+static int32_t truncate_keeping(call_frame_t *frame, xlator_t *this, loc_t *loc, off_t length, dict_t *xdata)
+{
+    /* The caller only subtracts the blocks. */
+    struct iatt unchanged = { 0 };
+
+    if (frame->root->flags & KEEPS_LAST_SHARD) {
+        STACK_UNWIND_STRICT(truncate, frame, 0, 0, &unchanged, &unchanged, NULL);
+        return 0;
+    }
+    return (this->pass_through ? default_truncate : distribute.truncate)(frame, this, loc, length, xdata);
+}
+
 static int32_t fgetxattr_sizing(call_frame_t *frame, xlator_t *this, fd_t *fd, const char *name,
                                 dict_t *xdata)
 {
-    uint64_t context = 0, size;
     dict_t *answer;
     int ret;
 
     if (!name || strcmp(name, SHARD_SIZE) != 0) {
         return shard.fgetxattr(frame, this, fd, name, xdata);
     }
-    /* In Gluster 10 and 11, shard_inode_ctx_t begins with that size. */
-    inode_ctx_get(fd->inode, this, &context);
-    size = context ? *(uint64_t *)(uintptr_t)context : 0;
     answer = dict_new();
-    ret = answer && !dict_set_uint64(answer, SHARD_SIZE, size) ? 0 : -1;
+    ret = answer && !dict_set_uint64(answer, SHARD_SIZE, shard_size(fd, this)) ? 0 : -1;
     STACK_UNWIND_STRICT(fgetxattr, frame, ret, ret ? ENOMEM : 0, answer, NULL);
     if (answer) {
         dict_unref(answer);
@@ -268,6 +297,12 @@ static void hook(const char *path, struct xlator_fops *calls, struct xlator_fops
         __atomic_store_n(&api->fops->fgetxattr, hooks.fgetxattr ?: calls->fgetxattr, __ATOMIC_RELEASE);
         __atomic_store_n(&api->fops->readv, hooks.readv ?: calls->readv, __ATOMIC_RELEASE);
         __atomic_store_n(&api->fops->writev, hooks.writev ?: calls->writev, __ATOMIC_RELEASE);
+        __atomic_store_n(&api->fops->ftruncate, hooks.ftruncate ?: calls->ftruncate, __ATOMIC_RELEASE);
+        __atomic_store_n(&api->fops->truncate, hooks.truncate ?: calls->truncate, __ATOMIC_RELEASE);
+    }
+    /* A volume with one set has these calls of the distribute translator. */
+    if (api && api->pass_through_fops && hooks.truncate) {
+        __atomic_store_n(&api->pass_through_fops->truncate, hooks.truncate, __ATOMIC_RELEASE);
     }
 }
 
@@ -281,8 +316,12 @@ void qbr_hook_shards(void)
     /* DIVERGES: a new shard works also if its set is nearly full. With the C driver its requests may fail for
      * good. Test: `new_shards_work_beside_a_set_that_is_nearly_full`. */
     hook(TRANSLATORS "/cluster/distribute.so", &distribute,
-         (struct xlator_fops){ .lookup = lookup, .mknod = create });
+         (struct xlator_fops){ .lookup = lookup, .mknod = create, .truncate = truncate_keeping });
+    /* DIVERGES: a shrink to the end of a shard keeps that shard. With the C driver it reads as zeroes.
+     * Test: `shrink_to_the_end_of_a_shard_keeps_that_shard`. */
     hook(TRANSLATORS "/features/shard.so", &shard,
-         (struct xlator_fops){
-             .fgetxattr = fgetxattr_sizing, .readv = readv_marking, .writev = writev_marking });
+         (struct xlator_fops){ .fgetxattr = fgetxattr_sizing,
+                               .readv = readv_marking,
+                               .writev = writev_marking,
+                               .ftruncate = ftruncate_marking });
 }

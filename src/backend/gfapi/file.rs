@@ -363,6 +363,16 @@ impl File {
         self.shard_size.or_else(|| self.connection.volume().ok()?.graph().shard_size())
     }
 
+    /// Whether a truncate down to `length` keeps all data below it. Without `shard-hooks.c`, one to the end
+    /// of a shard empties that shard. The volume's option may have changed since the file was created.
+    #[must_use]
+    pub fn can_shrink_to(&self, length: i64) -> bool {
+        const SMALLEST_SHARD: i64 = 4 << 20;
+        let is_end =
+            |size: i64| [size, SMALLEST_SHARD].iter().any(|size| length.checked_rem(*size) == Some(0));
+        translator::has_hooks() || length == 0 || !self.shard_size().is_some_and(is_end)
+    }
+
     /// Takes the lock that [`File::zero`] and [`File::truncate`] need on a file with concurrent requests.
     ///
     /// # Errors

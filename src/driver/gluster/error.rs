@@ -76,6 +76,12 @@ pub enum Error {
     /// Preallocation when an image shrinks.
     #[error("preallocation can't be used to shrink an image")]
     PreallocationShrink,
+    /// See [`File::can_shrink_to`](gfapi::File::can_shrink_to).
+    #[error(
+        "cannot shrink the image to {0} bytes: without our hooks, Gluster would empty its last shard. Make \
+         it 4096 bytes longer"
+    )]
+    EndOfShard(i64),
     /// The length can't be changed.
     #[error("cannot {what} to {length} bytes: {}", .source.errno)]
     Resize {
@@ -165,7 +171,7 @@ impl ToErrno for Error {
             | Self::Gfapi(source) => source.errno(),
             Self::Size(_) => Errno::EFBIG,
             Self::NoDirectory | Self::Preallocation(_) | Self::Sectors { .. } => Errno::EINVAL,
-            Self::PreallocationShrink => Errno::ENOTSUP,
+            Self::PreallocationShrink | Self::EndOfShard(_) => Errno::ENOTSUP,
             Self::Failed => Errno::ENOMEDIUM,
             Self::Errno(errno) => *errno,
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::state::Gluster;
-use crate::backend::gfapi::{self, File, is_disconnected};
+use crate::backend::gfapi::{self, File};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Request, spawn_blocking};
 use crate::range::ByteRange;
@@ -114,9 +114,10 @@ fn clear_behind_end(file: &File, old: i64, length: i64) -> Result<(), Error> {
 
 /// Restores the length `old` after a growth has failed with `cause`, and returns whether that has worked.
 fn undo_growth(file: &File, old: i64, cause: Errno) -> bool {
-    // After an outage the image may be a successor's. With shards the client subtracts from the length that
-    // it has cached, so it has to ask for the real one first.
-    !is_disconnected(cause) && file.length().and_then(|_| file.truncate(old)).is_ok()
+    // Any other error may be that of an outage, after which the image may be a successor's.
+    let is_refusal = [libc::ENOSPC, libc::EDQUOT, libc::EFBIG, libc::ENOTSUP].contains(&cause.code());
+    // With shards the client subtracts from the length that it has cached, so it asks for the real one first.
+    is_refusal && file.can_shrink_to(old) && file.length().and_then(|_| file.truncate(old)).is_ok()
 }
 
 /// The block layer rounds lengths up to a multiple of this many bytes.
@@ -158,6 +159,9 @@ pub(super) fn resize(file: &File, old: i64, length: i64, mode: Preallocation) ->
     if length < old {
         if mode != Preallocation::Off {
             return Err(Error::PreallocationShrink);
+        }
+        if !file.can_shrink_to(length) {
+            return Err(Error::EndOfShard(length));
         }
         return file.truncate(length).map_err(|source| failed("shrink the image", length, source));
     }

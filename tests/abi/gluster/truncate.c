@@ -277,7 +277,8 @@ static void leaves_a_successor_alone(enum fake_call call, unsigned prealloc)
     clock_pass(25);
     CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
     fake_reconnect();
-    fake_fail_some(call, 0, 1, ENOTCONN);
+    /* A dispersed set says so without its quorum. */
+    fake_fail_some(call, 0, 1, EIO);
     fake_open_gate(call);
     CHECK(request_finish(started) < 0);
     CHECK_INT(length_on_the_bricks(), 8 * MIB);

@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 from lib.gluster import slow_calls
-from lib.harness import LONG_PAUSE, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, WRITE, Client
 from lib.qmp import Daemon
@@ -17,7 +17,7 @@ from lib.qmp import Daemon
 from .machines import wait_for_locks
 from .test_conversions import marks
 from .test_reboots import SIZE, Volume
-from .test_returns import DIRECT, VIRT, configure
+from .test_returns import DIRECT, VIRT, configure, without_translator
 from .test_second_failures import delays
 from .test_survival import succeeds
 from .test_threads import on_tmpfs
@@ -155,6 +155,37 @@ def image_grows_on_a_full_brick_without_the_data_behind_its_end(t):
         t.gluster.volume_set(volume.name, "storage.reserve", "1")
         wait_for(can_discard, 30, "space", LONG_PAUSE)
         t.io(url, "read -P 1 512k 512k", "read -P 0 1M 15M")
+
+
+def shrink_to_the_end_of_a_shard_keeps_that_shard(t, kind):
+    """With one set, Gluster skips most calls of its distribute translator."""
+    with Volume(t, kind) as volume:
+        configure(t, volume, {"features.shard": "on", "features.shard-block-size": "4MB"})
+        url = t.url("a.img", volume.name)
+        t.img("create", "-q", "-f", "raw", url, "16M")
+        t.io(url, "write -P 1 0 16M")
+        done = without_translator(t).run("qemu-img", "resize", "-f", "raw", "--shrink", url, "8M")
+        check(done.status and "would empty its last shard" in done.err, done)
+        t.io(url, "read -P 1 0 16M")
+        for length in (8, 4):
+            t.img("resize", "-q", "-f", "raw", "--shrink", url, f"{length}M")
+            t.io(url, f"read -P 1 0 {length}M")
+        t.img("resize", "-q", "-f", "raw", url, "16M")
+        t.io(url, "read -P 1 0 4M", "read -P 0 4M 12M")
+
+
+cases(
+    "gluster/shards",
+    [
+        (
+            f"shrink to the end of a shard keeps that shard on {name}",
+            shrink_to_the_end_of_a_shard_keeps_that_shard,
+            kind,
+        )
+        for name, kind in (("one set", "replica3"), ("two sets", "distribute"))
+    ],
+    alone=True,
+)
 
 
 def write_new_shards(client, shards, depth):
