@@ -157,6 +157,23 @@ def image_grows_on_a_full_brick_without_the_data_behind_its_end(t):
         t.io(url, "read -P 1 512k 512k", "read -P 0 1M 15M")
 
 
+@test()
+def new_image_has_nothing_of_an_old_one_with_a_single_shard(t):
+    url = t.url(volume="shard")
+    t.img("create", "-q", "-f", "qcow2", url, "16M")
+    t.img("create", "-q", "-f", "raw", url, "16M")
+    compare(bytes(16 << 20), content(t, "shard"), "the new image")
+
+
+@test()
+def shrink_cuts_the_last_shard_also_if_no_later_one_exists(t):
+    url = t.url(volume="shard")
+    t.img("create", "-q", "-f", "raw", url, "16M")
+    t.io(url, "write -P 1 0 3M")
+    t.img("resize", "-q", "-f", "raw", "--shrink", url, "2M")
+    check_equal(os.path.getsize(t.brick(volume="shard")), 2 << 20)
+
+
 def shrink_to_the_end_of_a_shard_keeps_that_shard(t, kind):
     """With one set, Gluster skips most calls of its distribute translator."""
     with Volume(t, kind) as volume:
