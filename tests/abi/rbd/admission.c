@@ -573,6 +573,68 @@ TEST(rbd_commit_starts_by_the_late_roll_call_of_its_last_attempt)
     warnings_keep(0);
 }
 
+static void activate_node(BlockDriverState *bs)
+{
+    CHECK_INT(rbd_run((struct rbd_request){ .op = R_INVALIDATE, .bs = bs }), 0);
+}
+
+TEST(rbd_refused_activation_gives_a_writable_base_no_claim)
+{
+    enum { FORMAT = QBR_USER_IS_FORMAT | QBR_DEVICE_HAS_OVERLAY };
+    BlockDriverState source = { .devices = FORMAT }, target = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&source, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&source, ALONE), 0);
+    clock_pass(2);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    process_name = "VM target";
+    start_vm(&target, ALONE, WRITE_THROUGH);
+    borrow_lock();
+    activate_node(&source);
+    clock_pass(0);
+    CHECK_INT(rbd_attach(&source, ALONE), -EROFS);
+    clock_pass(30);
+    CHECK_INT(write_object(&target, 0), 0);
+    close_two(&source, &target);
+}
+
+/* A saved VM with a base continues beside a writer that has come meanwhile. */
+static void continue_base_beside(BlockDriverState *base, BlockDriverState *writer, uint64_t shared)
+{
+    start_former_writer(base);
+    become_base(base);
+    CHECK_INT(rbd.inactivate(base), 0);
+    process_name = "VM other";
+    start_vm(writer, shared, WRITE_THROUGH);
+    activate_node(base);
+    vm_is_running = true;
+    clock_pass(30);
+}
+
+TEST(rbd_base_renews_no_claim_beside_a_writer_that_shares)
+{
+    BlockDriverState base = { 0 }, vm = { 0 };
+
+    continue_base_beside(&base, &vm, SHARED);
+    migration_is_ending = true;
+    CHECK_INT(rbd_inactivate(&vm), 0);
+    CHECK_INT(rbd_activate(&vm, SHARED, false), 0);
+    CHECK_INT(write_object(&vm, 0), 0);
+    close_two(&base, &vm);
+}
+
+TEST(rbd_base_that_was_refused_still_refuses_a_new_writer)
+{
+    BlockDriverState base = { 0 }, vm = { 0 };
+
+    continue_base_beside(&base, &vm, ALONE);
+    rbd.close(&vm);
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    close_two(&base, &vm);
+}
+
 TEST(rbd_running_commit_continues_after_a_lost_watch_beside_a_later_base)
 {
     BlockDriverState bs = { 0 }, other = { 0 };
@@ -1281,6 +1343,33 @@ TEST(rbd_vms_that_were_admitted_together_stay_admitted)
         clock_pass(10);
         CHECK_INT(write_object(round % 2 ? &second : &first, 0), 0);
     }
+    close_two(&first, &second);
+}
+
+TEST(rbd_vm_remembers_a_neighbour_that_one_roll_call_has_missed)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "rw");
+    client = start_vm(&first, ALONE, WRITE_THROUGH);
+    start_vm(&second, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&second, 0), 0);
+    ceph_image_setting(IMAGE, "rbd_default_map_options", NULL);
+    activate_node(&first);
+    ceph_cut_off(client);
+    clock_pass(40);
+    /* The second one still shares, and makes a roll call. */
+    rbd_unplug(&second);
+    CHECK_INT(rbd_plug(&second, ALONE), 0);
+    clock_pass(1);
+    activate_node(&second);
+    ceph_return(client);
+    clock_pass(10);
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    clock_pass(10);
+    CHECK_INT(write_object(&first, 0) || write_object(&second, 0), 0);
     close_two(&first, &second);
 }
 

@@ -462,7 +462,8 @@ impl Policy {
         let prepared = self.permission.prepared;
         let is_new = self.permission.is_first(self.has_written) || prepared > self.admitted;
         self.permission.abort();
-        if self.is_backup_starting() {
+        let was_starting = self.is_backup_starting();
+        if was_starting {
             self.end_backup();
         }
         if prepared <= self.permission.committed {
@@ -474,6 +475,9 @@ impl Policy {
         }
         if is_new || self.migration.is_activating() {
             self.withdraw_writer();
+        }
+        if was_starting && self.admission == Admission::Absent {
+            self.restore_claim();
         }
     }
 

@@ -49,6 +49,14 @@ impl Others {
         (self.heard.rivals, self.heard.last_rival) = (self.heard.rivals.wrapping_add(1), client);
     }
 
+    /// Earlier companions stay, as a roll call misses a client that is renewing its watch.
+    pub(super) fn add_companions(&mut self, present: impl Iterator<Item = u64>) {
+        const MAX_ABSENT: usize = 256;
+        let present: Vec<u64> = present.collect();
+        let absent = self.companions.iter().filter(|client| !present.contains(client)).take(MAX_ABSENT);
+        self.companions = present.iter().chain(absent).copied().collect();
+    }
+
     pub(super) fn require_call(&mut self) {
         (self.is_call_due, self.scheduled) = (true, None);
     }

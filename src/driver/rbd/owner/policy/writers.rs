@@ -68,11 +68,18 @@ impl Policy {
         }
         // The source of a migration may be activated again.
         self.admitted = if self.migration.is_activating() { admitted } else { Writing::None };
-        if self.is_base && self.was_admitted && !self.has_writer() && self.last_writer == Writing::Alone {
-            // A commit has not started, and the base still stands for its guest.
+    }
+
+    /// A commit has not started, so the base still stands for its guest.
+    pub(super) fn restore_claim(&mut self) {
+        if self.was_admitted && self.is_base_of_sole_writer() {
             (self.admission, self.admitted) = (Admission::Admitted, Writing::Alone);
             self.miss();
         }
+    }
+
+    fn is_base_of_sole_writer(&self) -> bool {
+        self.is_base && !self.has_writer() && self.last_writer == Writing::Alone && !self.facts.is_shared
     }
 
     /// Records that the node is about to change data, or to claim the lock.
@@ -284,7 +291,7 @@ impl Policy {
             instance: self.facts.instance,
             heard: self.others.heard,
             is_judged,
-            is_alone: self.is_alone(),
+            is_alone: self.is_alone() || self.is_base_of_sole_writer(),
             is_veteran: self.admitted != Writing::None,
             is_commit: self.may_be_commit && self.has_writer() && self.admission != Admission::Lapsed,
             has_lapsed: self.admission == Admission::Lapsed,
@@ -376,7 +383,7 @@ impl Policy {
     fn pass(&mut self, roll: &Roll) {
         let present = || roll.answers.iter().filter(|answer| answer.card.role != Role::Reader);
         if self.facts.is_shared {
-            self.others.companions = present().map(|answer| answer.client).collect();
+            self.others.add_companions(present().map(|answer| answer.client));
         }
         // They get the lock whenever they ask.
         let earlier = present().map(|answer| answer.client).chain(roll.silent.iter().copied());
@@ -462,7 +469,7 @@ impl Policy {
         let role = match self.admission {
             _ if self.is_inactive() => Role::Inactive,
             _ if self.facts.is_down => Role::Reader,
-            Admission::Refused => Role::Reader,
+            Admission::Refused if !self.is_base => Role::Reader,
             _ if !self.writes()
                 && !is_companion
                 && let Some(role) = self.lasting_claim() =>
@@ -472,6 +479,7 @@ impl Policy {
             // No writer can change a base that is a snapshot.
             _ if !self.writes() && self.is_base && self.is_lockable => return Card::of(Role::Base),
             _ if !self.writes() => Role::Reader,
+            Admission::Refused => Role::Reader,
             Admission::Absent | Admission::Idle | Admission::Candidate => Role::Idle,
             _ if is_companion => Role::Idle,
             _ if self.has_shared_with(caller) => Role::Writer,
