@@ -8,7 +8,7 @@
 //! disks for writing, too. QEMU's permission to write does, and QEMU locks files by it. The target of a
 //! migration gets that permission only when it becomes active.
 
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use super::wait::{ACTIVATIONS, TIMEOUT};
@@ -63,8 +63,9 @@ fn admit_backup(image: &Image) -> Result<(), Error> {
         if !owner.policy().is_in_doubt() {
             break;
         }
-        let called = start_roll_call(image).recv_timeout(timeout.saturating_sub(begun.elapsed()));
-        if called == Err(RecvTimeoutError::Timeout) || !owner.policy().awaits_dead_owner() {
+        // A roll call that was under way already doesn't end this wait when it finds a dead owner.
+        start_roll_call(image).recv_timeout(timeout.saturating_sub(begun.elapsed())).unwrap_or_default();
+        if !owner.policy().awaits_dead_owner() {
             break;
         }
         timeout = BREAK_TIMEOUT;
