@@ -624,14 +624,13 @@ TEST(rbd_base_renews_no_claim_beside_a_writer_that_shares)
     close_two(&base, &vm);
 }
 
-TEST(rbd_base_that_was_refused_still_refuses_a_new_writer)
+TEST(rbd_base_that_was_refused_lets_its_successor_restart)
 {
     BlockDriverState base = { 0 }, vm = { 0 };
 
     continue_base_beside(&base, &vm, ALONE);
     rbd.close(&vm);
-    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    start_vm(&vm, ALONE, WRITE_THROUGH);
     close_two(&base, &vm);
 }
 

@@ -26,7 +26,7 @@ const HOT_PLUG_TIMEOUT: Duration = Duration::from_millis(500);
 /// The same for the start of a backup, which fails without a result. A roll call waits 1 s for a silent
 /// client.
 const BACKUP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The same if a cluster that answers has shown a dead owner. That gets 3 s to renew its watch.
+/// The same if a roll call has shown a dead owner. That gets 3 s to renew its watch.
 const BREAK_TIMEOUT: Duration = Duration::from_secs(6);
 /// The roll calls that a dead owner costs: before its time to renew, before the break, and after it.
 const BREAK_CALLS: usize = 3;

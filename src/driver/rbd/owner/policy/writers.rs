@@ -469,7 +469,8 @@ impl Policy {
         let role = match self.admission {
             _ if self.is_inactive() => Role::Inactive,
             _ if self.facts.is_down => Role::Reader,
-            Admission::Refused if !self.is_base => Role::Reader,
+            // Also as a base: its successor has to be able to migrate.
+            Admission::Refused => Role::Reader,
             _ if !self.writes()
                 && !is_companion
                 && let Some(role) = self.lasting_claim() =>
@@ -479,7 +480,6 @@ impl Policy {
             // No writer can change a base that is a snapshot.
             _ if !self.writes() && self.is_base && self.is_lockable => return Card::of(Role::Base),
             _ if !self.writes() => Role::Reader,
-            Admission::Refused => Role::Reader,
             Admission::Absent | Admission::Idle | Admission::Candidate => Role::Idle,
             _ if is_companion => Role::Idle,
             _ if self.has_shared_with(caller) => Role::Writer,
