@@ -20,6 +20,7 @@ TOP = Path(__file__).resolve().parents[2]
 NO_MODULE = ("qbr-loader.c", "qbr-nbd-state.c", "qbr-probe.c")
 # These change the code, and no structure.
 CALLS = {
+    "CONFIG_BYTESWAP_H": "it chooses between two ways to swap bytes",
     "CONFIG_MODULES": "a QEMU without modules loads none",
     "CONFIG_REPLICATION": "it decides whether the quorum calls functions, which the dynamic linker checks",
 }
