@@ -117,15 +117,15 @@ fn undo_growth(file: &File, old: i64, cause: Errno) -> bool {
     // Any other error may be that of an outage, after which the image may be a successor's.
     let is_refusal = [libc::ENOSPC, libc::EDQUOT, libc::EFBIG, libc::ENOTSUP].contains(&cause.code());
     // With shards the client subtracts from the length that it has cached, so it asks for the real one first.
-    is_refusal && file.can_shrink_to(old) && file.length().and_then(|now| shrink(file, now, old)).is_ok()
+    is_refusal && file.can_shrink_to(old) && file.length().and_then(|_| shrink(file, old)).is_ok()
 }
 
 /// Removes all data behind `length`. If no later shard exists, Gluster cuts the last one only in a truncate
 /// that begins in that shard.
-fn shrink(file: &File, old: i64, length: i64) -> Result<(), gfapi::Error> {
-    let nearly = length.saturating_add(1);
-    if file.shard_size().is_some() && nearly < old && file.can_shrink_to(nearly) {
-        file.truncate(nearly)?;
+fn shrink(file: &File, length: i64) -> Result<(), gfapi::Error> {
+    if file.shard_size().is_some() {
+        file.truncate(length)?;
+        file.truncate(length.saturating_add(1))?;
     }
     file.truncate(length)
 }
@@ -173,7 +173,7 @@ pub(super) fn resize(file: &File, old: i64, length: i64, mode: Preallocation) ->
         if !file.can_shrink_to(length) {
             return Err(Error::EndOfShard(length));
         }
-        return shrink(file, old, length).map_err(|source| failed("shrink the image", length, source));
+        return shrink(file, length).map_err(|source| failed("shrink the image", length, source));
     }
     let new = ByteRange::new(old, length.saturating_sub(old)).map_err(|_| Error::Size(length.into()))?;
     let grown = match mode {
