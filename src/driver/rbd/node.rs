@@ -131,6 +131,11 @@ impl Rbd {
         }
     }
 
+    /// Precedes a write, zeroes and a discard.
+    fn begin_change(&self, node: Bs) -> Result<(), Error> {
+        self.check_writable().map(|()| self.image.notice_activity(node))
+    }
+
     /// Passes the result of a write or a flush on, and records in `last` whether a full pool has refused the
     /// request.
     fn end_request(&self, last: &Refused, result: Result<(), Error>) -> Result<(), Error> {
@@ -205,7 +210,7 @@ impl Rbd {
         range: ByteRange,
         is_durable: bool,
     ) -> Result<(), Error> {
-        self.check_writable()?;
+        self.begin_change(node)?;
         self.end_request(
             &self.origin.last_write,
             self.image.write(rq, node, iov, self.in_image(range), is_durable).await,
@@ -228,7 +233,7 @@ impl Rbd {
     /// As [`Rbd::write`]; `ENOTSUP` makes the block layer write the zeroes as data. That is the answer for an
     /// encrypted image, as librbd would decrypt unallocated zeroes to garbage.
     pub async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
-        self.check_writable()?;
+        self.begin_change(node)?;
         if self.is_decrypted() {
             return Err(Errno::ENOTSUP.into());
         }
@@ -240,7 +245,7 @@ impl Rbd {
     /// # Errors
     /// As [`Rbd::write`].
     pub async fn discard(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
-        self.check_writable()?;
+        self.begin_change(node)?;
         self.image.discard(rq, node, self.in_image(range)).await.map_err(|error| self.image.refused(error))
     }
 

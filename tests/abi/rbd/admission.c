@@ -1372,6 +1372,71 @@ TEST(rbd_vm_remembers_a_neighbour_that_one_roll_call_has_missed)
     close_two(&first, &second);
 }
 
+static void is_refused_beside_a_silent_watcher(bool is_activated)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    start_vm(&first, ALONE, WRITE_THROUGH);
+    process_name = "VM other";
+    rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH | (is_activated ? QBR_O_INACTIVE : 0));
+    ceph_slow_down(CEPH_NOTIFY, true);
+    ceph_slow_down(CEPH_READ_OP, true);
+    ceph_notifications_time_out(true);
+    CHECK_INT(is_activated ? rbd_activate(&second, ALONE, false) : rbd_plug(&second, ALONE), -EROFS);
+    close_two(&first, &second);
+}
+
+TEST(rbd_second_vm_does_not_start_beside_a_silent_watcher)
+{
+    is_refused_beside_a_silent_watcher(false);
+}
+
+TEST(rbd_second_vm_is_not_activated_beside_a_silent_watcher)
+{
+    is_refused_beside_a_silent_watcher(true);
+}
+
+TEST(rbd_refused_vm_asks_the_owner_for_no_resize_and_no_snapshot)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&first, ALONE, WRITE_THROUGH);
+    ceph_freeze(client);
+    start_vm(&second, ALONE, WRITE_THROUGH);
+    ceph_return(client);
+    CHECK_INT(write_object(&second, 0), -EROFS);
+    rbd.close(&first);
+    clock_pass(1);
+    /* Nothing is forwarded within a process. */
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "\1\1\4\0\0\0\xb6\xff\xff\xff", 10);
+    ceph_log_clear();
+    CHECK_INT(rbd_truncate(&second, OBJECT), -EROFS);
+    CHECK_INT(rbd_snapshot(&second, "s"), -EROFS);
+    CHECK_INT(ceph_log_count("notify"), 0);
+    rbd_close(&second);
+    warnings_keep(0);
+}
+
+/* QEMU calls the driver first, and fails afterwards if an export still writes. */
+TEST(rbd_export_that_has_prevented_an_inactivation_still_refuses_a_vm)
+{
+    BlockDriverState export = { 0 }, vm = { 0 };
+
+    mapped_image();
+    start_export(&export, WRITE_THROUGH);
+    CHECK_INT(write_object(&export, 0), 0);
+    CHECK_INT(rbd.inactivate(&export), 0);
+    CHECK_INT(write_object(&export, 0), 0);
+    process_name = "VM other";
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    close_two(&export, &vm);
+}
+
 /* --- Exports, neighbours and bases ---------------------------------------------------------------------- */
 
 TEST(rbd_idle_export_refuses_nobody_and_is_judged_at_each_write)
@@ -1889,5 +1954,37 @@ TEST(rbd_vm_keeps_its_cache_beside_an_export_unless_it_shares)
     close_two(&vm, &export);
     start_vm(&vm, SHARED, CACHED);
     CHECK(!is_write_cached(&vm));
+    rbd_close(&vm);
+}
+
+TEST(rbd_vm_caches_nothing_beside_one_that_it_was_admitted_with)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "rw");
+    start_vm(&first, ALONE, CACHED);
+    start_vm(&second, ALONE, CACHED);
+    ceph_image_setting(IMAGE, "rbd_default_map_options", NULL);
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    clock_pass(30);
+    CHECK(!is_write_cached(&first));
+    rbd.close(&second);
+    clock_pass(30);
+    CHECK(is_write_cached(&first));
+    rbd_close(&first);
+    warnings_keep(0);
+}
+
+TEST(rbd_vm_caches_nothing_after_it_has_lent_its_lock_until_a_roll_call_misses_the_borrower)
+{
+    BlockDriverState vm = { 0 };
+
+    mapped_image();
+    start_vm(&vm, ALONE, CACHED);
+    borrow_lock();
+    CHECK(!is_write_cached(&vm));
+    clock_pass(30);
+    CHECK(is_write_cached(&vm));
     rbd_close(&vm);
 }

@@ -583,6 +583,8 @@ impl Image {
                     Box::pin(lock.admit(rq, false)).await?;
                 }
                 self.confirm_siblings(rq, Intent::Lock).await?;
+                // The owner would do it to the image of this node's successor.
+                self.check_not_fenced()?;
                 if Box::pin(self.forward(rq, operation)).await? {
                     return Ok(Ok(None));
                 }

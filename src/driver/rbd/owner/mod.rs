@@ -135,6 +135,11 @@ impl Owner {
         self.policy.lock().is_admitted()
     }
 
+    /// See [`Policy::is_inactive`]. Cheap enough for each write.
+    pub(super) fn is_inactive(&self) -> bool {
+        self.policy.lock().is_inactive()
+    }
+
     /// See [`Policy::may_cache`]. Cheap enough for each write.
     pub(super) fn may_cache(&self) -> bool {
         self.policy.lock().may_cache()

@@ -23,9 +23,8 @@ use crate::host::{Request, qemu};
 
 /// How long a hot-plug waits for the claim. The VM stands still meanwhile.
 const HOT_PLUG_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same for the start of a backup, which fails without a result. A roll call waits 1 s for a silent
-/// client.
-const BACKUP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The same for the start of a VM or a backup. A roll call waits 1 s for a silent client.
+const START_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The same if a roll call has shown a dead owner. That gets 3 s to renew its watch.
 const BREAK_TIMEOUT: Duration = Duration::from_secs(6);
 /// The roll calls that a dead owner costs: before its time to renew, before the break, and after it.
@@ -58,7 +57,7 @@ pub(super) fn prepare(image: &Image, users: Users) -> Result<(), Error> {
 /// The node is refused; or the roll call has not decided in time.
 fn admit_backup(image: &Image) -> Result<(), Error> {
     let (owner, begun) = (image.state.owner(), Instant::now());
-    let mut timeout = if qemu::is_vm_running() { BACKUP_TIMEOUT } else { TIMEOUT };
+    let mut timeout = if qemu::is_vm_running() { START_TIMEOUT } else { TIMEOUT };
     for _ in 0..BREAK_CALLS {
         if !owner.policy().is_in_doubt() {
             break;
@@ -116,8 +115,12 @@ fn prepare_writer(image: &Image, users: Users) -> Result<(), Error> {
 /// for the result.
 fn wait_for_roll_call(image: &Image, is_vm_running: bool) -> Result<(), Error> {
     let (owner, called) = (image.state.owner(), start_roll_call(image));
-    if is_vm_running { called.recv_timeout(HOT_PLUG_TIMEOUT) } else { ACTIVATIONS.recv(&called) }
-        .unwrap_or_default();
+    if is_vm_running {
+        called.recv_timeout(HOT_PLUG_TIMEOUT)
+    } else {
+        ACTIVATIONS.recv_for(&called, START_TIMEOUT)
+    }
+    .unwrap_or_default();
     let mut policy = owner.policy();
     policy.check_admission().map(drop).inspect_err(|_| policy.abort_writer())
 }

@@ -43,9 +43,17 @@ impl SharedTimeout {
     /// # Errors
     /// As [`Receiver::recv_timeout`].
     pub(super) fn recv<T>(&self, receiver: &Receiver<T>) -> Result<T, RecvTimeoutError> {
+        self.recv_for(receiver, self.full)
+    }
+
+    /// As [`SharedTimeout::recv`], with another `full` timeout.
+    ///
+    /// # Errors
+    /// As [`Receiver::recv_timeout`].
+    pub(super) fn recv_for<T>(&self, receiver: &Receiver<T>, full: Duration) -> Result<T, RecvTimeoutError> {
         let expired = || self.expired.lock();
         let is_short = expired().is_some_and(|at| at.elapsed() < WINDOW);
-        let result = receiver.recv_timeout(if is_short { SHORT } else { self.full });
+        let result = receiver.recv_timeout(if is_short { SHORT } else { full });
         if matches!(result, Err(RecvTimeoutError::Timeout)) {
             *expired() = Some(Instant::now());
         }

@@ -93,6 +93,8 @@ pub(crate) struct Policy {
     is_base: bool,
     /// See [`Users::has_guest`]. At the end of a mirror job, the guest lacks its permission for a moment.
     is_below_guest: bool,
+    /// The image has been shared on purpose since a writer was admitted.
+    was_shared: bool,
     /// The writer has come to a base, and not at the end of a migration.
     may_be_commit: bool,
     /// The last writer that QEMU has committed.
@@ -125,6 +127,7 @@ impl Policy {
         if facts.state == State::Locked && self.is_admitted() && self.writes() {
             self.migration.target = None;
         }
+        self.was_shared |= facts.is_shared && self.admitted != Writing::None;
         self.facts = facts;
     }
 
@@ -257,6 +260,7 @@ impl Policy {
         if is_granted {
             self.promised_to = Some(client);
             self.others.hear_writer();
+            self.others.has_borrower = true;
         }
         is_granted
     }

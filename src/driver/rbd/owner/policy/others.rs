@@ -17,6 +17,8 @@ pub(super) struct Others {
     /// Another client may write, and one of them is a node of this process.
     pub(super) has_writer: bool,
     pub(super) has_local_writer: bool,
+    /// One of them has got the lock from this client.
+    pub(super) has_borrower: bool,
     /// See [`Caller::companions`](super::admission::Caller::companions).
     pub(super) companions: Vec<u64>,
     /// The clients that were there before this one began to keep the lock, and may write. `None` before the

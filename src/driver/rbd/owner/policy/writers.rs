@@ -174,7 +174,10 @@ impl Policy {
     pub(crate) fn may_cache(&self) -> bool {
         let is_alone = match self.permission.prepared {
             Writing::None => true,
-            _ if self.is_alone() => !self.others.has_local_writer,
+            // It refuses the other writers, but for librbd and those with which it was admitted.
+            _ if self.is_alone() && !self.was_shared => {
+                !self.others.has_local_writer && !self.others.has_borrower
+            }
             _ => !self.others.has_writer,
         };
         is_alone && !self.is_shared_on_purpose()
@@ -375,8 +378,11 @@ impl Policy {
         let writers = || roll.answers.iter().filter(writes);
         let has_writer = writers().next().is_some() || !roll.silent.is_empty();
         let has_local_writer = writers().any(|answer| answer.is_local);
+        let mut present = writers().map(|answer| answer.client).chain(roll.silent.iter().copied());
+        let has_borrower = present.any(|client| self.promised_to == Some(client));
         let is_outdated = roll.heard != self.others.heard;
         self.others.has_writer = has_writer || is_outdated && self.others.has_writer;
+        self.others.has_borrower = has_borrower || is_outdated && self.others.has_borrower;
         self.others.has_local_writer = has_local_writer || is_outdated && self.others.has_local_writer;
     }
 
