@@ -42,6 +42,9 @@ pub(super) struct Image {
     committing: RwLock<()>,
     /// Held during [`Image::confirm`].
     confirming: RwLock<()>,
+    /// Shared by the fsyncs, and held alone during a resize. With shards an fsync can make the client cache
+    /// the old length again, from which it would subtract a second time.
+    pub(super) resizing: RwLock<()>,
     /// For messages.
     pub(super) path: String,
     pub(super) stats: Stats,
@@ -79,6 +82,7 @@ impl Image {
             zerofills: Zerofills::default(),
             committing: RwLock::new(()),
             confirming: RwLock::new(()),
+            resizing: RwLock::new(()),
             path,
             stats,
         }
@@ -306,8 +310,10 @@ impl Image {
 
     /// Calls fsync, and forgets the copies of the changes up to `mark` if it counts.
     pub(super) async fn sync(&self, rq: &Request, mark: Mark) -> Result<Effect, Errno> {
+        let no_resize = self.resizing.read(rq).await?;
         self.kept.begin_flush();
         self.file.fsync(rq).await?;
+        drop(no_resize);
         self.look(rq).await?;
         let mut state = self.state();
         if !state.ledger.would_count(mark) {

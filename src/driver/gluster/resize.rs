@@ -125,6 +125,8 @@ fn undo_growth(file: &File, old: i64, cause: Errno) -> bool {
 fn shrink(file: &File, length: i64) -> Result<(), gfapi::Error> {
     if file.shard_size().is_some() {
         file.truncate(length)?;
+        // Another node of this client may have had the old length cached again meanwhile.
+        file.length()?;
         file.truncate(length.saturating_add(1))?;
     }
     file.truncate(length)

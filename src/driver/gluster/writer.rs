@@ -278,6 +278,7 @@ impl Writer {
     ) -> Result<(), Error> {
         self.ready(rq, Actor::Change).await?;
         let send = async || {
+            let _alone = self.image.resizing.write(rq).await?;
             self.image.apply(Event::Truncates(length));
             let resized = resize().await;
             self.image.ahead.forget();

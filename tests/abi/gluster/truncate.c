@@ -313,3 +313,24 @@ TEST(node_recovers_after_a_shrink_into_an_unflushed_sector)
     gluster.close(&bs);
     qiov_free(qiov);
 }
+
+/* With shards an fsync caches the length from before, and the next truncate would subtract from that. */
+TEST(no_fsync_runs_during_a_shrink)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct request *shrink;
+
+    fake_shards();
+    node_with_image(&bs, 12 * MIB);
+    CHECK_INT(node_writes(&bs, false), 0);
+    CHECK_INT(do_write(&bs, 0, qiov), 0);
+    fake_close_gate(FAKE_FTRUNCATE);
+    shrink = request_start(loop_default(), resize_to(&bs, 5 * MIB));
+    clock_pass(40);
+    CHECK_INT(fake_count(FAKE_FSYNC), 0);
+    fake_open_gate(FAKE_FTRUNCATE);
+    CHECK_INT(request_finish(shrink), 0);
+    gluster.close(&bs);
+    qiov_free(qiov);
+}
