@@ -634,6 +634,82 @@ TEST(rbd_base_that_was_refused_lets_its_successor_restart)
     close_two(&base, &vm);
 }
 
+/* As `guestfish --ro` has it. */
+TEST(rbd_vm_migrates_beside_a_base_that_has_come_later)
+{
+    BlockDriverState source = { 0 }, target = { 0 }, other = { 0 };
+
+    mapped_image();
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    open_base_of_another_vm(&other);
+    process_name = "VM target";
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    CHECK_INT(rbd_activate(&target, ALONE, false), 0);
+    CHECK_INT(write_object(&target, 0), 0);
+    rbd.close(&source);
+    close_two(&other, &target);
+}
+
+TEST(rbd_vm_that_waits_for_its_predecessor_gives_way_to_no_later_base)
+{
+    BlockDriverState old = { 0 }, vm = { 0 }, other = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&old, ALONE, WRITE_THROUGH);
+    ceph_cut_off(client);
+    process_name = "VM successor";
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    open_base_of_another_vm(&other);
+    clock_pass(45);
+    CHECK_INT(write_object(&vm, 0), 0);
+    ceph_return(client);
+    rbd.close(&old);
+    close_two(&other, &vm);
+}
+
+TEST(rbd_source_that_its_target_has_refused_waits_for_that_target_when_it_is_silent)
+{
+    BlockDriverState source = { 0 }, target = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    process_name = "VM target";
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    client = ceph_last_client();
+    CHECK_INT(rbd_inactivate(&source), 0);
+    CHECK_INT(rbd_activate(&target, ALONE, false), 0);
+    CHECK_INT(write_object(&target, 0), 0);
+    CHECK_INT(rbd_activate(&source, ALONE, false), -EROFS);
+    ceph_freeze(client);
+    rbd_attach(&source, ALONE);
+    clock_pass(3);
+    ceph_return(client);
+    CHECK_INT(write_object(&target, 0), 0);
+    close_two(&source, &target);
+}
+
+TEST(rbd_vm_that_was_refused_late_commits_nothing)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&first, ALONE, WRITE_THROUGH);
+    ceph_freeze(client);
+    process_name = "VM other";
+    start_vm(&second, ALONE, WRITE_THROUGH);
+    ceph_return(client);
+    clock_pass(5);
+    become_base(&second);
+    rbd.close(&first);
+    CHECK_INT(commit_to(&second), -EROFS);
+    rbd_close(&second);
+    warnings_keep(0);
+}
+
 TEST(rbd_running_commit_continues_after_a_lost_watch_beside_a_later_base)
 {
     BlockDriverState bs = { 0 }, other = { 0 };

@@ -156,6 +156,10 @@ pub(super) struct Caller {
     pub(super) is_veteran: bool,
     /// Its writer begins to change the base of a guest.
     pub(super) is_commit: bool,
+    /// An earlier roll call has found no rival, and has had to wait for the owner.
+    pub(super) is_waiting: bool,
+    /// Its guest is migrating here, or is being restored.
+    pub(super) is_target: bool,
     pub(super) has_lapsed: bool,
     /// Its writer is a guest that may be moving here from another node of this process. A block job is a
     /// second writer: it would copy the image onto itself, and overwrite the guest's new data with old.
@@ -193,7 +197,7 @@ pub(crate) enum Verdict {
 
 impl Caller {
     /// The rule of QEMU's locks on files: a second writer is refused unless both share the image.
-    fn is_refused_by(&self, answer: &Answer, is_owner: bool) -> bool {
+    fn is_refused_by(&self, answer: &Answer, roll: &Roll) -> bool {
         let is_moving = answer.is_local && self.has_guest && !self.is_exclusive;
         if is_moving || answer.card.yields && self.is_veteran || self.companions.contains(&answer.client) {
             return false;
@@ -204,10 +208,14 @@ impl Caller {
             Role::Writer => (self.is_alone || self.is_newcomer) && self.target != Some(answer.client),
             Role::Alone | Role::Keeper => true,
             // A guest that was there first continues.
-            Role::Base => !self.is_veteran || self.is_commit,
+            Role::Base => {
+                let has_source =
+                    self.is_target && roll.answers.iter().any(|it| it.card.role == Role::Inactive);
+                self.is_commit || !(self.is_veteran || self.is_waiting || has_source)
+            }
             // librbd may be a backup. It may also have taken the lock while this client waited for space, as
             // `rbd snap purge` does.
-            Role::Unknown => self.is_newcomer && is_owner && !self.has_found_no_owner,
+            Role::Unknown => self.is_newcomer && roll.is_owner(answer.client) && !self.has_found_no_owner,
         }
     }
 
@@ -220,7 +228,7 @@ impl Caller {
 /// Judges a roll call.
 pub(super) fn decide(caller: &Caller, roll: &Roll) -> Verdict {
     if caller.is_judged {
-        let rivals = roll.answers.iter().filter(|it| caller.is_refused_by(it, roll.is_owner(it.client)));
+        let rivals = roll.answers.iter().filter(|it| caller.is_refused_by(it, roll));
         // The owner comes first, as the lock has its address.
         match rivals.min_by_key(|rival| (caller.outlasts(rival), !roll.is_owner(rival.client))) {
             Some(rival) if caller.outlasts(rival) => return Verdict::Repeat(RETRY),

@@ -385,7 +385,8 @@ impl Policy {
         // A format that stays writable gets its permission back after a migration.
         let is_resuming = users.is_format && (users.is_resuming || self.migration.is_activating());
         let is_commit = self.is_base && users.is_base && is_new_writer && !is_resuming;
-        is_commit && !self.is_ousted() || users.is_loose_backup && self.backup != Backup::Running
+        is_commit && self.admission != Admission::Refused
+            || users.is_loose_backup && self.backup != Backup::Running
     }
 
     /// Has a backup that starts judged like a write. The target may have had an idle writer all along: an

@@ -160,7 +160,8 @@ impl Policy {
         if self.admission == Admission::Refused {
             self.refusal.get_or_insert_with(|| rival.clone());
         }
-        self.others.last_rival = Some(rival.clone());
+        // A target that refuses its source has run the VM.
+        (self.others.last_rival, self.migration.target) = (Some(rival.clone()), None);
         if !self.is_former_writers_base() {
             self.give_up();
         }
@@ -297,6 +298,8 @@ impl Policy {
             is_alone: self.is_alone() || self.is_base_of_sole_writer(),
             is_veteran: self.admitted != Writing::None,
             is_commit: self.may_be_commit && self.has_writer() && self.admission != Admission::Lapsed,
+            is_waiting: self.admission == Admission::Waiting,
+            is_target: self.migration.is_standby(),
             has_lapsed: self.admission == Admission::Lapsed,
             has_guest: self.has_guest,
             is_exclusive: self.facts.is_exclusive && !self.is_early(),
