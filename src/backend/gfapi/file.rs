@@ -805,19 +805,27 @@ impl File {
         unsafe { self.transfer(request, Operation::Discard(range)) }.await.map(drop)
     }
 
-    /// Writes zeroes to a range.
+    /// Writes zeroes to a range, if that still `is_wanted` after the wait for searches.
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
     // DIVERGES: the bricks perform one zerofill at a time. With the C driver, zeroes land on top of data on
     // some file systems. Test: `concurrent_zeroes_leave_the_right_bytes_on_tmpfs`.
-    pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
+    pub async fn zerofill(
+        &self,
+        request: &Request,
+        range: ByteRange,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
         let _position = if Self::has_concurrent_zerofills() {
             (Some(self.position.share_with_zerofills(request).await?), None)
         } else {
             (None, Some(self.lock_position(request).await?))
         };
+        if !is_wanted() {
+            return Ok(());
+        }
         // SAFETY: the operation has no memory.
         unsafe { self.transfer(request, Operation::Zero(range)) }.await.map(drop)
     }

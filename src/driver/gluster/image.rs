@@ -214,7 +214,10 @@ impl Image {
         let sent = match kind {
             Kind::Data => self.write(rq, range, source).await,
             Kind::Zeroes | Kind::Hole => {
-                self.zerofills.write(rq, &self.file, range, kind == Kind::Hole).await
+                // After a fault the image may be a successor's, and the caller begins again.
+                let mark = self.ledger().mark();
+                let is_wanted = || self.ledger().is_current(mark);
+                self.zerofills.write(rq, &self.file, range, kind == Kind::Hole, is_wanted).await
             }
             Kind::Discard => self.file.discard(rq, range).await,
         };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::state::Gluster;
+use super::writer::Watch;
 use crate::backend::gfapi::{self, File};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Request, spawn_blocking};
@@ -60,23 +61,24 @@ impl Gluster {
     /// no multiple of the request alignment; `ENOMEDIUM` once the node has ended.
     pub async fn truncate(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         self.check_usable()?;
-        if truncate.length != round_up(truncate.length, self.alignment) {
-            // A recovery could neither read nor send a copy that ends within a sector.
-            self.writer.flush(rq).await?;
-        }
         // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that
         // waits for a server while the node is open. Test: `truncate_does_not_block_the_event_loop`.
-        self.writer.resize(rq, truncate.length, async || self.truncate_once(rq, truncate).await).await
+        self.writer
+            .resize(rq, truncate.length, async |watch| self.truncate_once(rq, truncate, watch).await)
+            .await
     }
 
     /// Returns the new length.
-    async fn truncate_once(&self, rq: &Request, truncate: Truncate) -> Result<i64, Error> {
+    async fn truncate_once(&self, rq: &Request, truncate: Truncate, watch: Watch) -> Result<i64, Error> {
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
         // Full preallocation uses zerofills, which move the descriptor's position. And no search may find the
         // file shorter than it was.
         let _guard = self.file.lock_position(rq).await?;
         spawn_blocking(rq, move || {
             let old = file.length()?;
+            if watch.has_seen_fault() {
+                return Ok(old.max(truncate.length));
+            }
             let length = fitting(old, truncate.length, alignment, truncate.exact)?;
             // DIVERGES: the added part reads as zeroes also if a writer has left data behind the end. With
             // the C driver it has that data. Test: `data_behind_the_recorded_size_never_shows`.

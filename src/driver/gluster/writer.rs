@@ -32,6 +32,19 @@ pub(super) struct Writer {
     keeper: Arc<Keeper>,
 }
 
+/// Tells a change that has had to wait whether the image may be a successor's by now.
+#[derive(Debug)]
+pub(super) struct Watch {
+    image: Arc<Image>,
+    mark: Mark,
+}
+
+impl Watch {
+    pub(super) fn has_seen_fault(&self) -> bool {
+        !self.image.ledger().is_current(self.mark)
+    }
+}
+
 impl Writer {
     /// `keeps` is false for a node that never calls fsync.
     pub(super) fn new(file: Arc<File>, keeps: bool, path: String, stats: Stats) -> Self {
@@ -269,18 +282,25 @@ impl Writer {
         }
     }
 
-    /// Runs `resize`, which returns the file's new length: `length`, or more.
+    /// Runs `resize`, which returns the file's new length: `length`, or more. Once its [`Watch`] has seen a
+    /// fault it has to change nothing, and is called again.
     pub(super) async fn resize(
         &self,
         rq: &Request,
         length: i64,
-        resize: impl AsyncFn() -> Result<i64, Error>,
+        resize: impl AsyncFn(Watch) -> Result<i64, Error>,
     ) -> Result<(), Error> {
         self.ready(rq, Actor::Change).await?;
+        if self.image.kept.overlaps(ByteRange::between(length, i64::MAX)) {
+            // A recovery could not tell a shrink that has failed half-way from a loss. Nor could it read a
+            // copy that ends within a sector.
+            self.flush(rq).await?;
+        }
         let send = async || {
+            let watch = Watch { image: Arc::clone(&self.image), mark: self.ledger().mark() };
             let _alone = self.image.resizing.write(rq).await?;
             self.image.apply(Event::Truncates(length));
-            let resized = resize().await;
+            let resized = resize(watch).await;
             self.image.ahead.forget();
             self.image.kept.truncate(resized?);
             Ok(false)

@@ -20,7 +20,8 @@ use crate::range::ByteRange;
 pub(super) struct Zerofills(Mutex<BTreeMap<i64, usize>>);
 
 impl Zerofills {
-    /// Writes zeroes to a range. With `may_unmap` a discard does that, if the bricks accept one.
+    /// Writes zeroes to a range. With `may_unmap` a discard does that, if the bricks accept one. Sends
+    /// nothing more unless it `is_wanted`.
     // DIVERGES: the bricks' changelog records zeroes. With the C driver a copy by geo-replication keeps the
     // old data. Test: `changelog_records_zeroes`.
     pub(super) async fn write(
@@ -29,6 +30,7 @@ impl Zerofills {
         file: &File,
         range: ByteRange,
         may_unmap: bool,
+        is_wanted: impl Fn() -> bool,
     ) -> Result<(), Errno> {
         let mut parts = parts(range, file.shard_size().unwrap_or(i64::MAX));
         for (shard, _) in &parts {
@@ -37,9 +39,9 @@ impl Zerofills {
         let mut zeroed = if may_unmap { file.discard(rq, range).await } else { Err(Errno::ENOTSUP) };
         // A brick that has only its reserve left refuses each discard, but no zerofill within the file.
         if let Err(Errno::ENOTSUP | Errno::ENOSPC) = zeroed {
-            zeroed = file.zerofill(rq, range).await;
+            zeroed = file.zerofill(rq, range, &is_wanted).await;
         }
-        parts.retain(|(shard, _)| self.end(*shard));
+        parts.retain(|(shard, _)| self.end(*shard) && is_wanted());
         zeroed?;
         let write = async |rq: &Request, (_, part): (i64, ByteRange)| {
             let sector = part.truncate(ZEROES.len().try_into().unwrap_or(0));

@@ -334,3 +334,76 @@ TEST(no_fsync_runs_during_a_shrink)
     gluster.close(&bs);
     qiov_free(qiov);
 }
+
+/* A successor writes at @offset while @call hangs on a silent brick. Then that call ends. */
+static void take_over_behind(enum fake_call call, int64_t offset)
+{
+    clock_pass(1);
+    fake_outage(false, true);
+    clock_pass(25);
+    CHECK(fake_other_starts(IMAGE, FAKE_SUCCESSOR));
+    fake_image_overwrite(IMAGE, offset, 4096, 's');
+    fake_reconnect();
+    clock_pass(3);
+    fake_open_gate(call);
+}
+
+TEST(shrink_that_has_waited_through_an_outage_leaves_a_successor_alone)
+{
+    BlockDriverState bs = { 0 };
+    struct request *shrink;
+
+    node_with_image(&bs, 12 * MIB);
+    CHECK_INT(node_writes(&bs, false), 0);
+    clock_pass(0);
+    fake_close_gate(FAKE_FSTAT);
+    shrink = request_start(loop_default(), resize_to(&bs, 5 * MIB));
+    take_over_behind(FAKE_FSTAT, 10 * MIB);
+    CHECK(request_finish(shrink) < 0);
+    CHECK_INT(length_on_the_bricks(), 12 * MIB);
+    gluster.close(&bs);
+    messages_forget();
+}
+
+TEST(zeroes_that_have_waited_through_an_outage_leave_a_successor_alone)
+{
+    BlockDriverState bs = { 0 }, *file;
+    struct request status = { .op = OP_STATUS, .bs = &bs, .bytes = MIB, .mode = ~0u, .file = &file };
+    struct request *search, *zero;
+    int64_t pnum, map;
+
+    status.pnum = &pnum;
+    status.map = &map;
+    node_with_image(&bs, 4 * MIB);
+    CHECK_INT(node_writes(&bs, false), 0);
+    fake_close_gate(FAKE_LSEEK);
+    search = request_start(loop_default(), status);
+    clock_pass(0);
+    zero = request_start(loop_default(),
+                         (struct request){ .op = OP_ZERO, .bs = &bs, .offset = 2 * MIB, .bytes = MIB });
+    take_over_behind(FAKE_LSEEK, 2 * MIB);
+    request_finish(search);
+    CHECK(request_finish(zero) < 0);
+    CHECK_INT(fake_image_bytes(IMAGE, NULL)[2 * MIB], 's');
+    gluster.close(&bs);
+    messages_forget();
+}
+
+TEST(shared_node_survives_an_outage_in_the_middle_of_a_shrink)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+
+    fake_shards();
+    node_with_image(&bs, 12 * MIB);
+    CHECK_INT(node_writes(&bs, true), 0);
+    CHECK_INT(do_write(&bs, 10 * MIB, qiov), 0);
+    clock_pass(2);
+    fake_fail_some(FAKE_FTRUNCATE, 1, 1, ENOTCONN);
+    CHECK_INT(request_run(resize_to(&bs, 5 * MIB)), -ENOTCONN);
+    fake_reconnect();
+    clock_pass(5);
+    CHECK_INT(do_flush(&bs), 0);
+    gluster.close(&bs);
+    qiov_free(qiov);
+}
