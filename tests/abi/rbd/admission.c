@@ -651,6 +651,65 @@ TEST(rbd_vm_migrates_beside_a_base_that_has_come_later)
     close_two(&other, &target);
 }
 
+TEST(rbd_migrated_vm_that_runs_before_its_roll_call_ends_gives_way_to_no_base)
+{
+    BlockDriverState source = { 0 }, target = { 0 }, other = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    open_base_of_another_vm(&other);
+    process_name = "VM target";
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    client = ceph_last_client();
+    CHECK_INT(rbd_inactivate(&source), 0);
+    ceph_freeze(client);
+    CHECK_INT(rbd_activate(&target, ALONE, false), 0);
+    vm_is_running = true;
+    rbd.close(&source);
+    clock_pass(2);
+    ceph_return(client);
+    CHECK_INT(write_object(&target, 0), 0);
+    close_two(&other, &target);
+}
+
+TEST(rbd_restored_vm_takes_no_inactive_base_for_its_source)
+{
+    BlockDriverState base = { 0 }, inactive = { 0 }, vm = { 0 };
+
+    mapped_image();
+    open_base_of_another_vm(&base);
+    rbd_open_ok(&inactive, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    process_name = "VM restored";
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    CHECK_INT(rbd_activate(&vm, ALONE, false), -EROFS);
+    rbd.close(&inactive);
+    close_two(&base, &vm);
+}
+
+TEST(rbd_base_with_the_lock_refuses_a_vm_that_has_waited_for_its_answer)
+{
+    BlockDriverState base = { .devices = QBR_DEVICE_HAS_OVERLAY }, vm = { 0 }, *file;
+    struct rbd_request status = { .op = R_STATUS, .bs = &base, .bytes = OBJECT, .mode = ~0u, .file = &file };
+    int64_t pnum, map;
+    uint64_t client;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED | CEPH_FAST_DIFF);
+    rbd_open_ok(&base, IMAGE_OPTIONS, WRITE_THROUGH);
+    client = ceph_last_client();
+    rbd.set_perm(&base, ALONE, ALONE);
+    status.pnum = &pnum;
+    status.map = &map;
+    CHECK(rbd_run(status) >= 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    ceph_freeze(client);
+    process_name = "VM other";
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    ceph_return(client);
+    CHECK_INT(write_object(&vm, 0), -EROFS);
+    close_two(&base, &vm);
+}
+
 TEST(rbd_vm_that_waits_for_its_predecessor_gives_way_to_no_later_base)
 {
     BlockDriverState old = { 0 }, vm = { 0 }, other = { 0 };
@@ -682,6 +741,8 @@ TEST(rbd_source_that_its_target_has_refused_waits_for_that_target_when_it_is_sil
     CHECK_INT(rbd_inactivate(&source), 0);
     CHECK_INT(rbd_activate(&target, ALONE, false), 0);
     CHECK_INT(write_object(&target, 0), 0);
+    /* In one process, that activation has started the source's roll call too. */
+    clock_pass(1);
     CHECK_INT(rbd_activate(&source, ALONE, false), -EROFS);
     ceph_freeze(client);
     rbd_attach(&source, ALONE);

@@ -156,8 +156,8 @@ pub(super) struct Caller {
     pub(super) is_veteran: bool,
     /// Its writer begins to change the base of a guest.
     pub(super) is_commit: bool,
-    /// An earlier roll call has found no rival, and has had to wait for the owner.
-    pub(super) is_waiting: bool,
+    /// Its guest runs already: it waits for the owner of the lock, or has been activated without a verdict.
+    pub(super) is_running: bool,
     /// Its guest is migrating here, or is being restored.
     pub(super) is_target: bool,
     pub(super) has_lapsed: bool,
@@ -209,9 +209,11 @@ impl Caller {
             Role::Alone | Role::Keeper => true,
             // A guest that was there first continues.
             Role::Base => {
-                let has_source =
-                    self.is_target && roll.answers.iter().any(|it| it.card.role == Role::Inactive);
-                self.is_commit || !(self.is_veteran || self.is_waiting || has_source)
+                // An inactive node yields unless it has had the guest.
+                let is_source = |it: &Answer| it.card.role == Role::Inactive && !it.card.yields;
+                let has_source = self.is_target && roll.answers.iter().any(is_source);
+                let was_first = self.is_running && !roll.is_owner(answer.client);
+                self.is_commit || !(self.is_veteran || was_first || has_source)
             }
             // librbd may be a backup. It may also have taken the lock while this client waited for space, as
             // `rbd snap purge` does.

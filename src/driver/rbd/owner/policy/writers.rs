@@ -298,7 +298,10 @@ impl Policy {
             is_alone: self.is_alone() || self.is_base_of_sole_writer(),
             is_veteran: self.admitted != Writing::None,
             is_commit: self.may_be_commit && self.has_writer() && self.admission != Admission::Lapsed,
-            is_waiting: self.admission == Admission::Waiting,
+            is_running: self.admission == Admission::Waiting
+                || self.has_been_inactive()
+                    && self.is_below_guest
+                    && self.permission.committed != Writing::None,
             is_target: self.migration.is_standby(),
             has_lapsed: self.admission == Admission::Lapsed,
             has_guest: self.has_guest,
