@@ -516,11 +516,12 @@ pub unsafe extern "C" fn qbr_gluster_abort_perm_update(bs: *mut BlockDriverState
 }
 
 /// The filter of a backup shares less than its guest, and that of a mirror more. Other writers stay or come
-/// during such a job, so only the guest counts.
+/// during such a job, so only the guest counts. No other writer may change its base, which a commit shares.
 fn writing(node: Bs, perm: u64, shared: u64) -> Writing {
     match (perm & QBR_PERM_WRITE, node.shared_by_users(shared) & QBR_PERM_WRITE) {
         (0, _) => Writing::None,
         (_, 0) => Writing::Alone,
+        _ if node.devices().is_base() => Writing::Alone,
         _ => Writing::Shared,
     }
 }

@@ -656,8 +656,7 @@ pub unsafe extern "C" fn qbr_rbd_abort_perm_update(bs: *mut BlockDriverState) {
 /// during such a job, so only the guest counts.
 fn users(node: Bs, perm: u64, shared: u64) -> Users {
     let devices = node.devices();
-    // The filter of a backup has its target below it, too.
-    let is_base = devices.has_overlay && !devices.is_backup;
+    let is_base = devices.is_base();
     let writing = match () {
         () if perm & QBR_PERM_WRITE == 0 => Writing::None,
         () if devices.is_alone || node.shared_by_users(shared) & QBR_PERM_WRITE == 0 => Writing::Alone,

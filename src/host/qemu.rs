@@ -304,6 +304,15 @@ pub struct Devices {
     pub is_only_backup: bool,
 }
 
+impl Devices {
+    /// Whether a guest relies on the node as its backing file. The filter of a backup has its target below
+    /// it, too.
+    #[must_use]
+    pub fn is_base(self) -> bool {
+        self.has_overlay && !self.is_backup
+    }
+}
+
 /// The VM, the process and the host, for a message on another host. Any thread.
 #[must_use]
 pub fn process_name() -> String {

@@ -393,7 +393,8 @@ TEST(keeper_that_waits_for_the_bricks_still_drops_what_the_client_holds_back)
     CHECK_INT(do_flush(&bs), 0);
     /* The renewal that has to store the token begins, and hangs. */
     fake_close_gate(FAKE_GET_ATTRIBUTE);
-    clock_pass(3);
+    /* Between two looks, so that the write doesn't know of the outage. */
+    clock_pass(2.75);
     fake_outage(true, true);
     write_byte(&bs, 0, 512, 'h', 0);
     clock_pass(3);
@@ -444,6 +445,19 @@ TEST(write_that_the_client_takes_late_in_an_outage_is_dropped_beside_one_that_ha
     gluster.close(&bs);
     qiov_free(qiov);
     messages_forget();
+}
+
+/* An active commit shares its base. */
+TEST(base_of_a_guest_sends_the_writes_of_a_commit_again_after_a_power_cut)
+{
+    BlockDriverState bs = { .devices = QBR_DEVICE_HAS_OVERLAY };
+
+    open_as(&bs, true);
+    clock_pass(1);
+    cut_power();
+    CHECK_INT(do_flush(&bs), 0);
+    check_changed();
+    gluster.close(&bs);
 }
 
 TEST(shared_node_with_company_replaces_nothing)

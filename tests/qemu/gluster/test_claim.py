@@ -391,7 +391,7 @@ def mirror_job_of_a_disk_that_has_ended_can_be_cancelled(t):
 
 @contextlib.contextmanager
 def commit_into_a_raw_image(t, settings, cell=None, kind="plain"):
-    """The job shares the image, and the guest doesn't. QEMU aborts unless the guest gets its permissions."""
+    """QEMU aborts unless the guest gets its permissions at the end of the job."""
     with Volume(t, kind) as volume:
         configure(t, volume, settings)
         volume.create()
