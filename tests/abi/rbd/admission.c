@@ -728,6 +728,39 @@ TEST(rbd_vm_that_waits_for_its_predecessor_gives_way_to_no_later_base)
     close_two(&other, &vm);
 }
 
+static void continues_while_it_waits_beside_a_later_base(bool migrates)
+{
+    BlockDriverState old = { 0 }, vm = { 0 }, target = { 0 }, other = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&old, SHARED, WRITE_THROUGH);
+    ceph_cut_off(client);
+    process_name = "VM successor";
+    start_vm(&vm, SHARED, WRITE_THROUGH);
+    clock_pass(60);
+    open_base_of_another_vm(&other);
+    process_name = "VM target";
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH | (migrates ? QBR_O_INACTIVE : 0));
+    CHECK_INT(rbd_inactivate(&vm), 0);
+    CHECK_INT(rbd_activate(migrates ? &target : &vm, SHARED, false), 0);
+    CHECK_INT(write_object(migrates ? &target : &vm, 0), 0);
+    ceph_return(client);
+    rbd.close(&old);
+    rbd.close(&target);
+    close_two(&other, &vm);
+}
+
+TEST(rbd_vm_that_waits_for_its_predecessor_migrates_beside_a_later_base)
+{
+    continues_while_it_waits_beside_a_later_base(true);
+}
+
+TEST(rbd_vm_that_waits_for_its_predecessor_resumes_beside_a_later_base)
+{
+    continues_while_it_waits_beside_a_later_base(false);
+}
+
 TEST(rbd_source_that_its_target_has_refused_waits_for_that_target_when_it_is_silent)
 {
     BlockDriverState source = { 0 }, target = { 0 };

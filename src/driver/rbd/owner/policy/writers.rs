@@ -299,9 +299,7 @@ impl Policy {
             is_veteran: self.admitted != Writing::None,
             is_commit: self.may_be_commit && self.has_writer() && self.admission != Admission::Lapsed,
             is_running: self.admission == Admission::Waiting
-                || self.has_been_inactive()
-                    && self.is_below_guest
-                    && self.permission.committed != Writing::None,
+                || self.has_been_inactive() && self.is_below_guest && self.has_had_writer(),
             is_target: self.migration.is_standby(),
             has_lapsed: self.admission == Admission::Lapsed,
             has_guest: self.has_guest,
@@ -498,7 +496,10 @@ impl Policy {
             Admission::Waiting | Admission::Admitted | Admission::Lapsed => self.claim(),
         };
         Card {
-            yields: self.admission == Admission::Waiting || self.migration.is_standby(),
+            yields: match role {
+                Role::Inactive => !self.has_had_writer() || self.is_base,
+                _ => self.admission == Admission::Waiting || self.migration.is_standby(),
+            },
             has_lapsed: self.admission == Admission::Lapsed,
             ..Card::of(role)
         }
