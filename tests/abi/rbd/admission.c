@@ -761,6 +761,66 @@ TEST(rbd_vm_that_waits_for_its_predecessor_resumes_beside_a_later_base)
     continues_while_it_waits_beside_a_later_base(false);
 }
 
+/* A reset of its session can drop a notification, and keep the watch. */
+TEST(rbd_vm_that_has_missed_a_roll_call_asks_its_successor_for_no_lock)
+{
+    BlockDriverState old = { 0 }, new = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&old, ALONE, WRITE_THROUGH);
+    borrow_lock();
+    ceph_cut_off(client);
+    process_name = "VM successor";
+    start_vm(&new, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&new, 0), 0);
+    ceph_return(client);
+    CHECK_INT(write_object(&old, 0), -EROFS);
+    CHECK_INT(write_object(&new, 0), 0);
+    close_two(&old, &new);
+}
+
+TEST(rbd_vm_that_gets_a_snapshot_while_it_waits_still_fences_its_predecessor)
+{
+    BlockDriverState old = { 0 }, vm = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&old, ALONE, WRITE_THROUGH);
+    ceph_cut_off(client);
+    process_name = "VM successor";
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    clock_pass(10);
+    become_base(&vm);
+    clock_pass(60);
+    ceph_return(client);
+    CHECK_INT(write_object(&old, 0), -ESHUTDOWN);
+    close_two(&old, &vm);
+}
+
+TEST(rbd_source_that_waits_for_its_predecessor_continues_beside_a_target_that_has_never_run)
+{
+    BlockDriverState old = { 0 }, vm = { 0 }, target = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&old, ALONE, WRITE_THROUGH);
+    ceph_cut_off(client);
+    process_name = "VM successor";
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    process_name = "VM target";
+    rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    CHECK_INT(rbd_inactivate(&vm), 0);
+    CHECK_INT(rbd_activate(&target, ALONE, true), 0);
+    clock_pass(2);
+    CHECK_INT(rbd_activate(&vm, ALONE, false), 0);
+    rbd.close(&target);
+    clock_pass(60);
+    CHECK_INT(write_object(&vm, 0), 0);
+    ceph_return(client);
+    close_two(&old, &vm);
+}
+
 TEST(rbd_source_that_its_target_has_refused_waits_for_that_target_when_it_is_silent)
 {
     BlockDriverState source = { 0 }, target = { 0 };
@@ -2157,4 +2217,22 @@ TEST(rbd_vm_caches_nothing_after_it_has_lent_its_lock_until_a_roll_call_misses_t
     clock_pass(30);
     CHECK(is_write_cached(&vm));
     rbd_close(&vm);
+}
+
+TEST(rbd_export_that_has_missed_a_roll_call_hears_a_later_one)
+{
+    BlockDriverState export = { 0 }, vm = { 0 };
+    uint64_t client;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    client = start_export(&export, CACHED);
+    CHECK(is_write_cached(&export));
+    ceph_cut_off(client);
+    process_name = "VM other";
+    start_vm(&vm, SHARED, WRITE_THROUGH);
+    clock_pass(5);
+    ceph_return(client);
+    clock_pass(3);
+    CHECK(!is_write_cached(&export));
+    close_two(&export, &vm);
 }

@@ -224,6 +224,10 @@ impl Owner {
             *cookie = Some(watch);
             return Ok(Next::Acquired);
         }
+        let is_foreign = !is_own && !self.fence.is_live_sibling(owner_id.instance);
+        if is_foreign && self.policy().doubt_owner(owner_id.instance) {
+            return Ok(AGAIN);
+        }
         let (client, requested) = (self.header.client(watch), Instant::now());
         let is_request = motive.step(Holder::Live) == Step::Request;
         // The reply to any notification lists the watchers, and says which are silent.

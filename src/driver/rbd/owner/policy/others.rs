@@ -32,6 +32,10 @@ pub(super) struct Others {
     pub(super) last_rival: Option<Rival>,
     /// The last roll call has found a dead owner, whose lock a write would break.
     pub(super) has_dead_owner: bool,
+    /// A client has not answered the last roll call. It may never get that one, and keep its watch.
+    pub(super) has_silent: bool,
+    /// The owner that has last been judged before a request for the lock.
+    pub(super) judged_owner: Option<u64>,
     /// The next roll call is needed even if it decides nothing.
     pub(super) is_call_due: bool,
     /// When a job was last started for a roll call; `None` if one has to be started.

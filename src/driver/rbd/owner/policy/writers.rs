@@ -22,6 +22,7 @@ use super::admission::{Admission, Answer, Caller, Event, Roll, Verdict, decide};
 use super::motive::{Holder, Motive};
 use crate::driver::rbd::error::{Error, Rival};
 use crate::driver::rbd::format::roll_call::{Card, Role};
+use crate::driver::rbd::jobs::RETRY;
 use crate::driver::rbd::owner::lock::State;
 use crate::driver::rbd::refusal::Writing;
 
@@ -113,6 +114,17 @@ impl Policy {
         }
     }
 
+    /// Precedes a request for the lock. True if a roll call has to come first: the owner may be a successor
+    /// whose own call this node has missed.
+    pub(crate) fn doubt_owner(&mut self, owner: u64) -> bool {
+        let is_new = self.others.judged_owner.replace(owner) != Some(owner);
+        if is_new && self.admission == Admission::Admitted && self.is_alone() {
+            self.miss();
+            return self.admission == Admission::Lapsed;
+        }
+        false
+    }
+
     /// Whether the node may change data. Needs no [`Facts`](super::Facts).
     pub(crate) fn is_admitted(&self) -> bool {
         self.admission.allows_writes()
@@ -199,6 +211,7 @@ impl Policy {
         let renews = self.renews_claim();
         let is_due = match self.others.scheduled {
             None => self.others.is_call_due || renews,
+            Some(last) if self.others.has_silent && self.is_admitted() => last.elapsed() >= RETRY,
             Some(last) => (renews || would_cache && !self.may_cache()) && last.elapsed() >= COMPANY_CHECK,
         };
         if !is_due || !(self.takes_back() || renews) {
@@ -220,10 +233,11 @@ impl Policy {
         self.takes_back() || self.renews_claim() || self.is_early() && self.others.is_call_due
     }
 
-    /// Whether the node is a base whose [lasting claim](Policy::lasting_claim) has lapsed.
+    /// Whether the node is a base whose [lasting claim](Policy::lasting_claim) has lapsed, or whose guest was
+    /// still waiting for its predecessor.
     fn renews_claim(&self) -> bool {
         let is_active = !self.is_inactive() && !self.is_early() && !self.facts.is_down;
-        self.is_base && self.admission == Admission::Lapsed && is_active
+        self.is_base && matches!(self.admission, Admission::Lapsed | Admission::Waiting) && is_active
     }
 
     fn is_early(&self) -> bool {
@@ -291,12 +305,17 @@ impl Policy {
             // A rollback has no permission to write: QEMU detaches the format for it.
             is_pending && !self.is_early() && !self.facts.is_shared
         };
+        let is_source = self.has_been_inactive()
+            && self.is_below_guest
+            && self.has_had_writer()
+            && !self.migration.is_standby()
+            && self.admission == Admission::Candidate;
         Caller {
             instance: self.facts.instance,
             heard: self.others.heard,
             is_judged,
             is_alone: self.is_alone() || self.is_base_of_sole_writer(),
-            is_veteran: self.admitted != Writing::None,
+            is_veteran: self.admitted != Writing::None || is_source,
             is_commit: self.may_be_commit && self.has_writer() && self.admission != Admission::Lapsed,
             is_running: self.admission == Admission::Waiting
                 || self.has_been_inactive() && self.is_below_guest && self.has_had_writer(),
@@ -309,7 +328,8 @@ impl Policy {
             // A VM that restarts after its host was cut off may only read for a long time. The old VM has to
             // be blocklisted all the same before its host returns.
             breaks: self.wants_for_writer()
-                && (self.is_alone() || (is_for_write || self.is_backup_starting()) && is_judged),
+                && (self.is_alone() || (is_for_write || self.is_backup_starting()) && is_judged)
+                || self.is_base_of_sole_writer() && self.admission == Admission::Waiting && is_judged,
             awaits_caches: is_pending && self.facts.state == State::Disabled,
             target: self.migration.target,
             companions: self.others.companions.clone(),
@@ -387,6 +407,7 @@ impl Policy {
         let is_outdated = roll.heard != self.others.heard;
         self.others.has_writer = has_writer || is_outdated && self.others.has_writer;
         self.others.has_borrower = has_borrower || is_outdated && self.others.has_borrower;
+        self.others.has_silent = !roll.silent.is_empty();
         self.others.has_local_writer = has_local_writer || is_outdated && self.others.has_local_writer;
     }
 
@@ -410,7 +431,7 @@ impl Policy {
             // A keeper has refused all others, so it is not judged again when a `-drive` gets its device.
             self.admitted = match self.permission.prepared {
                 _ if self.facts.is_exclusive => Writing::Alone,
-                Writing::None if self.is_base => self.admitted,
+                Writing::None if self.is_base => self.last_writer,
                 writing => writing,
             };
             self.was_admitted |= self.admitted > Writing::Shared;
