@@ -560,8 +560,8 @@ impl Ledger {
     }
 
     /// Whether a claim that has failed counts as one whose locks an outage has ended. QEMU aborts if a guest
-    /// can't get its image back, at the end of a job or from a snapshot that has failed. A `cont` survives the
-    /// refusal of its activation, but qcow2 doesn't survive a read that fails in it.
+    /// can't get its image back, at the end of a job or from a snapshot that has failed. A `cont` survives
+    /// the refusal of its activation, but qcow2 doesn't survive a read that fails in it.
     pub(super) fn may_presume(&self, writing: Writing, obstacle: Obstacle) -> bool {
         let worst = if self.claim.has_past { Obstacle::Outage } else { Obstacle::OldLocks };
         obstacle <= worst && !(self.claim.has_company && writing == Writing::Alone)

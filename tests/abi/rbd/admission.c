@@ -798,7 +798,7 @@ TEST(rbd_vm_that_gets_a_snapshot_while_it_waits_still_fences_its_predecessor)
     close_two(&old, &vm);
 }
 
-TEST(rbd_source_that_waits_for_its_predecessor_continues_beside_a_target_that_has_never_run)
+TEST(rbd_source_does_not_stop_its_target_while_both_wait_for_a_predecessor)
 {
     BlockDriverState old = { 0 }, vm = { 0 }, target = { 0 };
     uint64_t client;
@@ -811,14 +811,14 @@ TEST(rbd_source_that_waits_for_its_predecessor_continues_beside_a_target_that_ha
     process_name = "VM target";
     rbd_open_ok(&target, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
     CHECK_INT(rbd_inactivate(&vm), 0);
-    CHECK_INT(rbd_activate(&target, ALONE, true), 0);
+    CHECK_INT(rbd_activate(&target, ALONE, false), 0);
     clock_pass(2);
-    CHECK_INT(rbd_activate(&vm, ALONE, false), 0);
-    rbd.close(&target);
+    CHECK_INT(rbd_activate(&vm, ALONE, false), -EROFS);
     clock_pass(60);
-    CHECK_INT(write_object(&vm, 0), 0);
+    CHECK_INT(write_object(&target, 0), 0);
     ceph_return(client);
-    close_two(&old, &vm);
+    rbd.close(&old);
+    close_two(&vm, &target);
 }
 
 TEST(rbd_source_that_its_target_has_refused_waits_for_that_target_when_it_is_silent)
@@ -2232,7 +2232,7 @@ TEST(rbd_export_that_has_missed_a_roll_call_hears_a_later_one)
     start_vm(&vm, SHARED, WRITE_THROUGH);
     clock_pass(5);
     ceph_return(client);
-    clock_pass(3);
+    clock_pass(7);
     CHECK(!is_write_cached(&export));
     close_two(&export, &vm);
 }

@@ -227,8 +227,8 @@ impl Image {
         checked
     }
 
-    /// Precedes each change. QEMU doesn't tell the driver if it fails an inactivation after the driver's part,
-    /// as it does for an export that writes.
+    /// Precedes each change. QEMU doesn't tell the driver if it fails an inactivation after the driver's
+    /// part, as it does for an export that writes.
     pub(crate) fn notice_activity(&self, node: Bs) {
         if self.state.owner().is_inactive() && !node.is_inactive() {
             self.activate();

@@ -152,7 +152,7 @@ pub(super) struct Caller {
     pub(super) is_judged: bool,
     /// Its writer tolerates no other.
     pub(super) is_alone: bool,
-    /// Its writer was admitted before, or its guest has run here.
+    /// Its writer was admitted before.
     pub(super) is_veteran: bool,
     /// Its writer begins to change the base of a guest.
     pub(super) is_commit: bool,

@@ -22,12 +22,13 @@ use super::admission::{Admission, Answer, Caller, Event, Roll, Verdict, decide};
 use super::motive::{Holder, Motive};
 use crate::driver::rbd::error::{Error, Rival};
 use crate::driver::rbd::format::roll_call::{Card, Role};
-use crate::driver::rbd::jobs::RETRY;
 use crate::driver::rbd::owner::lock::State;
 use crate::driver::rbd::refusal::Writing;
 
 /// The time between two roll calls of a node that would cache if it were alone. Nobody notifies a close.
 const COMPANY_CHECK: Duration = Duration::from_secs(10);
+/// The same while a client is silent.
+const SILENCE_CHECK: Duration = Duration::from_secs(5);
 /// For how long a roll call can admit a later writer. Nobody notifies that the image has become a VM's base.
 const UNUSED_ROLL: Duration = Duration::from_secs(30);
 
@@ -209,9 +210,11 @@ impl Policy {
     pub(crate) fn schedule_call(&mut self, is_cached: bool) -> bool {
         let would_cache = is_cached && self.admission == Admission::Admitted && !self.is_shared_on_purpose();
         let renews = self.renews_claim();
+        // With a lock, a writer that has missed the call learns of this one by a request.
+        let repeats = self.others.has_silent && self.is_admitted() && self.facts.state == State::Disabled;
         let is_due = match self.others.scheduled {
             None => self.others.is_call_due || renews,
-            Some(last) if self.others.has_silent && self.is_admitted() => last.elapsed() >= RETRY,
+            Some(last) if repeats => last.elapsed() >= SILENCE_CHECK,
             Some(last) => (renews || would_cache && !self.may_cache()) && last.elapsed() >= COMPANY_CHECK,
         };
         if !is_due || !(self.takes_back() || renews) {
@@ -305,17 +308,12 @@ impl Policy {
             // A rollback has no permission to write: QEMU detaches the format for it.
             is_pending && !self.is_early() && !self.facts.is_shared
         };
-        let is_source = self.has_been_inactive()
-            && self.is_below_guest
-            && self.has_had_writer()
-            && !self.migration.is_standby()
-            && self.admission == Admission::Candidate;
         Caller {
             instance: self.facts.instance,
             heard: self.others.heard,
             is_judged,
             is_alone: self.is_alone() || self.is_base_of_sole_writer(),
-            is_veteran: self.admitted != Writing::None || is_source,
+            is_veteran: self.admitted != Writing::None,
             is_commit: self.may_be_commit && self.has_writer() && self.admission != Admission::Lapsed,
             is_running: self.admission == Admission::Waiting
                 || self.has_been_inactive() && self.is_below_guest && self.has_had_writer(),
