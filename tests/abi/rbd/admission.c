@@ -780,6 +780,48 @@ TEST(rbd_vm_that_has_missed_a_roll_call_asks_its_successor_for_no_lock)
     close_two(&old, &new);
 }
 
+TEST(rbd_idle_vm_that_has_missed_a_roll_call_learns_of_its_successor)
+{
+    BlockDriverState old = { 0 }, new = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&old, ALONE, WRITE_THROUGH);
+    borrow_lock();
+    ceph_cut_off(client);
+    process_name = "VM successor";
+    start_vm(&new, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&new, 0), 0);
+    clock_pass(8);
+    ceph_return(client);
+    clock_pass(15);
+    rbd.close(&new);
+    CHECK_INT(write_object(&old, 0), -EROFS);
+    rbd_close(&old);
+    warnings_keep(0);
+}
+
+TEST(rbd_vm_stays_admitted_with_one_that_was_silent_at_its_start)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "rw");
+    client = start_vm(&first, ALONE, WRITE_THROUGH);
+    borrow_lock();
+    ceph_freeze(client);
+    process_name = "VM other";
+    start_vm(&second, ALONE, WRITE_THROUGH);
+    ceph_return(client);
+    CHECK_INT(write_object(&second, 0), 0);
+    ceph_image_setting(IMAGE, "rbd_default_map_options", NULL);
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    clock_pass(1);
+    CHECK_INT(write_object(&first, 0) || write_object(&second, 0), 0);
+    close_two(&first, &second);
+}
+
 TEST(rbd_vm_that_gets_a_snapshot_while_it_waits_still_fences_its_predecessor)
 {
     BlockDriverState old = { 0 }, vm = { 0 };
@@ -793,6 +835,7 @@ TEST(rbd_vm_that_gets_a_snapshot_while_it_waits_still_fences_its_predecessor)
     clock_pass(10);
     become_base(&vm);
     clock_pass(60);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
     ceph_return(client);
     CHECK_INT(write_object(&old, 0), -ESHUTDOWN);
     close_two(&old, &vm);

@@ -174,7 +174,8 @@ pub(super) async fn arrive(rq: &Request, image: &Image) -> Result<(), Error> {
         return Ok(());
     }
     let mut policy = owner.policy();
-    if policy.takes_back() && policy.wants_for_writer() && policy.want_if_free() {
+    let wants_lock = policy.takes_back() && policy.wants_for_writer() || policy.is_former_writers_base();
+    if wants_lock && policy.want_if_free() {
         owner.jobs.add(Job::AcquireOptional);
     }
     Ok(())

@@ -210,8 +210,7 @@ impl Policy {
     pub(crate) fn schedule_call(&mut self, is_cached: bool) -> bool {
         let would_cache = is_cached && self.admission == Admission::Admitted && !self.is_shared_on_purpose();
         let renews = self.renews_claim();
-        // With a lock, a writer that has missed the call learns of this one by a request.
-        let repeats = self.others.has_silent && self.is_admitted() && self.facts.state == State::Disabled;
+        let repeats = self.others.has_silent && self.is_admitted();
         let is_due = match self.others.scheduled {
             None => self.others.is_call_due || renews,
             Some(last) if repeats => last.elapsed() >= SILENCE_CHECK,
@@ -412,7 +411,8 @@ impl Policy {
     fn pass(&mut self, roll: &Roll) {
         let present = || roll.answers.iter().filter(|answer| answer.card.role != Role::Reader);
         if self.facts.is_shared {
-            self.others.add_companions(present().map(|answer| answer.client));
+            self.others
+                .add_companions(present().map(|answer| answer.client).chain(roll.silent.iter().copied()));
         }
         // They get the lock whenever they ask.
         let earlier = present().map(|answer| answer.client).chain(roll.silent.iter().copied());
