@@ -801,6 +801,47 @@ TEST(rbd_idle_vm_that_has_missed_a_roll_call_learns_of_its_successor)
     warnings_keep(0);
 }
 
+TEST(rbd_base_repeats_its_roll_call_for_a_writer_that_has_missed_it)
+{
+    BlockDriverState old = { 0 }, new = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&old, SHARED, WRITE_THROUGH);
+    borrow_lock();
+    ceph_cut_off(client);
+    process_name = "VM successor";
+    start_vm(&new, ALONE, WRITE_THROUGH);
+    become_base(&new);
+    clock_pass(8);
+    ceph_return(client);
+    clock_pass(15);
+    CHECK_INT(write_object(&old, 0), -EROFS);
+    close_two(&old, &new);
+}
+
+TEST(rbd_vm_with_exclusive_that_has_lent_its_lock_gives_way_to_a_successor)
+{
+    BlockDriverState old = { 0 }, new = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "exclusive");
+    ceph_stranger(ceph_header(IMAGE), 1, "", 0);
+    client = start_vm(&old, ALONE, WRITE_THROUGH);
+    borrow_lock();
+    ceph_stranger(NULL, 0, NULL, 0);
+    ceph_freeze(client);
+    process_name = "VM successor";
+    start_vm(&new, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&new, 0), 0);
+    ceph_return(client);
+    clock_pass(15);
+    CHECK_INT(write_object(&old, 0), -EROFS);
+    CHECK_INT(write_object(&new, 0), 0);
+    close_two(&old, &new);
+}
+
 TEST(rbd_vm_stays_admitted_with_one_that_was_silent_at_its_start)
 {
     BlockDriverState first = { 0 }, second = { 0 };
@@ -2278,4 +2319,27 @@ TEST(rbd_export_that_has_missed_a_roll_call_hears_a_later_one)
     clock_pass(7);
     CHECK(!is_write_cached(&export));
     close_two(&export, &vm);
+}
+
+TEST(rbd_vm_that_has_written_during_a_loan_caches_again)
+{
+    BlockDriverState vm = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(BLOCK, 3);
+    struct rbd_request *write;
+
+    mapped_image();
+    start_vm(&vm, ALONE, CACHED);
+    clock_pass(0.3);
+    borrow_lock();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    write = rbd_start_write(&vm, 0, qiov);
+    clock_pass(0.1);
+    ceph_lock_as(IMAGE, 0, "", "");
+    CHECK_INT(rbd_finish(write), 0);
+    ceph_stranger(NULL, 0, NULL, 0);
+    clock_pass(30);
+    CHECK(is_write_cached(&vm));
+    rbd_close(&vm);
+    qiov_free(qiov);
 }

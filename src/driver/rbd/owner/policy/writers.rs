@@ -106,8 +106,7 @@ impl Policy {
     /// a roll call waits for its answer, or breaks its lock.
     fn miss(&mut self) {
         let answers = self.writes() || !self.is_inactive() && self.lasting_claim().is_some();
-        let is_protected =
-            self.facts.is_exclusive && !self.is_base || self.facts.state == State::Locked && answers;
+        let is_protected = self.facts.state == State::Locked && answers;
         let may_lapse = self.admitted != Writing::None && !self.facts.is_shared;
         if may_lapse && (!is_protected || self.migration.is_standby()) {
             self.apply(Event::Miss);
@@ -235,11 +234,13 @@ impl Policy {
         self.takes_back() || self.renews_claim() || self.is_early() && self.others.is_call_due
     }
 
-    /// Whether the node is a base whose [lasting claim](Policy::lasting_claim) has lapsed, or whose guest was
-    /// still waiting for its predecessor.
+    /// Whether the node is a base whose [lasting claim](Policy::lasting_claim) has lapsed or was not heard by
+    /// all, or whose guest was still waiting for its predecessor.
     fn renews_claim(&self) -> bool {
         let is_active = !self.is_inactive() && !self.is_early() && !self.facts.is_down;
-        self.is_base && matches!(self.admission, Admission::Lapsed | Admission::Waiting) && is_active
+        let is_unheard = self.others.has_silent && self.lasting_claim().is_some();
+        let is_due = is_unheard || matches!(self.admission, Admission::Lapsed | Admission::Waiting);
+        self.is_base && is_due && is_active
     }
 
     fn is_early(&self) -> bool {
@@ -277,7 +278,9 @@ impl Policy {
     fn claim(&self) -> Role {
         match () {
             () if self.is_early() => Role::Alone,
-            () if !self.writes() => Role::Reader,
+            () if !self.writes() => {
+                self.lasting_claim().filter(|_| self.is_base && !self.is_inactive()).unwrap_or(Role::Reader)
+            }
             () if self.withholds_lock() => Role::Keeper,
             () if self.is_alone() => Role::Alone,
             () => Role::Writer,
@@ -424,6 +427,8 @@ impl Policy {
             let silent = roll.silent.iter().copied().filter(|_| was_running);
             self.others.sharers = present().filter(writes).map(|it| it.client).chain(silent).collect();
         }
+        // A write may have made the call before a job was started for it.
+        self.others.scheduled.get_or_insert_with(Instant::now);
         self.others.is_call_due = false;
         if self.admission.is_pending() {
             // A keeper has refused all others, so it is not judged again when a `-drive` gets its device.
