@@ -51,6 +51,8 @@ struct node {
     bool is_writable;
     /* Whether all its writes have FUA, and it discards nothing; other nodes use FUA now and then. */
     bool is_write_through;
+    /* Whether another node has grown the image since the open. Its writes there count as its own growth. */
+    bool has_old_length;
     /* How often its client had lost writes to the image when it was opened. */
     unsigned losses;
     /* Whether it may have acknowledged a change that is not durable. */
@@ -71,6 +73,7 @@ static bool is_direct;
 static atomic_bool is_stuck;
 static atomic_bool answers_end;
 static atomic_bool trial_over;
+static bool has_met_write_lock;
 
 /* --- What goes wrong ------------------------------------------------------------------------------------ */
 
@@ -95,6 +98,10 @@ static bool succeeded(const struct node *node, const char *what, int64_t ret)
     /* The client may have told of a loss before the node was opened, in an answer that came afterwards. */
     if (ret == -ENOMEDIUM && node->is_at_risk &&
         fake_image_losses(node->image->path, clients[node->connection])) {
+        return false;
+    }
+    /* A sharer keeps its write lock for seconds if its calls to convert that lock fail again and again. */
+    if (ret == -EBUSY && has_met_write_lock) {
         return false;
     }
     if (ret) {
@@ -406,7 +413,7 @@ static void open_node(struct node *node)
     }
     node->losses = losses;
     node->is_write_through = chaos_one_in(3);
-    node->is_at_risk = false;
+    node->is_at_risk = node->has_old_length = false;
     node->is_open = succeeded(node, "an open", ret);
     node->is_writable = flags & QBR_O_RDWR;
     CHECK(!error == node->is_open);
@@ -489,9 +496,17 @@ static void resize(struct node *node)
     Error *error = NULL;
     uint64_t begun;
     int64_t length;
+    unsigned i;
 
     if (!node->is_open || !node->is_writable) {
         return;
+    }
+    /* After a fault a node restores the length that it has given the file: it can't tell a cut from a loss.
+     */
+    for (i = 0; cut && i < NODES; i++) {
+        if (&nodes[i] != node && nodes[i].image == image && nodes[i].has_old_length) {
+            renew(&nodes[i]);
+        }
     }
     hold_image(image, gate_hold);
     node->is_at_risk = true;
@@ -508,6 +523,9 @@ static void resize(struct node *node)
     image->sectors = length / SECTOR;
     CHECK(image->sectors == size || image->sectors == old);
     history_end(image->first + old - cut, cut, begun, image->sectors == size);
+    for (i = 0; i < NODES; i++) {
+        nodes[i].has_old_length |= nodes[i].image == image && &nodes[i] != node && image->sectors != old;
+    }
     hold_image(image, gate_let_go);
 }
 
@@ -603,6 +621,7 @@ CHAOS(gluster)
 
     /* A trial takes less than a second, or two when answers stay out; one that takes so long hangs. */
     alarm(30);
+    warnings_watch("has a lock of a connection", &has_met_write_lock);
     make_images();
     /* Before there may be no thread for it. */
     loop_default();
