@@ -302,6 +302,7 @@ static void trial(void *first)
     seed = (uintptr_t)first * 2654435761u;
     setvbuf(stdout, NULL, _IOLBF, 0);
     has_lock = below(5);
+    ceph_notifications_time_out((uintptr_t)first % 2);
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, has_lock ? MAPPED : CEPH_LAYERING);
     for (int i = 0; i < STEPS; i++) {
         step();

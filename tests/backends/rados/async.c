@@ -271,7 +271,7 @@ static void start_library_thread(void)
 {
     pthread_t thread;
 
-    if (start_thread(&thread, library_thread)) {
+    if (start_thread(&thread, library_thread, NULL)) {
         abort();
     }
     pthread_detach(thread);
@@ -651,21 +651,11 @@ void qbr_payload_free(struct qbr_payload *payload)
     free(payload);
 }
 
-static _Atomic bool notifications_time_out;
-
-void ceph_notifications_time_out(bool on)
-{
-    notifications_time_out = on;
-}
-
 int rados_aio_notify(rados_ioctx_t io, const char *o, rados_completion_t completion, const char *buf,
                      int buf_len, uint64_t timeout_ms, char **reply_buffer, size_t *reply_buffer_len)
 {
-    struct op op = { .reply = reply_buffer, .reply_length = reply_buffer_len };
+    struct op op = { .reply = reply_buffer, .reply_length = reply_buffer_len, .timeout_ms = timeout_ms };
 
-    if (notifications_time_out) {
-        nanosleep(&(struct timespec){ .tv_sec = timeout_ms / 1000 }, NULL);
-    }
     if (buf_len) {
         bytes_put(&op.message, buf, buf_len);
     }

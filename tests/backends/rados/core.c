@@ -141,9 +141,9 @@ const char *ceph_violation(void)
 __attribute__((weak)) int __real_pthread_create(pthread_t *thread, const pthread_attr_t *attr,
                                                 void *(*entry)(void *), void *opaque);
 
-int start_thread(pthread_t *thread, void *(*entry)(void *))
+int start_thread(pthread_t *thread, void *(*entry)(void *), void *argument)
 {
-    return (__real_pthread_create ? __real_pthread_create : pthread_create)(thread, NULL, entry, NULL);
+    return (__real_pthread_create ? __real_pthread_create : pthread_create)(thread, NULL, entry, argument);
 }
 
 void ceph_is_library_thread(void)

@@ -424,7 +424,7 @@ void ceph_cut_off(uint64_t client);
 /* The same, but it hears the notifications when it returns. */
 void ceph_freeze(uint64_t client);
 void ceph_return(uint64_t client);
-/* Each notification takes its whole timeout, as beside a silent watcher. */
+/* As with an OSD, a silent watcher delays the reply to a notification until its timeout. */
 void ceph_notifications_time_out(bool on);
 /* Whether the client keeps itself from using sockets. It is away then, too. */
 bool ceph_is_suspended(uint64_t client);

@@ -32,7 +32,7 @@ void ceph_blocks(const char *what);
 /*
  * Starts a thread of the library's; also when tests have none left for the archive (../../abi/host/thread.h).
  */
-int start_thread(pthread_t *thread, void *(*entry)(void *));
+int start_thread(pthread_t *thread, void *(*entry)(void *), void *argument);
 /* The calling thread is one of the library's. */
 void ceph_is_library_thread(void);
 /* Changes the number of things that are to be released. With the lock. */
@@ -355,6 +355,7 @@ struct op {
     struct bytes message;
     char **reply;
     size_t *reply_length;
+    uint64_t timeout_ms;
 };
 
 /* Does the work; with the lock. What the operation returns. */

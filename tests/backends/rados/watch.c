@@ -90,6 +90,24 @@ static pthread_cond_t queued = PTHREAD_COND_INITIALIZER;
 
 /* --- Telling -------------------------------------------------------------------------------------------- */
 
+static _Atomic bool notifications_time_out;
+
+void ceph_notifications_time_out(bool on)
+{
+    notifications_time_out = on;
+}
+
+static void *time_out(void *opaque)
+{
+    struct op *op = opaque;
+
+    nanosleep(&(struct timespec){ op->timeout_ms / 1000, op->timeout_ms % 1000 * 1000000 }, NULL);
+    ceph_acquire();
+    async_finish_later(op, -ETIMEDOUT);
+    ceph_release_lock();
+    return NULL;
+}
+
 /* Everybody has answered or won't. With the lock. */
 static void settle(struct notification *notification)
 {
@@ -123,7 +141,18 @@ static void settle(struct notification *notification)
     } else {
         free(reply.data);
     }
-    async_finish_later(op, notification->silent || notification->away.length ? -ETIMEDOUT : 0);
+    if (!notification->silent && !notification->away.length) {
+        async_finish_later(op, 0);
+    } else if (notifications_time_out) {
+        pthread_t timer;
+
+        if (start_thread(&timer, time_out, op)) {
+            abort();
+        }
+        pthread_detach(timer);
+    } else {
+        async_finish_later(op, -ETIMEDOUT);
+    }
 }
 
 static void tell(struct event *event)
@@ -196,7 +225,7 @@ static void enqueue(struct event draft)
     queue_end = &event->next;
     if (!thread_runs) {
         thread_runs = true;
-        if (start_thread(&thread, watch_thread)) {
+        if (start_thread(&thread, watch_thread, NULL)) {
             abort();
         }
         pthread_detach(thread);
