@@ -296,7 +296,8 @@ static void borrow_lock(void)
     static const unsigned char request[27] = { 6, 1, 21, [6] = 2, [10] = 0x0f, 0x27, [18] = 1 };
 
     ceph_tell(ceph_header(IMAGE), request, sizeof(request));
-    clock_pass(1);
+    /* After a second the node takes a free lock back. */
+    clock_pass(0.5);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
 }
 
@@ -1696,8 +1697,10 @@ static void is_refused_beside_a_silent_watcher(bool is_activated)
     rbd_open_ok(&second, IMAGE_OPTIONS, WRITE_THROUGH | (is_activated ? QBR_O_INACTIVE : 0));
     ceph_slow_down(CEPH_NOTIFY, true);
     ceph_slow_down(CEPH_READ_OP, true);
+    ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
     ceph_notifications_time_out(true);
     CHECK_INT(is_activated ? rbd_activate(&second, ALONE, false) : rbd_plug(&second, ALONE), -EROFS);
+    ceph_stranger(NULL, 0, NULL, 0);
     close_two(&first, &second);
 }
 
@@ -2342,4 +2345,116 @@ TEST(rbd_vm_that_has_written_during_a_loan_caches_again)
     CHECK(is_write_cached(&vm));
     rbd_close(&vm);
     qiov_free(qiov);
+}
+
+/* The node is activated before the source's end, or it would start the source's early call in this process.
+ */
+static void open_target(BlockDriverState *target)
+{
+    process_name = "VM target";
+    rbd_open_ok(target, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+    target->devices = QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    activate_node(target);
+}
+
+TEST(rbd_source_that_was_inactivated_in_a_roll_call_resumes_beside_its_target)
+{
+    BlockDriverState source = { 0 }, target = { 0 };
+
+    mapped_image();
+    ceph_notifications_time_out(true);
+    ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
+    start_vm(&source, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&source, 0), 0);
+    open_target(&target);
+    /* Into the call that the source repeats for the silent client. */
+    clock_pass(4.4);
+    CHECK_INT(rbd_inactivate(&source), 0);
+    CHECK_INT(rbd_attach(&target, SHARED), 0);
+    clock_pass(6);
+    migration_is_ending = true;
+    CHECK_INT(rbd_activate(&source, ALONE, false), 0);
+    migration_is_ending = false;
+    clock_pass(5);
+    rbd.close(&target);
+    CHECK_INT(write_object(&source, 0), 0);
+    ceph_stranger(NULL, 0, NULL, 0);
+    rbd_close(&source);
+    warnings_keep(0);
+}
+
+TEST(rbd_one_of_two_vms_that_wait_for_a_crashed_owner_gets_the_disk)
+{
+    mapped_image();
+    ceph_notifications_time_out(true);
+    for (double pause = 3; pause < 6; pause += 0.25) {
+        BlockDriverState old = { 0 }, first = { 0 }, second = { 0 };
+        uint64_t client = start_vm(&old, ALONE, WRITE_THROUGH), away;
+
+        ceph_cut_off(client);
+        away = start_vm(&first, ALONE, WRITE_THROUGH);
+        clock_pass(2);
+        ceph_cut_off(away);
+        start_vm(&second, ALONE, WRITE_THROUGH);
+        clock_pass(pause);
+        ceph_return(away);
+        clock_pass(50);
+        CHECK(!write_object(&first, 0) != !write_object(&second, 0));
+        ceph_return(client);
+        rbd.close(&old);
+        close_two(&first, &second);
+    }
+}
+
+TEST(rbd_vm_that_waits_for_a_crashed_owner_keeps_its_place_at_the_end_of_a_job)
+{
+    BlockDriverState old = { 0 }, vm = { 0 }, other = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_vm(&old, SHARED, WRITE_THROUGH);
+    ceph_cut_off(client);
+    process_name = "VM successor";
+    start_vm(&vm, SHARED, WRITE_THROUGH);
+    clock_pass(60);
+    open_base_of_another_vm(&other);
+    rbd.set_perm(&vm, 0, SHARED);
+    CHECK_INT(rbd_attach(&vm, SHARED), 0);
+    clock_pass(15);
+    CHECK_INT(write_object(&vm, 0), 0);
+    ceph_return(client);
+    rbd.close(&old);
+    close_two(&other, &vm);
+}
+
+static void open_former_disk(BlockDriverState *bs)
+{
+    mapped_image();
+    start_vm(bs, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(bs, 0), 0);
+    rbd_unplug(bs);
+}
+
+TEST(rbd_mirror_back_to_a_former_disk_does_not_change_the_base_of_another_vm)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    open_former_disk(&bs);
+    open_base_of_another_vm(&other);
+    clock_pass(60);
+    CHECK_INT(rbd_attach(&bs, ALONE) ?: write_object(&bs, 0), -EROFS);
+    close_two(&other, &bs);
+}
+
+TEST(rbd_mirror_back_to_a_former_disk_does_not_oust_a_paused_vm)
+{
+    BlockDriverState bs = { 0 }, vm = { 0 };
+
+    open_former_disk(&bs);
+    open_target(&vm);
+    CHECK_INT(rbd_attach(&vm, SHARED), 0);
+    clock_pass(60);
+    CHECK_INT(rbd_attach(&bs, ALONE) ?: write_object(&bs, 0), -EROFS);
+    CHECK_INT(write_object(&vm, 0), 0);
+    close_two(&vm, &bs);
 }

@@ -49,8 +49,8 @@ pub struct Card {
     pub role: Role,
     /// The client has written nothing, and gives way to a writer that was admitted before.
     pub yields: bool,
-    /// The client was admitted, and may have missed a successor since.
-    pub has_lapsed: bool,
+    /// The client waits for the owner of the lock, or may have missed a successor since its admission.
+    pub is_unsure: bool,
     /// The client has acknowledged writes that are not durable.
     pub is_dirty: bool,
     /// The caller's node is being activated.
@@ -72,7 +72,7 @@ impl Card {
         let Some((_, result, number)) = ROLES.into_iter().find(|(role, ..)| *role == self.role) else {
             return encoder;
         };
-        let flags = [self.yields, self.has_lapsed, self.is_dirty, self.is_activating];
+        let flags = [self.yields, self.is_unsure, self.is_dirty, self.is_activating];
         flags.into_iter().fold(encoder.i32(result).u8(number), Encoder::bool).bytes(self.process.as_bytes())
     }
 
@@ -92,7 +92,7 @@ impl Card {
         Ok(Self {
             role: role(decoder.u8("role")?).unwrap_or_default(),
             yields: decoder.bool("yields")?,
-            has_lapsed: decoder.bool("has_lapsed")?,
+            is_unsure: decoder.bool("is_unsure")?,
             is_dirty: decoder.bool("is_dirty")?,
             is_activating: decoder.bool("is_activating")?,
             process: shorten(decoder.bytes("process")?),

@@ -84,6 +84,11 @@ impl Admission {
         matches!(self, Self::Absent | Self::Admitted)
     }
 
+    /// Whether the node refuses others, although its next roll call may refuse it.
+    pub(super) fn is_unsure(self) -> bool {
+        matches!(self, Self::Waiting | Self::Lapsed)
+    }
+
     /// Whether the next roll call decides.
     pub(super) fn is_pending(self) -> bool {
         matches!(self, Self::Candidate | Self::Waiting | Self::Lapsed)
@@ -160,7 +165,8 @@ pub(super) struct Caller {
     pub(super) is_running: bool,
     /// Its guest is migrating here, or is being restored.
     pub(super) is_target: bool,
-    pub(super) has_lapsed: bool,
+    /// See [`Admission::is_unsure`].
+    pub(super) is_unsure: bool,
     /// Its writer is a guest that may be moving here from another node of this process. A block job is a
     /// second writer: it would copy the image onto itself, and overwrite the guest's new data with old.
     pub(super) has_guest: bool,
@@ -221,9 +227,9 @@ impl Caller {
         }
     }
 
-    /// Of two writers that have both lapsed, the one with the later connection continues.
+    /// Of two writers that are both unsure, the one with the later connection continues.
     fn outlasts(&self, rival: &Answer) -> bool {
-        self.has_lapsed && rival.card.has_lapsed && rival.client < self.instance
+        self.is_unsure && rival.card.is_unsure && rival.client < self.instance
     }
 }
 
@@ -358,11 +364,11 @@ mod tests {
     }
 
     #[test]
-    fn of_two_lapsed_writers_the_earlier_one_is_refused() {
-        let roll = answered(Card { has_lapsed: true, ..Card::of(Role::Alone) });
-        let lapsed = |instance| Caller { instance, has_lapsed: true, ..alone() };
-        assert!(is_refused(&lapsed(OTHER - 1), &roll));
-        assert_eq!(decide(&lapsed(OTHER + 1), &roll), Verdict::Repeat(RETRY));
+    fn of_two_unsure_writers_the_earlier_one_is_refused() {
+        let roll = answered(Card { is_unsure: true, ..Card::of(Role::Alone) });
+        let unsure = |instance| Caller { instance, is_unsure: true, ..alone() };
+        assert!(is_refused(&unsure(OTHER - 1), &roll));
+        assert_eq!(decide(&unsure(OTHER + 1), &roll), Verdict::Repeat(RETRY));
     }
 
     #[test]

@@ -415,6 +415,13 @@ impl Policy {
         }
     }
 
+    /// Whether the last guest has left the node, so that its admission says nothing about this writer.
+    fn is_unrelated(&self, users: Users) -> bool {
+        let has_guest = self.is_below_guest || self.is_base || users.has_guest || users.is_base;
+        let is_resuming = users.is_resuming || self.migration.is_activating();
+        !has_guest && !is_resuming && self.admission != Admission::Refused
+    }
+
     /// Prepares the permission to write. True if a roll call may refuse it, and QEMU can handle that.
     pub(crate) fn prepare_writer(&mut self, users: Users) -> bool {
         let before = mem::replace(&mut self.permission.prepared, users.writing);
@@ -426,7 +433,7 @@ impl Policy {
             return false;
         }
         let is_plugged = users.is_plugged || self.starts_backup(users);
-        if is_plugged {
+        if is_plugged || before == Writing::None && self.is_unrelated(users) {
             self.apply(Event::Withdraw);
         }
         (self.has_guest, self.may_be_commit) = (users.has_guest, users.is_base && !users.is_resuming);

@@ -50,9 +50,11 @@ impl Policy {
         let may_be_replaced = self.migration.is_activating() || self.others.has_local_writer;
         let is_judged_again = may_be_replaced && !self.facts.is_shared;
         let is_resumed = self.migration.is_activating() && self.facts.is_shared && writing <= self.admitted;
+        // A guest that waits for the owner keeps its place when a job gives it its permission back.
+        let waiting = if self.admission == Admission::Waiting { self.last_writer } else { Writing::None };
         if writing == Writing::Shared && !self.facts.is_exclusive && !is_resumed {
             self.apply(Event::Offer);
-        } else if writing > self.admitted || is_judged_again {
+        } else if writing > self.admitted.max(waiting) || is_judged_again {
             self.apply(Event::Ask);
         } else if !self.migration.is_activating() && self.admission == Admission::Admitted {
             return;
@@ -320,7 +322,7 @@ impl Policy {
             is_running: self.admission == Admission::Waiting
                 || self.has_been_inactive() && self.is_below_guest && self.has_had_writer(),
             is_target: self.migration.is_standby(),
-            has_lapsed: self.admission == Admission::Lapsed,
+            is_unsure: self.admission.is_unsure(),
             has_guest: self.has_guest,
             is_exclusive: self.facts.is_exclusive && !self.is_early(),
             is_newcomer,
@@ -435,6 +437,9 @@ impl Policy {
             self.admitted = match self.permission.prepared {
                 _ if self.facts.is_exclusive => Writing::Alone,
                 Writing::None if self.is_base => self.last_writer,
+                // The node keeps its precedence, but a guest is judged again: the call has claimed nothing.
+                Writing::None if self.is_inactive() => self.admitted,
+                Writing::None => self.admitted.min(Writing::Shared),
                 writing => writing,
             };
             self.was_admitted |= self.admitted > Writing::Shared;
@@ -524,7 +529,7 @@ impl Policy {
                 Role::Inactive => !self.has_had_writer() || self.is_base,
                 _ => self.admission == Admission::Waiting || self.migration.is_standby(),
             },
-            has_lapsed: self.admission == Admission::Lapsed,
+            is_unsure: self.admission.is_unsure(),
             ..Card::of(role)
         }
     }
