@@ -51,7 +51,7 @@ struct node {
     bool is_writable;
     /* Whether all its writes have FUA, and it discards nothing; other nodes use FUA now and then. */
     bool is_write_through;
-    /* Whether another node has grown the image since the open. Its writes there count as its own growth. */
+    /* Whether the image has had a resize since the open. The node may then take a write for a growth. */
     bool has_old_length;
     /* How often its client had lost writes to the image when it was opened. */
     unsigned losses;
@@ -524,7 +524,7 @@ static void resize(struct node *node)
     CHECK(image->sectors == size || image->sectors == old);
     history_end(image->first + old - cut, cut, begun, image->sectors == size);
     for (i = 0; i < NODES; i++) {
-        nodes[i].has_old_length |= nodes[i].image == image && &nodes[i] != node && image->sectors != old;
+        nodes[i].has_old_length |= nodes[i].image == image;
     }
     hold_image(image, gate_let_go);
 }
