@@ -2427,34 +2427,89 @@ TEST(rbd_vm_that_waits_for_a_crashed_owner_keeps_its_place_at_the_end_of_a_job)
     close_two(&other, &vm);
 }
 
-static void open_former_disk(BlockDriverState *bs)
+TEST(rbd_waiting_vm_is_refused_by_an_idle_sharer_that_returns)
 {
+    BlockDriverState sharer = { 0 }, owner = { 0 }, vm = { 0 };
+    uint64_t frozen, crashed;
+
     mapped_image();
-    start_vm(bs, ALONE, WRITE_THROUGH);
-    CHECK_INT(write_object(bs, 0), 0);
-    rbd_unplug(bs);
+    ceph_notifications_time_out(true);
+    frozen = start_vm(&sharer, SHARED, WRITE_THROUGH);
+    CHECK_INT(write_object(&sharer, 0), 0);
+    crashed = start_vm(&owner, SHARED, WRITE_THROUGH);
+    CHECK_INT(write_object(&owner, 0), 0);
+    ceph_cut_off(crashed);
+    ceph_freeze(frozen);
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    clock_pass(2);
+    ceph_return(frozen);
+    clock_pass(120);
+    CHECK_INT(write_object(&vm, 0), -EROFS);
+    ceph_return(crashed);
+    rbd.close(&owner);
+    close_two(&sharer, &vm);
+}
+
+/* A child of a quorum sees a format above it, and no device. */
+TEST(rbd_child_of_a_quorum_keeps_its_admission_at_the_end_of_a_job)
+{
+    BlockDriverState bs = { .devices = QBR_USER_IS_FORMAT }, other = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    CHECK_INT(write_object(&bs, 0), 0);
+    open_base_of_another_vm(&other);
+    rbd_unplug(&bs);
+    bs.devices = QBR_USER_IS_FORMAT;
+    CHECK_INT(rbd_attach(&bs, ALONE), 0);
+    CHECK_INT(write_object(&bs, 0), 0);
+    close_two(&other, &bs);
+}
+
+static void mirrors_not_onto_former_disk(bool is_exclusive, bool was_inactive, bool is_base)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    mapped_image();
+    if (is_exclusive) {
+        ceph_image_setting(IMAGE, "rbd_default_map_options", "exclusive");
+    }
+    start_vm(&bs, ALONE, WRITE_THROUGH);
+    CHECK_INT(write_object(&bs, 0), 0);
+    rbd_unplug(&bs);
+    if (was_inactive) {
+        CHECK_INT(rbd.inactivate(&bs), 0);
+        activate_node(&bs);
+    }
+    if (is_base) {
+        open_base_of_another_vm(&other);
+    } else {
+        open_target(&other);
+        CHECK_INT(rbd_attach(&other, SHARED), 0);
+    }
+    clock_pass(60);
+    CHECK_INT(rbd_attach(&bs, ALONE) ?: write_object(&bs, 0), -EROFS);
+    CHECK(is_base || !write_object(&other, 0));
+    close_two(&other, &bs);
 }
 
 TEST(rbd_mirror_back_to_a_former_disk_does_not_change_the_base_of_another_vm)
 {
-    BlockDriverState bs = { 0 }, other = { 0 };
-
-    open_former_disk(&bs);
-    open_base_of_another_vm(&other);
-    clock_pass(60);
-    CHECK_INT(rbd_attach(&bs, ALONE) ?: write_object(&bs, 0), -EROFS);
-    close_two(&other, &bs);
+    mirrors_not_onto_former_disk(false, false, true);
 }
 
 TEST(rbd_mirror_back_to_a_former_disk_does_not_oust_a_paused_vm)
 {
-    BlockDriverState bs = { 0 }, vm = { 0 };
+    mirrors_not_onto_former_disk(false, false, false);
+}
 
-    open_former_disk(&bs);
-    open_target(&vm);
-    CHECK_INT(rbd_attach(&vm, SHARED), 0);
-    clock_pass(60);
-    CHECK_INT(rbd_attach(&bs, ALONE) ?: write_object(&bs, 0), -EROFS);
-    CHECK_INT(write_object(&vm, 0), 0);
-    close_two(&vm, &bs);
+TEST(rbd_mirror_back_after_a_failed_migration_does_not_change_the_base_of_another_vm)
+{
+    mirrors_not_onto_former_disk(false, true, true);
+}
+
+TEST(rbd_mirror_back_with_exclusive_does_not_change_the_base_of_another_vm)
+{
+    mirrors_not_onto_former_disk(true, false, true);
 }

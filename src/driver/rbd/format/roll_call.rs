@@ -49,7 +49,7 @@ pub struct Card {
     pub role: Role,
     /// The client has written nothing, and gives way to a writer that was admitted before.
     pub yields: bool,
-    /// The client waits for the owner of the lock, or may have missed a successor since its admission.
+    /// The client waits for its first admission, or may have missed a successor since its last one.
     pub is_unsure: bool,
     /// The client has acknowledged writes that are not durable.
     pub is_dirty: bool,

@@ -84,11 +84,6 @@ impl Admission {
         matches!(self, Self::Absent | Self::Admitted)
     }
 
-    /// Whether the node refuses others, although its next roll call may refuse it.
-    pub(super) fn is_unsure(self) -> bool {
-        matches!(self, Self::Waiting | Self::Lapsed)
-    }
-
     /// Whether the next roll call decides.
     pub(super) fn is_pending(self) -> bool {
         matches!(self, Self::Candidate | Self::Waiting | Self::Lapsed)
@@ -165,7 +160,7 @@ pub(super) struct Caller {
     pub(super) is_running: bool,
     /// Its guest is migrating here, or is being restored.
     pub(super) is_target: bool,
-    /// See [`Admission::is_unsure`].
+    /// See [`Card::is_unsure`].
     pub(super) is_unsure: bool,
     /// Its writer is a guest that may be moving here from another node of this process. A block job is a
     /// second writer: it would copy the image onto itself, and overwrite the guest's new data with old.
@@ -229,7 +224,9 @@ impl Caller {
 
     /// Of two writers that are both unsure, the one with the later connection continues.
     fn outlasts(&self, rival: &Answer) -> bool {
-        self.is_unsure && rival.card.is_unsure && rival.client < self.instance
+        // A veteran would pass a newcomer that waits, and so would never be refused.
+        let refuses_rival = self.is_veteran || rival.card.yields;
+        self.is_unsure && rival.card.is_unsure && refuses_rival && rival.client < self.instance
     }
 }
 
@@ -366,7 +363,7 @@ mod tests {
     #[test]
     fn of_two_unsure_writers_the_earlier_one_is_refused() {
         let roll = answered(Card { is_unsure: true, ..Card::of(Role::Alone) });
-        let unsure = |instance| Caller { instance, is_unsure: true, ..alone() };
+        let unsure = |instance| Caller { instance, is_unsure: true, is_veteran: true, ..alone() };
         assert!(is_refused(&unsure(OTHER - 1), &roll));
         assert_eq!(decide(&unsure(OTHER + 1), &roll), Verdict::Repeat(RETRY));
     }

@@ -415,11 +415,11 @@ impl Policy {
         }
     }
 
-    /// Whether the last guest has left the node, so that its admission says nothing about this writer.
+    /// Whether a job gets a node that its guest has left, whose admission says nothing about that job.
     fn is_unrelated(&self, users: Users) -> bool {
-        let has_guest = self.is_below_guest || self.is_base || users.has_guest || users.is_base;
-        let is_resuming = users.is_resuming || self.migration.is_activating();
-        !has_guest && !is_resuming && self.admission != Admission::Refused
+        let is_new_job = users.writing > Writing::Shared && !users.remembers && !users.is_resuming;
+        let has_guest = self.is_below_guest || self.is_base || users.is_base;
+        is_new_job && !has_guest && self.admission != Admission::Refused
     }
 
     /// Prepares the permission to write. True if a roll call may refuse it, and QEMU can handle that.

@@ -303,11 +303,17 @@ impl Policy {
         (Card { is_activating, ..Card::of(roll.claim) }, roll)
     }
 
+    /// Whether the node refuses others, although its own claim is open. A veteran that waits is sure of it.
+    fn is_unsure(&self) -> bool {
+        self.admission == Admission::Lapsed
+            || self.admission == Admission::Waiting && self.admitted == Writing::None
+    }
+
     fn caller(&self, is_for_write: bool) -> Caller {
         let (is_newcomer, is_pending) = (self.is_newcomer(), self.admission.is_pending());
         let is_judged = if is_newcomer {
-            // A newcomer owns the lock if it has replayed a journal. That keeps out no other VM's base.
-            self.facts.state != State::Locked || self.is_base && is_pending
+            // A newcomer owns the lock after a replay, or from a former guest. That keeps out no base.
+            self.facts.state != State::Locked || (self.is_base || self.was_admitted) && is_pending
         } else {
             // A rollback has no permission to write: QEMU detaches the format for it.
             is_pending && !self.is_early() && !self.facts.is_shared
@@ -322,7 +328,7 @@ impl Policy {
             is_running: self.admission == Admission::Waiting
                 || self.has_been_inactive() && self.is_below_guest && self.has_had_writer(),
             is_target: self.migration.is_standby(),
-            is_unsure: self.admission.is_unsure(),
+            is_unsure: self.is_unsure(),
             has_guest: self.has_guest,
             is_exclusive: self.facts.is_exclusive && !self.is_early(),
             is_newcomer,
@@ -529,7 +535,7 @@ impl Policy {
                 Role::Inactive => !self.has_had_writer() || self.is_base,
                 _ => self.admission == Admission::Waiting || self.migration.is_standby(),
             },
-            is_unsure: self.admission.is_unsure(),
+            is_unsure: self.is_unsure(),
             ..Card::of(role)
         }
     }
