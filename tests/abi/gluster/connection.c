@@ -5,6 +5,7 @@
 #include "../request.h"
 
 #include <dirent.h>
+#include <malloc.h>
 #include <pthread.h>
 #include <sched.h>
 #include <stdio.h>
@@ -414,12 +415,14 @@ static void check_flat(unsigned rounds)
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_flat(4096);
     unsigned i, files = 0, rss = 0;
+    size_t heap = 0;
 
     fake_image(IMAGE, 4096);
     for (i = 0; i < rounds; i++) {
         if (i == rounds / 10) {
             files = process_files();
             rss = process_rss_kib();
+            heap = mallinfo2().uordblks;
         }
         node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
         CHECK_INT(do_write(&bs, 0, qiov), 0);
@@ -431,7 +434,9 @@ static void check_flat(unsigned rounds)
     CHECK_INT(process_files(), files);
     CHECK(process_threads() <= MAX_THREADS);
     if (!test_is_instrumented()) {
-        CHECK(process_rss_kib() <= rss + 512);
+        /* The fake keeps each descriptor. The resident size also grows with each further thread's stack. */
+        CHECK(mallinfo2().uordblks <= heap + 256 * 1024);
+        CHECK(process_rss_kib() <= rss + 2048);
     }
     qiov_free(qiov);
 }
