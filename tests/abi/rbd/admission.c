@@ -2427,15 +2427,21 @@ TEST(rbd_vm_that_waits_for_a_crashed_owner_keeps_its_place_at_the_end_of_a_job)
     close_two(&other, &vm);
 }
 
-TEST(rbd_waiting_vm_is_refused_by_an_idle_sharer_that_returns)
+static void is_refused_by_an_idle_sharer_that_returns(bool is_paused_target)
 {
     BlockDriverState sharer = { 0 }, owner = { 0 }, vm = { 0 };
     uint64_t frozen, crashed;
 
     mapped_image();
     ceph_notifications_time_out(true);
-    frozen = start_vm(&sharer, SHARED, WRITE_THROUGH);
-    CHECK_INT(write_object(&sharer, 0), 0);
+    if (is_paused_target) {
+        rbd_open_ok(&sharer, IMAGE_OPTIONS, WRITE_THROUGH | QBR_O_INACTIVE);
+        frozen = ceph_last_client();
+        CHECK_INT(rbd_activate(&sharer, SHARED, true), 0);
+    } else {
+        frozen = start_vm(&sharer, SHARED, WRITE_THROUGH);
+        CHECK_INT(write_object(&sharer, 0), 0);
+    }
     crashed = start_vm(&owner, SHARED, WRITE_THROUGH);
     CHECK_INT(write_object(&owner, 0), 0);
     ceph_cut_off(crashed);
@@ -2448,6 +2454,16 @@ TEST(rbd_waiting_vm_is_refused_by_an_idle_sharer_that_returns)
     ceph_return(crashed);
     rbd.close(&owner);
     close_two(&sharer, &vm);
+}
+
+TEST(rbd_waiting_vm_is_refused_by_an_idle_sharer_that_returns)
+{
+    is_refused_by_an_idle_sharer_that_returns(false);
+}
+
+TEST(rbd_waiting_vm_is_refused_by_a_paused_target_that_shares_and_returns)
+{
+    is_refused_by_an_idle_sharer_that_returns(true);
 }
 
 /* A child of a quorum sees a format above it, and no device. */
@@ -2467,7 +2483,7 @@ TEST(rbd_child_of_a_quorum_keeps_its_admission_at_the_end_of_a_job)
     close_two(&other, &bs);
 }
 
-static void mirrors_not_onto_former_disk(bool is_exclusive, bool was_inactive, bool is_base)
+static void writes_not_to_former_disk(uint64_t shared, bool is_exclusive, bool was_inactive, bool is_base)
 {
     BlockDriverState bs = { 0 }, other = { 0 };
 
@@ -2489,27 +2505,37 @@ static void mirrors_not_onto_former_disk(bool is_exclusive, bool was_inactive, b
         CHECK_INT(rbd_attach(&other, SHARED), 0);
     }
     clock_pass(60);
-    CHECK_INT(rbd_attach(&bs, ALONE) ?: write_object(&bs, 0), -EROFS);
+    CHECK_INT(rbd_attach(&bs, shared) ?: write_object(&bs, 0), -EROFS);
     CHECK(is_base || !write_object(&other, 0));
     close_two(&other, &bs);
 }
 
 TEST(rbd_mirror_back_to_a_former_disk_does_not_change_the_base_of_another_vm)
 {
-    mirrors_not_onto_former_disk(false, false, true);
+    writes_not_to_former_disk(ALONE, false, false, true);
 }
 
 TEST(rbd_mirror_back_to_a_former_disk_does_not_oust_a_paused_vm)
 {
-    mirrors_not_onto_former_disk(false, false, false);
+    writes_not_to_former_disk(ALONE, false, false, false);
 }
 
 TEST(rbd_mirror_back_after_a_failed_migration_does_not_change_the_base_of_another_vm)
 {
-    mirrors_not_onto_former_disk(false, true, true);
+    writes_not_to_former_disk(ALONE, false, true, true);
 }
 
 TEST(rbd_mirror_back_with_exclusive_does_not_change_the_base_of_another_vm)
 {
-    mirrors_not_onto_former_disk(true, false, true);
+    writes_not_to_former_disk(ALONE, true, false, true);
+}
+
+TEST(rbd_export_of_a_former_disk_with_exclusive_does_not_change_the_base_of_another_vm)
+{
+    writes_not_to_former_disk(SHARED, true, false, true);
+}
+
+TEST(rbd_export_of_a_former_disk_with_exclusive_does_not_oust_a_paused_vm)
+{
+    writes_not_to_former_disk(SHARED, true, false, false);
 }

@@ -415,11 +415,12 @@ impl Policy {
         }
     }
 
-    /// Whether a job gets a node that its guest has left, whose admission says nothing about that job.
+    /// Whether a job or an export gets a node that its guest has left. That admission says nothing about it.
     fn is_unrelated(&self, users: Users) -> bool {
-        let is_new_job = users.writing > Writing::Shared && !users.remembers && !users.is_resuming;
+        let is_same_export = users.writing.max(self.last_writer) == Writing::Shared;
+        let is_new = !is_same_export && !users.remembers && !users.is_resuming;
         let has_guest = self.is_below_guest || self.is_base || users.is_base;
-        is_new_job && !has_guest && self.admission != Admission::Refused
+        is_new && !has_guest && self.admission != Admission::Refused
     }
 
     /// Prepares the permission to write. True if a roll call may refuse it, and QEMU can handle that.

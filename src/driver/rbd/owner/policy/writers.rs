@@ -303,9 +303,9 @@ impl Policy {
         (Card { is_activating, ..Card::of(roll.claim) }, roll)
     }
 
-    /// Whether the node refuses others, although its own claim is open. A veteran that waits is sure of it.
+    /// Whether the node refuses others, although its own claim is open. A veteran that yields refuses too few.
     fn is_unsure(&self) -> bool {
-        self.admission == Admission::Lapsed
+        self.admission == Admission::Lapsed && !self.migration.is_standby()
             || self.admission == Admission::Waiting && self.admitted == Writing::None
     }
 
