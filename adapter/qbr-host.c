@@ -369,11 +369,31 @@ static bool GRAPH_RDLOCK has_backend_above(BlockDriverState *bs)
     return false;
 }
 
+/* The filter of a job that ends passes no permission on, but the backend above it keeps its own. */
+static bool GRAPH_RDLOCK has_writing_backend(BlockDriverState *bs)
+{
+    BdrvChild *edge;
+
+    QLIST_FOREACH (edge, &bs->parents, next_parent) {
+        BlockBackend *blk = backend_of(edge);
+        uint64_t perm = 0, shared;
+
+        if (blk) {
+            blk_get_perm(blk, &perm, &shared);
+        }
+        if ((perm & BLK_PERM_WRITE) || (is_transparent(edge) && has_writing_backend(edge->opaque))) {
+            return true;
+        }
+    }
+    return false;
+}
+
 unsigned GRAPH_RDLOCK qbr_host_bs_devices(BlockDriverState *bs)
 {
     bool is_only_backup = qbr_host_bs_is_in_backup(bs) && !has_backend_above(bs);
 
-    return devices_above(bs) | writers_above(bs) | (is_only_backup ? QBR_USER_IS_ONLY_BACKUP : 0);
+    return devices_above(bs) | writers_above(bs) | (is_only_backup ? QBR_USER_IS_ONLY_BACKUP : 0) |
+           (has_writing_backend(bs) ? QBR_USER_WANTS_WRITE : 0);
 }
 
 bool qbr_host_bs_is_inactive(BlockDriverState *bs)

@@ -41,7 +41,7 @@ typedef struct ReplicationState ReplicationState;
  * Raised whenever a declaration below changes; an adapter and an archive with different numbers do not
  * register.
  */
-#define QBR_HOST_VERSION 46u
+#define QBR_HOST_VERSION 47u
 
 /* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
@@ -177,6 +177,8 @@ QBR_HOST_API uint64_t qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t
 #define QBR_USER_IS_ONLY_BACKUP 128u
 /* A backup writes to the node, also through a format. */
 #define QBR_USER_IS_BACKUP 256u
+/* A backend above the node wants to write, through filters at most; also while a job withholds that. */
+#define QBR_USER_WANTS_WRITE 512u
 /* The flags of the devices and other users of the node. Only in `.bdrv_check_perm` and `.bdrv_set_perm`. */
 QBR_HOST_API unsigned qbr_host_bs_devices(BlockDriverState *bs);
 

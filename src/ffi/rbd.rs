@@ -675,6 +675,7 @@ fn users(node: Bs, perm: u64, shared: u64) -> Users {
         is_copied: devices.is_only_backup || is_qemu_img(),
         is_base,
         is_format: devices.is_format,
+        wants_write: devices.wants_write,
         is_resuming: is_migration_ending(),
     }
 }

@@ -173,6 +173,7 @@ impl Bs {
             is_backup: flags & raw::QBR_USER_IS_BACKUP != 0,
             is_loose_backup: flags & raw::QBR_USER_IS_LOOSE_BACKUP != 0,
             is_only_backup: flags & raw::QBR_USER_IS_ONLY_BACKUP != 0,
+            wants_write: flags & raw::QBR_USER_WANTS_WRITE != 0,
         }
     }
 
@@ -302,6 +303,8 @@ pub struct Devices {
     pub is_loose_backup: bool,
     /// A backup reads the node, and no device or export is above it.
     pub is_only_backup: bool,
+    /// A backend above the node wants to write, also while a job withholds its permission.
+    pub wants_write: bool,
 }
 
 impl Devices {

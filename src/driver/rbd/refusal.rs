@@ -56,6 +56,8 @@ pub struct Users {
     pub is_base: bool,
     /// A format with tables writes to the node.
     pub is_format: bool,
+    /// A guest or an export is above the node, also while the end of a job withholds its permission.
+    pub wants_write: bool,
     /// A migration is ending. If it has failed, QEMU starts the VM even if a user is refused.
     pub is_resuming: bool,
 }

@@ -2539,3 +2539,39 @@ TEST(rbd_export_of_a_former_disk_with_exclusive_does_not_oust_a_paused_vm)
 {
     writes_not_to_former_disk(SHARED, true, false, false);
 }
+
+TEST(rbd_export_that_has_written_keeps_its_admission_at_the_end_of_a_job)
+{
+    BlockDriverState bs = { .devices = QBR_USER_WANTS_WRITE }, vm = { 0 }, other = { 0 };
+
+    mapped_image();
+    start_export(&bs, WRITE_THROUGH);
+    CHECK_INT(write_object(&bs, 0), 0);
+    open_base_of_another_vm(&other);
+    rbd.set_perm(&bs, 0, SHARED);
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    clock_pass(20);
+    CHECK_INT(write_object(&bs, 0), 0);
+    rbd.close(&other);
+    rbd.set_perm(&bs, 0, SHARED);
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    close_two(&vm, &bs);
+}
+
+TEST(rbd_second_export_with_exclusive_does_not_change_the_base_of_another_vm)
+{
+    BlockDriverState bs = { .devices = QBR_USER_WANTS_WRITE }, other = { 0 };
+
+    mapped_image();
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "exclusive");
+    start_export(&bs, WRITE_THROUGH);
+    CHECK_INT(write_object(&bs, 0), 0);
+    rbd_unplug(&bs);
+    open_base_of_another_vm(&other);
+    clock_pass(60);
+    bs.devices = QBR_USER_WANTS_WRITE;
+    CHECK_INT(rbd_attach(&bs, SHARED) ?: write_object(&bs, 0), -EROFS);
+    close_two(&other, &bs);
+}

@@ -197,6 +197,21 @@ def idle_export_refuses_no_vm_and_writes_when_that_has_gone(t):
 
 
 @test()
+def export_that_has_written_refuses_a_vm_after_a_cancelled_mirror(t):
+    make_disk(t)
+    with Served(t) as export, Vm(t, node(t)) as vm:
+        export.write(0, b"x" * BLOCK)
+        daemon = export.daemon
+        daemon.add({"driver": "null-co", "node-name": "copy", "size": SIZE})
+        daemon.raw("blockdev-mirror", {"job-id": "j", "device": "r", "target": "copy", "sync": "full"})
+        daemon.wait_event("BLOCK_JOB_READY")
+        daemon.command("job-cancel", id="j")
+        wait_for(lambda: not daemon.command("query-jobs"), 60, "the end of the job")
+        check_refused(vm.start)
+        export.write(0, b"y" * BLOCK)
+
+
+@test()
 def second_vm_does_not_start_on_the_base_of_an_external_snapshot(t):
     make_disk(t)
     with Vm(t, node(t)) as first, Vm(t, node(t)) as second:

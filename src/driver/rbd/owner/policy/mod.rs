@@ -93,6 +93,8 @@ pub(crate) struct Policy {
     is_base: bool,
     /// See [`Users::has_guest`]. At the end of a mirror job, the guest lacks its permission for a moment.
     is_below_guest: bool,
+    /// See [`Users::wants_write`].
+    is_below_writer: bool,
     /// The image has been shared on purpose since a writer was admitted.
     was_shared: bool,
     /// The writer has come to a base, and not at the end of a migration.
@@ -374,6 +376,7 @@ impl Policy {
         (self.is_below_guest, self.last_writer) = (old.is_below_guest, old.last_writer);
         (self.backup, self.is_asked_by_backup) = (old.backup, old.is_asked_by_backup);
         (self.has_local_rival, self.was_admitted) = (old.has_local_rival, old.was_admitted);
+        self.is_below_writer = old.is_below_writer;
         self.refusal.clone_from(&old.refusal);
         self.lose_watch();
     }
@@ -415,10 +418,9 @@ impl Policy {
         }
     }
 
-    /// Whether a job or an export gets a node that its guest has left. That admission says nothing about it.
+    /// Whether a job or an export gets a node that its last writer has left. That admission says nothing about it.
     fn is_unrelated(&self, users: Users) -> bool {
-        let is_same_export = users.writing.max(self.last_writer) == Writing::Shared;
-        let is_new = !is_same_export && !users.remembers && !users.is_resuming;
+        let is_new = !self.is_below_writer && !users.remembers && !users.is_resuming;
         let has_guest = self.is_below_guest || self.is_base || users.is_base;
         is_new && !has_guest && self.admission != Admission::Refused
     }
@@ -456,6 +458,7 @@ impl Policy {
         self.prepare_writer(users);
         self.permission.commit();
         (self.is_base, self.is_below_guest) = (users.is_base, users.has_guest);
+        self.is_below_writer = users.wants_write;
         if users.is_backup {
             self.backup = Backup::Running;
         } else {
