@@ -375,13 +375,8 @@ static bool GRAPH_RDLOCK has_writing_backend(BlockDriverState *bs)
     BdrvChild *edge;
 
     QLIST_FOREACH (edge, &bs->parents, next_parent) {
-        BlockBackend *blk = backend_of(edge);
-        uint64_t perm = 0, shared;
-
-        if (blk) {
-            blk_get_perm(blk, &perm, &shared);
-        }
-        if ((perm & BLK_PERM_WRITE) || (is_transparent(edge) && has_writing_backend(edge->opaque))) {
+        if (is_transparent(edge) ? has_writing_backend(edge->opaque)
+                                 : (edge->perm & BLK_PERM_WRITE) && backend_of(edge)) {
             return true;
         }
     }

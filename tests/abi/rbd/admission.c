@@ -2575,3 +2575,19 @@ TEST(rbd_second_export_with_exclusive_does_not_change_the_base_of_another_vm)
     CHECK_INT(rbd_attach(&bs, SHARED) ?: write_object(&bs, 0), -EROFS);
     close_two(&other, &bs);
 }
+
+TEST(rbd_export_that_has_shared_its_node_with_a_guest_refuses_a_vm_after_a_job)
+{
+    BlockDriverState bs = { 0 }, vm = { 0 };
+
+    mapped_image();
+    start_vm(&bs, SHARED, WRITE_THROUGH);
+    bs.devices = QBR_USER_WANTS_WRITE;
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    CHECK_INT(write_object(&bs, 0), 0);
+    rbd.set_perm(&bs, 0, SHARED);
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    close_two(&vm, &bs);
+}

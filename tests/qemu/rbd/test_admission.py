@@ -223,6 +223,28 @@ def second_vm_does_not_start_on_the_base_of_an_external_snapshot(t):
 
 
 @test()
+def mirror_onto_a_drive_that_its_device_has_left_does_not_change_the_base_of_another_vm(t):
+    """Unlike virtio-blk, nvme leaves its backend above the node."""
+    make_disk(t)
+    t.img("create", "-q", "-f", "qcow2", t.path("other"), str(SIZE))
+    base, file = node(t, node="base", **{"read-only": True}), {"driver": "file", "filename": t.path("other")}
+    drive = f"file={url(t)},format=raw,if=none,id=d,node-name=old"
+    with Vm(t, {"driver": "null-co", "node-name": "n", "size": SIZE}, "-drive", drive) as vm:
+        vm.command("stop")
+        vm.raw("device_add", {"driver": "nvme", "id": "disk", "drive": "d", "serial": "1"})
+        vm.command("device_del", id="disk")
+        vm.command("system_reset")
+        wait_for(lambda: "qdev" not in vm.command("query-block")[0], 60, "the unplug")
+        with Vm(t, {"driver": "qcow2", "node-name": "r", "file": file, "backing": base}) as other:
+            other.attach()
+            job = {"job-id": "j", "device": "n", "target": "old", "sync": "full", "auto-dismiss": False}
+            if not refusal(lambda: vm.raw("blockdev-mirror", job)):
+                ends = ("ready", "concluded")
+                wait_for(lambda: vm.command("query-jobs")[0]["status"] in ends, 60, "the job")
+                check_equal(vm.command("query-jobs")[0].get("error"), "Read-only file system")
+
+
+@test()
 def commit_of_an_empty_overlay_is_refused_at_its_start_beside_another_vm_on_the_base(t):
     make_disk(t)
     t.img("create", "-q", "-f", "qcow2", t.path("other"), str(SIZE))

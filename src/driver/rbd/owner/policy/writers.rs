@@ -53,7 +53,7 @@ impl Policy {
         // A guest that waits for the owner keeps its place when a job gives it its permission back.
         let waiting = if self.admission == Admission::Waiting { self.last_writer } else { Writing::None };
         // An export that has written stays admitted when a job gives it its permission back.
-        let is_back = self.is_below_writer && self.admitted == writing && !self.migration.is_activating();
+        let is_back = self.is_below_writer && self.admitted >= writing && !self.migration.is_activating();
         if writing == Writing::Shared && !self.facts.is_exclusive && !is_resumed && !is_back {
             self.apply(Event::Offer);
         } else if writing > self.admitted.max(waiting) || is_judged_again {
