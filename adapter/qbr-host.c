@@ -311,6 +311,12 @@ static unsigned device_of(BdrvChild *edge)
            (perm & BLK_PERM_WRITE ? 0 : QBR_DEVICE_IS_NEW);
 }
 
+/* The data file of a qcow2 image has no tables either. It gets the permissions of the image's users. */
+static bool passes_writes(BdrvChild *edge)
+{
+    return is_transparent(edge) || (edge->klass->parent_is_bds && !strcmp(edge->name, "data-file"));
+}
+
 static unsigned GRAPH_RDLOCK devices_above(BlockDriverState *bs)
 {
     unsigned devices = 0;
@@ -319,7 +325,7 @@ static unsigned GRAPH_RDLOCK devices_above(BlockDriverState *bs)
     QLIST_FOREACH(edge, &bs->parents, next_parent) {
         if (!edge->klass->parent_is_bds) {
             devices |= device_of(edge);
-        } else if (is_transparent(edge)) {
+        } else if (passes_writes(edge)) {
             devices |= devices_above(edge->opaque);
         } else {
             unsigned above = devices_above(edge->opaque);
@@ -374,9 +380,9 @@ static bool GRAPH_RDLOCK has_writing_backend(BlockDriverState *bs)
 {
     BdrvChild *edge;
 
-    QLIST_FOREACH (edge, &bs->parents, next_parent) {
-        if (is_transparent(edge) ? has_writing_backend(edge->opaque)
-                                 : (edge->perm & BLK_PERM_WRITE) && backend_of(edge)) {
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        if (passes_writes(edge) ? has_writing_backend(edge->opaque)
+                                : (edge->perm & BLK_PERM_WRITE) && backend_of(edge)) {
             return true;
         }
     }

@@ -106,6 +106,22 @@ def saved_vm_neither_continues_nor_is_restored_beside_a_second_vm(t):
         compare(bytes(saved.works().content), exported(t), "the image")
 
 
+@test()
+def saved_vm_with_a_data_file_does_not_continue_beside_a_second_vm(t):
+    make_disk(t)
+    t.img("create", "-q", "-f", "qcow2", "-o", f"data_file={t.path('data')}", t.path("tables"), str(SIZE))
+    file = {"driver": "file", "filename": t.path("tables")}
+    disk = {"driver": "qcow2", "node-name": "r", "file": file, "data-file": node(t, node="data")}
+    with Vm(t, disk) as saved, Vm(t, node(t)) as second:
+        saved.attach().works()
+        check_equal(save(saved), "completed")
+        second.start()
+        check_refused(lambda: saved.command("cont"))
+        check_equal(second.quit(), 0)
+        saved.command("cont")
+        saved.works()
+
+
 def is_loaded(vm):
     return vm.command("query-migrate").get("status") == "completed"
 
@@ -229,7 +245,9 @@ def mirror_onto_a_drive_that_its_device_has_left_does_not_change_the_base_of_ano
     t.img("create", "-q", "-f", "qcow2", t.path("other"), str(SIZE))
     base, file = node(t, node="base", **{"read-only": True}), {"driver": "file", "filename": t.path("other")}
     drive = f"file={url(t)},format=raw,if=none,id=d,node-name=old"
-    with Vm(t, {"driver": "null-co", "node-name": "n", "size": SIZE}, "-drive", drive) as vm:
+    t.img("create", "-q", "-f", "raw", t.path("source"), str(SIZE))
+    t.io(t.path("source"), f"write -P 7 0 {SIZE}", options=("-f", "raw"))
+    with Vm(t, {"driver": "file", "node-name": "n", "filename": t.path("source")}, "-drive", drive) as vm:
         vm.command("stop")
         vm.raw("device_add", {"driver": "nvme", "id": "disk", "drive": "d", "serial": "1"})
         vm.command("device_del", id="disk")
