@@ -204,6 +204,12 @@ static bool is_transparent(BdrvChild *edge)
                       !g_strcmp0(bdrv_get_format_name(parent), "luks"));
 }
 
+/* The data file of a qcow2 image has no tables either. It gets the permissions of the image's users. */
+static bool passes_writes(BdrvChild *edge)
+{
+    return is_transparent(edge) || (edge->klass->parent_is_bds && !strcmp(edge->name, "data-file"));
+}
+
 bool GRAPH_RDLOCK qbr_host_bs_is_thin_backup_target(BlockDriverState *bs)
 {
     BdrvChild *edge;
@@ -272,7 +278,7 @@ uint64_t GRAPH_RDLOCK qbr_host_bs_shared_by_users(BlockDriverState *bs, uint64_t
 
     QLIST_FOREACH(edge, &bs->parents, next_parent) {
         uint64_t above =
-            is_transparent(edge) ? qbr_host_bs_shared_by_users(edge->opaque, 0) : edge->shared_perm;
+            passes_writes(edge) ? qbr_host_bs_shared_by_users(edge->opaque, 0) : edge->shared_perm;
 
         if (!(above & BLK_PERM_WRITE)) {
             return shared & ~BLK_PERM_WRITE;
@@ -311,12 +317,6 @@ static unsigned device_of(BdrvChild *edge)
            (perm & BLK_PERM_WRITE ? 0 : QBR_DEVICE_IS_NEW);
 }
 
-/* The data file of a qcow2 image has no tables either. It gets the permissions of the image's users. */
-static bool passes_writes(BdrvChild *edge)
-{
-    return is_transparent(edge) || (edge->klass->parent_is_bds && !strcmp(edge->name, "data-file"));
-}
-
 static unsigned GRAPH_RDLOCK devices_above(BlockDriverState *bs)
 {
     unsigned devices = 0;
@@ -352,7 +352,7 @@ static unsigned GRAPH_RDLOCK writers_above(BlockDriverState *bs)
         if (!edge->klass->parent_is_bds || !(edge->perm & BLK_PERM_WRITE)) {
             continue;
         }
-        if (is_transparent(edge)) {
+        if (passes_writes(edge)) {
             writers |= writers_above(parent);
         } else if (is_backup_filter(parent)) {
             writers |= QBR_USER_IS_BACKUP | (QLIST_EMPTY(&parent->parents) ? QBR_USER_IS_LOOSE_BACKUP : 0);

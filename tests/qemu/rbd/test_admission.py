@@ -106,13 +106,36 @@ def saved_vm_neither_continues_nor_is_restored_beside_a_second_vm(t):
         compare(bytes(saved.works().content), exported(t), "the image")
 
 
-@test()
-def saved_vm_with_a_data_file_does_not_continue_beside_a_second_vm(t):
+def disk_with_data_file(t):
     make_disk(t)
     t.img("create", "-q", "-f", "qcow2", "-o", f"data_file={t.path('data')}", t.path("tables"), str(SIZE))
     file = {"driver": "file", "filename": t.path("tables")}
-    disk = {"driver": "qcow2", "node-name": "r", "file": file, "data-file": node(t, node="data")}
-    with Vm(t, disk) as saved, Vm(t, node(t)) as second:
+    return {"driver": "qcow2", "node-name": "r", "file": file, "data-file": node(t, node="data")}
+
+
+@test()
+def vm_that_shares_a_data_file_writes_during_its_backup(t):
+    with Vm(t, disk_with_data_file(t)) as vm, Vm(t, node(t)) as second:
+        for sharer in (vm, second):
+            sharer.attach(**{"share-rw": True})
+        vm.works().add({"driver": "null-co", "node-name": "copy", "size": SIZE})
+        vm.raw("blockdev-backup", {"job-id": "j", "device": "r", "target": "copy", "sync": "none"})
+        vm.works()
+
+
+@test()
+def backup_onto_a_data_file_that_is_the_disk_of_a_vm_does_not_start(t):
+    with Vm(t, disk_with_data_file(t)) as vm, Vm(t, node(t)) as other:
+        other.start()
+        vm.add({"driver": "null-co", "node-name": "n", "size": SIZE})
+        job = {"job-id": "j", "device": "n", "target": "r", "sync": "none"}
+        check_refused(lambda: vm.raw("blockdev-backup", job))
+        other.works()
+
+
+@test()
+def saved_vm_with_a_data_file_does_not_continue_beside_a_second_vm(t):
+    with Vm(t, disk_with_data_file(t)) as saved, Vm(t, node(t)) as second:
         saved.attach().works()
         check_equal(save(saved), "completed")
         second.start()
