@@ -2591,3 +2591,42 @@ TEST(rbd_export_that_has_shared_its_node_with_a_guest_refuses_a_vm_after_a_job)
     CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
     close_two(&vm, &bs);
 }
+
+TEST(rbd_export_keeps_its_admission_when_a_device_on_its_node_is_refused)
+{
+    BlockDriverState bs = { .devices = QBR_USER_WANTS_WRITE }, vm = { 0 }, other = { 0 };
+
+    mapped_image();
+    start_export(&bs, WRITE_THROUGH);
+    CHECK_INT(write_object(&bs, 0), 0);
+    open_base_of_another_vm(&other);
+    CHECK_INT(rbd_plug(&bs, SHARED), -EROFS);
+    CHECK_INT(write_object(&bs, 0), 0);
+    CHECK_INT(rbd_plug(&bs, SHARED), -EROFS);
+    rbd.close(&other);
+    clock_pass(20);
+    rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_plug(&vm, ALONE), -EROFS);
+    close_two(&vm, &bs);
+}
+
+TEST(rbd_ousted_export_stays_down_when_a_device_on_its_node_is_refused)
+{
+    BlockDriverState bs = { .devices = QBR_USER_WANTS_WRITE }, vm = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    client = start_export(&bs, WRITE_THROUGH);
+    CHECK_INT(write_object(&bs, 0), 0);
+    borrow_lock();
+    ceph_freeze(client);
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    ceph_return(client);
+    clock_pass(20);
+    CHECK_INT(write_object(&bs, 0), -EROFS);
+    CHECK_INT(rbd_plug(&bs, SHARED), -EROFS);
+    rbd.close(&vm);
+    CHECK_INT(write_object(&bs, 0), -EROFS);
+    rbd_close(&bs);
+    messages_forget();
+}

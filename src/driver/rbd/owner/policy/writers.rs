@@ -84,6 +84,15 @@ impl Policy {
         }
     }
 
+    /// A device has not got the disk, so the node stands for its export again. That has refused nobody since.
+    pub(super) fn restore_displaced(&mut self) {
+        if let Some((admitted, refusal)) = self.displaced.take() {
+            self.admission = if refusal.is_some() { Admission::Refused } else { Admission::Lapsed };
+            (self.admitted, self.refusal) = (admitted, refusal);
+            self.others.require_call();
+        }
+    }
+
     fn is_base_of_sole_writer(&self) -> bool {
         self.is_base && !self.has_writer() && self.last_writer == Writing::Alone && !self.facts.is_shared
     }
