@@ -2592,7 +2592,7 @@ TEST(rbd_export_that_has_shared_its_node_with_a_guest_refuses_a_vm_after_a_job)
     close_two(&vm, &bs);
 }
 
-TEST(rbd_export_keeps_its_admission_when_a_device_on_its_node_is_refused)
+TEST(rbd_device_joins_the_export_on_its_node_beside_a_later_base)
 {
     BlockDriverState bs = { .devices = QBR_USER_WANTS_WRITE }, vm = { 0 }, other = { 0 };
 
@@ -2600,9 +2600,11 @@ TEST(rbd_export_keeps_its_admission_when_a_device_on_its_node_is_refused)
     start_export(&bs, WRITE_THROUGH);
     CHECK_INT(write_object(&bs, 0), 0);
     open_base_of_another_vm(&other);
-    CHECK_INT(rbd_plug(&bs, SHARED), -EROFS);
+    CHECK_INT(rbd_plug(&bs, SHARED), 0);
     CHECK_INT(write_object(&bs, 0), 0);
-    CHECK_INT(rbd_plug(&bs, SHARED), -EROFS);
+    bs.devices = QBR_USER_WANTS_WRITE;
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    CHECK_INT(write_object(&bs, 0), 0);
     rbd.close(&other);
     clock_pass(20);
     rbd_open_ok(&vm, IMAGE_OPTIONS, WRITE_THROUGH);
@@ -2610,7 +2612,7 @@ TEST(rbd_export_keeps_its_admission_when_a_device_on_its_node_is_refused)
     close_two(&vm, &bs);
 }
 
-TEST(rbd_ousted_export_stays_down_when_a_device_on_its_node_is_refused)
+TEST(rbd_node_of_an_ousted_export_refuses_a_device_and_stays_down)
 {
     BlockDriverState bs = { .devices = QBR_USER_WANTS_WRITE }, vm = { 0 };
     uint64_t client;
@@ -2626,6 +2628,7 @@ TEST(rbd_ousted_export_stays_down_when_a_device_on_its_node_is_refused)
     CHECK_INT(write_object(&bs, 0), -EROFS);
     CHECK_INT(rbd_plug(&bs, SHARED), -EROFS);
     rbd.close(&vm);
+    CHECK_INT(rbd_plug(&bs, SHARED), -EROFS);
     CHECK_INT(write_object(&bs, 0), -EROFS);
     rbd_close(&bs);
     messages_forget();

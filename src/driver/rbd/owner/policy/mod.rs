@@ -115,8 +115,6 @@ pub(crate) struct Policy {
     /// The writer has never been admitted, and [remembers](Users::remembers) nothing. So its refusal says
     /// nothing about the next writer.
     is_stranger: bool,
-    /// While a new device is judged: what the export on its node was admitted as, and why it was ousted.
-    displaced: Option<(Writing, Option<Rival>)>,
     /// Why the node is refused.
     refusal: Option<Rival>,
     /// The last roll call that has found a rival has found a node of this process.
@@ -437,10 +435,13 @@ impl Policy {
         if users.writing <= before {
             return false;
         }
-        let is_plugged = users.is_plugged || self.starts_backup(users);
-        if is_plugged && before != Writing::None && self.admitted != Writing::None {
-            self.displaced = Some((self.admitted, self.refusal.clone()));
+        if (before, users.writing) == (Writing::Shared, Writing::Device) && self.admitted != Writing::None {
+            // The device has the same rivals as the export that it joins, so it shares that one's verdict.
+            (self.admitted, self.was_admitted) = (self.admitted.max(Writing::Device), true);
+            self.has_guest = users.has_guest;
+            return users.is_plugged && self.admission == Admission::Refused;
         }
+        let is_plugged = users.is_plugged || self.starts_backup(users);
         if is_plugged || before == Writing::None && self.is_unrelated(users) {
             self.apply(Event::Withdraw);
         }
@@ -463,7 +464,7 @@ impl Policy {
         self.prepare_writer(users);
         self.permission.commit();
         (self.is_base, self.is_below_guest) = (users.is_base, users.has_guest);
-        (self.is_below_writer, self.displaced) = (users.wants_write, None);
+        self.is_below_writer = users.wants_write;
         if users.is_backup {
             self.backup = Backup::Running;
         } else {
@@ -500,7 +501,6 @@ impl Policy {
         if was_starting && self.admission == Admission::Absent {
             self.restore_claim();
         }
-        self.restore_displaced();
     }
 
     fn has_writer(&self) -> bool {

@@ -8,6 +8,7 @@
 //!   judged at its first write; until then it refuses nobody, and breaks no lock. The start of a backup or
 //!   of a commit counts as a write to its target.
 //! - A writer that was admitted stays so, unless a successor was admitted without seeing it.
+//! - A device and an export that share one node count as one writer.
 //! - A node that was refused writes nothing, and takes no lock.
 //! - While another writer has the image, nothing is cached.
 //!
@@ -81,15 +82,6 @@ impl Policy {
         if self.was_admitted && self.is_base_of_sole_writer() {
             (self.admission, self.admitted) = (Admission::Admitted, Writing::Alone);
             self.miss();
-        }
-    }
-
-    /// A device has not got the disk, so the node stands for its export again. That has refused nobody since.
-    pub(super) fn restore_displaced(&mut self) {
-        if let Some((admitted, refusal)) = self.displaced.take() {
-            self.admission = if refusal.is_some() { Admission::Refused } else { Admission::Lapsed };
-            (self.admitted, self.refusal) = (admitted, refusal);
-            self.others.require_call();
         }
     }
 
