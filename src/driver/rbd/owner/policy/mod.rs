@@ -438,7 +438,7 @@ impl Policy {
         if (before, users.writing) == (Writing::Shared, Writing::Device) && self.admitted != Writing::None {
             // The device has the same rivals as the export that it joins, so it shares that one's verdict.
             (self.admitted, self.was_admitted) = (self.admitted.max(Writing::Device), true);
-            self.has_guest = users.has_guest;
+            (self.has_guest, self.is_asked_by_backup) = (users.has_guest, false);
             return users.is_plugged && self.admission == Admission::Refused;
         }
         let is_plugged = users.is_plugged || self.starts_backup(users);
