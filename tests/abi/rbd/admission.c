@@ -2633,3 +2633,24 @@ TEST(rbd_node_of_an_ousted_export_refuses_a_device_and_stays_down)
     rbd_close(&bs);
     messages_forget();
 }
+
+TEST(rbd_guest_that_has_joined_the_target_of_a_backup_keeps_its_admission_at_the_end)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+    const unsigned guest = QBR_DEVICE_WRITES | QBR_USER_WANTS_WRITE;
+
+    mapped_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    bs.devices = QBR_USER_IS_BACKUP | QBR_USER_IS_LOOSE_BACKUP;
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    bs.devices = QBR_USER_IS_BACKUP;
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    bs.devices = QBR_USER_IS_BACKUP | guest | QBR_DEVICE_IS_NEW;
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    open_base_of_another_vm(&other);
+    bs.devices = guest;
+    CHECK_INT(rbd_attach(&bs, SHARED), 0);
+    clock_pass(5);
+    CHECK_INT(write_object(&bs, 0), 0);
+    close_two(&other, &bs);
+}
