@@ -2654,3 +2654,47 @@ TEST(rbd_guest_that_has_joined_the_target_of_a_backup_keeps_its_admission_at_the
     CHECK_INT(write_object(&bs, 0), 0);
     close_two(&other, &bs);
 }
+
+static void add_drive(BlockDriverState *bs)
+{
+    bs->devices = QBR_USER_WANTS_WRITE;
+    start_export(bs, WRITE_THROUGH);
+}
+
+/* The backend of a -drive has its permission to write already, so its device is never new. */
+static int plug_drive(BlockDriverState *bs)
+{
+    bs->devices = QBR_USER_WANTS_WRITE | QBR_DEVICE_WRITES | QBR_DEVICE_IS_ALONE;
+    return rbd_attach(bs, ALONE);
+}
+
+TEST(rbd_second_drive_of_one_image_gets_no_device_in_the_same_vm)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    mapped_image();
+    process_name = "VM web";
+    add_drive(&first);
+    CHECK_INT(plug_drive(&first), 0);
+    add_drive(&second);
+    CHECK_INT(plug_drive(&second), -EROFS);
+    CHECK_INT(write_object(&first, 0), 0);
+    close_two(&second, &first);
+}
+
+TEST(rbd_drive_that_was_written_gets_no_device_beside_a_sharer)
+{
+    BlockDriverState drive = { 0 }, other = { 0 };
+
+    mapped_image();
+    add_drive(&drive);
+    CHECK_INT(write_object(&drive, 0), 0);
+    process_name = "VM other";
+    start_vm(&other, SHARED, WRITE_THROUGH);
+    CHECK_INT(plug_drive(&drive), -EROFS);
+    rbd.close(&other);
+    CHECK_INT(plug_drive(&drive), 0);
+    CHECK_INT(write_object(&drive, 0), 0);
+    rbd_close(&drive);
+    messages_forget();
+}

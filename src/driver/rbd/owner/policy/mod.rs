@@ -438,14 +438,17 @@ impl Policy {
         if (before, users.writing) == (Writing::Shared, Writing::Device) && self.admitted != Writing::None {
             // The device has the same rivals as the export that it joins, so it shares that one's verdict.
             (self.admitted, self.was_admitted) = (self.admitted.max(Writing::Device), true);
-            (self.has_guest, self.is_asked_by_backup) = (users.has_guest, false);
+            self.is_asked_by_backup = false;
             return users.is_plugged && self.admission == Admission::Refused;
         }
         let is_plugged = users.is_plugged || self.starts_backup(users);
         if is_plugged || before == Writing::None && self.is_unrelated(users) {
             self.apply(Event::Withdraw);
         }
-        (self.has_guest, self.may_be_commit) = (users.has_guest, users.is_base && !users.is_resuming);
+        // The device of a `-drive` takes over that drive's permission, and so doesn't look new.
+        let gets_drive = users.has_guest && before == Writing::Shared;
+        self.has_guest = users.has_guest && !gets_drive;
+        self.may_be_commit = users.is_base && !users.is_resuming;
         self.get_writer();
         if users.is_plugged {
             self.begin_change();
@@ -454,8 +457,8 @@ impl Policy {
             self.is_stranger =
                 !users.remembers && self.admission != Admission::Refused && !self.is_admitted();
         }
-        let may_fail =
-            is_plugged || self.migration.is_activating() || self.permission.is_first(self.has_written);
+        let is_first = self.permission.is_first(self.has_written && !gets_drive);
+        let may_fail = is_plugged || self.migration.is_activating() || is_first;
         may_fail && self.admission == Admission::Candidate && !self.facts.is_shared
     }
 
