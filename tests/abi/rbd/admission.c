@@ -2698,3 +2698,37 @@ TEST(rbd_drive_that_was_written_gets_no_device_beside_a_sharer)
     rbd_close(&drive);
     messages_forget();
 }
+
+TEST(rbd_drive_that_a_mirror_has_moved_gets_no_device_beside_a_sharer)
+{
+    BlockDriverState drive = { .devices = QBR_USER_WANTS_WRITE }, other = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&drive, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_attach(&drive, ALONE), 0);
+    CHECK_INT(write_object(&drive, 0), 0);
+    CHECK_INT(rbd_attach(&drive, SHARED), 0);
+    process_name = "VM other";
+    start_vm(&other, SHARED, WRITE_THROUGH);
+    CHECK_INT(plug_drive(&drive), -EROFS);
+    close_two(&drive, &other);
+}
+
+TEST(rbd_ousted_drive_gets_no_device_beside_its_successor)
+{
+    BlockDriverState drive = { 0 }, vm = { 0 };
+    uint64_t client;
+
+    mapped_image();
+    add_drive(&drive);
+    client = ceph_last_client();
+    CHECK_INT(write_object(&drive, 0), 0);
+    borrow_lock();
+    ceph_freeze(client);
+    process_name = "VM other";
+    start_vm(&vm, ALONE, WRITE_THROUGH);
+    ceph_return(client);
+    clock_pass(20);
+    CHECK_INT(plug_drive(&drive), -EROFS);
+    close_two(&drive, &vm);
+}

@@ -435,6 +435,14 @@ impl Policy {
         if users.writing <= before {
             return false;
         }
+        // The device of a `-drive` takes over that drive's permission, and so doesn't look new. A drive that
+        // keeps the lock has refused all others already.
+        let gets_drive = users.has_guest && before == Writing::Shared && !self.is_below_guest;
+        let users = Users {
+            is_plugged: users.is_plugged || gets_drive && !self.is_settled(),
+            has_guest: users.has_guest && !gets_drive,
+            ..users
+        };
         if (before, users.writing) == (Writing::Shared, Writing::Device) && self.admitted != Writing::None {
             // The device has the same rivals as the export that it joins, so it shares that one's verdict.
             (self.admitted, self.was_admitted) = (self.admitted.max(Writing::Device), true);
@@ -445,10 +453,7 @@ impl Policy {
         if is_plugged || before == Writing::None && self.is_unrelated(users) {
             self.apply(Event::Withdraw);
         }
-        // The device of a `-drive` takes over that drive's permission, and so doesn't look new.
-        let gets_drive = users.has_guest && before == Writing::Shared;
-        self.has_guest = users.has_guest && !gets_drive;
-        self.may_be_commit = users.is_base && !users.is_resuming;
+        (self.has_guest, self.may_be_commit) = (users.has_guest, users.is_base && !users.is_resuming);
         self.get_writer();
         if users.is_plugged {
             self.begin_change();
@@ -457,8 +462,8 @@ impl Policy {
             self.is_stranger =
                 !users.remembers && self.admission != Admission::Refused && !self.is_admitted();
         }
-        let is_first = self.permission.is_first(self.has_written && !gets_drive);
-        let may_fail = is_plugged || self.migration.is_activating() || is_first;
+        let may_fail =
+            is_plugged || self.migration.is_activating() || self.permission.is_first(self.has_written);
         may_fail && self.admission == Admission::Candidate && !self.facts.is_shared
     }
 
