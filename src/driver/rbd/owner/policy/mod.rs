@@ -418,7 +418,7 @@ impl Policy {
         }
     }
 
-    /// Whether a job or an export gets a node that its last writer has left. That admission says nothing about it.
+    /// Whether a job or an export gets a node that its last writer has left, and so is judged anew.
     fn is_unrelated(&self, users: Users) -> bool {
         let is_new = !self.is_below_writer && !users.remembers && !users.is_resuming;
         let has_guest = self.is_below_guest || self.is_base || users.is_base;

@@ -306,7 +306,7 @@ impl Policy {
         (Card { is_activating, ..Card::of(roll.claim) }, roll)
     }
 
-    /// Whether the node refuses others, although its own claim is open. A veteran that yields refuses too few.
+    /// Whether the node refuses others while its own claim is open, and is no veteran that yields.
     fn is_unsure(&self) -> bool {
         self.admission == Admission::Lapsed && !self.migration.is_standby()
             || self.admission == Admission::Waiting && self.admitted == Writing::None
