@@ -392,8 +392,7 @@ impl Policy {
             || users.is_loose_backup && self.backup != Backup::Running
     }
 
-    /// Has a backup that starts judged like a write. The target may have had an idle writer all along: an
-    /// export, or a `-drive` without a device.
+    /// Has a backup that starts judged like a write. The target may have had an idle export all along.
     pub(crate) fn prepare_backup(&mut self, users: Users) {
         if !self.starts_backup(users) {
             return;
@@ -435,18 +434,10 @@ impl Policy {
         if users.writing <= before {
             return false;
         }
-        // The device of a `-drive` takes over that drive's permission, and so doesn't look new. A drive that
-        // keeps the lock has refused all others already.
-        let gets_drive = users.has_guest && before == Writing::Shared && !self.is_below_guest;
-        let users = Users {
-            is_plugged: users.is_plugged || gets_drive && !self.is_settled(),
-            has_guest: users.has_guest && !gets_drive,
-            ..users
-        };
         if (before, users.writing) == (Writing::Shared, Writing::Device) && self.admitted != Writing::None {
             // The device has the same rivals as the export that it joins, so it shares that one's verdict.
             (self.admitted, self.was_admitted) = (self.admitted.max(Writing::Device), true);
-            self.is_asked_by_backup = false;
+            (self.has_guest, self.is_asked_by_backup) = (users.has_guest, false);
             return users.is_plugged && self.admission == Admission::Refused;
         }
         let is_plugged = users.is_plugged || self.starts_backup(users);

@@ -30,8 +30,8 @@ impl Permission {
         self.strongest != Writing::None
     }
 
-    /// Whether the prepared permission is that of the node's first writer, or of the device that a `-drive`
-    /// gets. Neither is one that QEMU gives back.
+    /// Whether the prepared permission is that of the node's first writer, or of a device that joins an idle
+    /// export. Neither is one that QEMU gives back.
     pub(super) fn is_first(self, has_written: bool) -> bool {
         !self.has_had_writer()
             || self.prepared > self.strongest && self.committed == self.strongest && !has_written
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn first_writer_and_device_of_a_drive_may_be_refused() {
+    fn first_writer_and_device_beside_an_export_may_be_refused() {
         assert!(is_first(&[], Alone) && is_first(&[None], Alone) && is_first(&[Shared], Alone));
     }
 

@@ -442,7 +442,7 @@ impl Policy {
         self.others.scheduled.get_or_insert_with(Instant::now);
         self.others.is_call_due = false;
         if self.admission.is_pending() {
-            // A keeper has refused all others, so it is not judged again when a `-drive` gets its device.
+            // A keeper has refused all others, so it is not judged again when a stricter writer comes.
             self.admitted = match self.permission.prepared {
                 _ if self.facts.is_exclusive => Writing::Alone,
                 Writing::None if self.is_base => self.last_writer,
